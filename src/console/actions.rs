@@ -102,7 +102,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, FormEr
     if let Some(partition) = partition {
         let topics = console.caller().topics();
         topics
-            .known_partition(topic.clone(), partition)
+            .find_cached_partition(topic.clone(), partition)
             .map_err(|error| FormError::from(error).at_field("partition"))?;
     }
 

@@ -183,7 +183,9 @@ pub(crate) async fn offset_changes(
                 OffsetTarget::Offset(offset) => offset,
                 OffsetTarget::Shift(shift) => Offset::new(from.get().saturating_add_signed(shift)),
                 OffsetTarget::Time(time) => {
-                    let metadata = caller.topics().known_partition(topic.clone(), partition)?;
+                    let metadata = caller
+                        .topics()
+                        .find_cached_partition(topic.clone(), partition)?;
                     caller
                         .logs()
                         .offset_at(&metadata, time)

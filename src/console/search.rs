@@ -450,7 +450,7 @@ impl Search {
                 let partition = self
                     .caller
                     .topics()
-                    .known_partition(self.topic.clone(), number)
+                    .find_cached_partition(self.topic.clone(), number)
                     .ok()?;
 
                 let until = match self.query.before {
@@ -656,7 +656,7 @@ impl Search {
                     let partition = self
                         .caller
                         .topics()
-                        .known_partition(self.topic.clone(), number);
+                        .find_cached_partition(self.topic.clone(), number);
                     range.partition = partition.unwrap_or_else(|_| range.partition.clone());
                     continue;
                 };

@@ -223,7 +223,7 @@ impl<'a> Topics<'a> {
             assignment: topic.assignment,
             tenant: self.caller.tenant(),
         });
-        self.to(Operation::Create)
+        self.for_operation(Operation::Create)
             .change(resource(), command, validate_only)
             .await?;
         if validate_only {
@@ -264,7 +264,7 @@ impl<'a> Topics<'a> {
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
         let gateway = self.gateway;
-        let topics = self.to(Operation::AlterConfigs);
+        let topics = self.for_operation(Operation::AlterConfigs);
         let topic = topics.find(TopicKey::Name(name)).await?;
         if set.is_empty() && unset.is_empty() {
             let message = "nothing to alter; specify settings to set or unset";
@@ -305,7 +305,7 @@ impl<'a> Topics<'a> {
         };
         // The change has succeeded even if this node's image lags behind.
         let _lag = gateway.wait_for(is_applied).await;
-        topics.known(TopicKey::Name(name))
+        topics.find_cached(TopicKey::Name(name))
     }
 
     /// Adds partitions to a topic until it has `count`. Every group that has offsets in the topic reads the new
@@ -322,7 +322,7 @@ impl<'a> Topics<'a> {
         validate_only: bool,
     ) -> Result<Topic, RequestError> {
         let gateway = self.gateway;
-        let topics = self.to(Operation::Alter);
+        let topics = self.for_operation(Operation::Alter);
         let topic = topics.find(TopicKey::Name(name)).await?;
 
         let command = Command::AddPartitions(AddPartitions {
@@ -346,7 +346,7 @@ impl<'a> Topics<'a> {
         };
         // The change has succeeded even if this node's image lags behind.
         let _lag = gateway.wait_for(is_applied).await;
-        topics.known(TopicKey::Name(name))
+        topics.find_cached(TopicKey::Name(name))
     }
 
     fn charge_partitions(self, count: u32) {
@@ -362,7 +362,7 @@ impl<'a> Topics<'a> {
     #[boxed('a)]
     pub async fn delete(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let gateway = self.gateway;
-        let topics = self.to(Operation::Delete);
+        let topics = self.for_operation(Operation::Delete);
         let lookup = topics.find(key).await;
         let is_by_cluster = matches!(&lookup, Err(error) if error.code == ErrorCode::TopicAuthorizationFailed)
             && self.caller.may(Operation::Delete, Resource::CLUSTER);

@@ -37,7 +37,7 @@ impl<'a> Groups<'a> {
     }
 
     /// Whether a group appears in the caller's lists.
-    pub fn shows(self, group: &GroupId) -> bool {
+    pub fn is_visible(self, group: &GroupId) -> bool {
         let resources = [Resource::CLUSTER, Resource::group(group.as_str())];
         resources
             .into_iter()

@@ -352,8 +352,8 @@ impl<'a> Logs<'a> {
     /// there is neither, if the caller may not read it, or if the leader does not respond within a second.
     #[boxed('a)]
     pub async fn batch_at(self, partition: &PartitionMetadata, offset: Offset) -> Option<Batch> {
-        let topics = self.caller.topics().to(Operation::Read);
-        if !topics.shows(&partition.topic) {
+        let topics = self.caller.topics().for_operation(Operation::Read);
+        if !topics.is_visible(&partition.topic) {
             return None;
         }
 
@@ -501,9 +501,13 @@ impl<'a> Logs<'a> {
         partitions: &[PartitionId],
         ask: impl Fn(PartitionMetadata) -> F,
     ) -> Vec<Option<T>> {
-        let is_visible = self.caller.topics().shows(topic);
+        let is_visible = self.caller.topics().is_visible(topic);
         let ask_one = |number: &PartitionId| {
-            let response = match self.caller.topics().known_partition(topic.clone(), *number) {
+            let response = match self
+                .caller
+                .topics()
+                .find_cached_partition(topic.clone(), *number)
+            {
                 Ok(partition) if is_visible => Some(timeout(LEADER_TIMEOUT, ask(partition))),
                 _ => None,
             };

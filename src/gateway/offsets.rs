@@ -58,7 +58,7 @@ impl<'a> Groups<'a> {
         let is_owned = |partition: &TopicPartition| {
             member.is_none_or(|member| member.owned.contains_key(partition))
         };
-        let topics = self.caller.topics().to(Operation::Read);
+        let topics = self.caller.topics().for_operation(Operation::Read);
 
         let mut partitions = BTreeSet::new();
         let mut commit = CheckedCommit {
@@ -69,8 +69,8 @@ impl<'a> Groups<'a> {
         for (index, offset) in offsets.iter().enumerate() {
             offset.check_metadata()?;
             let lookup = topics
-                .known(offset.topic)
-                .and_then(|topic| topics.known_partition(topic, offset.partition));
+                .find_cached(offset.topic)
+                .and_then(|topic| topics.find_cached_partition(topic, offset.partition));
             let partition = match lookup {
                 Ok(partition) => partition.id,
                 Err(error) if error.code == ErrorCode::InvalidTopic => return Err(error),

@@ -53,7 +53,7 @@ pub struct TransactionList {
 
 impl<'a> Transactions<'a> {
     /// Whether a transactional ID appears in the caller's lists. Without an ID, that requires Describe on the cluster.
-    pub fn shows(self, name: Option<&TransactionalId>) -> bool {
+    pub fn is_visible(self, name: Option<&TransactionalId>) -> bool {
         let resource = name.map(|id| Resource::transactional_id(id.as_str()));
         self.caller
             .may(Operation::Describe, resource.unwrap_or(Resource::CLUSTER))
@@ -105,14 +105,14 @@ impl<'a> Transactions<'a> {
                 });
             transaction.age = transaction.age.max(part.age);
             let topic = image.topic(part.partition.topic_id);
-            if topic.is_some_and(|topic| self.caller.topics().shows(topic)) {
+            if topic.is_some_and(|topic| self.caller.topics().is_visible(topic)) {
                 transaction.partitions.push(part);
             }
         }
 
         let mut transactions: Vec<_> = by_key
             .into_values()
-            .filter(|transaction| self.shows(transaction.name()))
+            .filter(|transaction| self.is_visible(transaction.name()))
             .collect();
         transactions.sort_by_key(|transaction| Reverse(transaction.age));
         Ok(TransactionList {

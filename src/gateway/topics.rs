@@ -17,19 +17,19 @@ use crate::gateway::Gateway;
 impl<'a> Topics<'a> {
     /// Returns a view whose lookups are authorized for `operation`. The default is Describe.
     #[must_use]
-    pub fn to(self, operation: Operation) -> Self {
+    pub fn for_operation(self, operation: Operation) -> Self {
         Self { operation, ..self }
     }
 
     /// Whether a topic appears in the caller's lists.
-    pub fn shows(self, topic: &Topic) -> bool {
+    pub fn is_visible(self, topic: &Topic) -> bool {
         self.caller
             .may(self.operation, Resource::topic(topic.name.as_str()))
     }
 
     /// Keeps the partitions whose topics exist and are visible to the caller. A response that is limited to these does
     /// not reveal whether other topics exist (SEC-26).
-    pub fn shown_partitions(
+    pub fn visible_partitions(
         self,
         image: &MetadataImage,
         partitions: impl IntoIterator<Item = TopicPartition>,
@@ -39,7 +39,7 @@ impl<'a> Topics<'a> {
             let topic = || image.topic(partition.topic_id);
             *visibility
                 .entry(partition.topic_id)
-                .or_insert_with(|| topic().is_some_and(|topic| self.shows(topic)))
+                .or_insert_with(|| topic().is_some_and(|topic| self.is_visible(topic)))
         };
         partitions.into_iter().filter(is_visible).collect()
     }
@@ -51,7 +51,7 @@ impl<'a> Topics<'a> {
     /// `INVALID_TOPIC_EXCEPTION`, `UNKNOWN_TOPIC_OR_PARTITION`; `UNKNOWN_TOPIC_ID` and
     /// `INCONSISTENT_TOPIC_ID` if the topic no longer has the requested ID; those of
     /// [`Caller::check`](crate::Caller::check), whether or not the topic exists.
-    pub fn known(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
+    pub fn find_cached(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
         let image = self.caller.metadata();
         let (name, id) = match key {
             TopicKey::Name(name) => (name, None),
@@ -96,7 +96,7 @@ impl<'a> Topics<'a> {
 
         // The usual message contains the topic's name, which only a caller that may describe the topic may learn.
         if error.code == ErrorCode::TopicAuthorizationFailed
-            && !self.to(Operation::Describe).shows(topic)
+            && !self.for_operation(Operation::Describe).is_visible(topic)
         {
             let principal = &self.caller.login().principal;
             let why = format!(
@@ -112,7 +112,7 @@ impl<'a> Topics<'a> {
     ///
     /// # Errors
     /// `UNKNOWN_TOPIC_OR_PARTITION`.
-    pub fn known_partition(
+    pub fn find_cached_partition(
         self,
         topic: Topic,
         partition: PartitionId,
@@ -141,9 +141,9 @@ impl<'a> Topics<'a> {
     /// Looks up a topic. If it is missing or the caller is denied, confirms that with the quorum (R18).
     ///
     /// # Errors
-    /// Those of [`Self::known`]; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the error.
+    /// Those of [`Self::find_cached`]; `LEADER_NOT_AVAILABLE` if the quorum cannot confirm the error.
     pub async fn find(self, key: TopicKey<'_>) -> Result<Topic, RequestError> {
-        self.caller.confirm_missing(|| self.known(key)).await
+        self.caller.confirm_missing(|| self.find_cached(key)).await
     }
 
     /// Looks up a partition, and confirms errors like [`Self::find`].
@@ -155,7 +155,7 @@ impl<'a> Topics<'a> {
         key: TopicKey<'_>,
         partition: PartitionId,
     ) -> Result<PartitionMetadata, RequestError> {
-        let look_up = || self.known_partition(self.known(key)?, partition);
+        let look_up = || self.find_cached_partition(self.find_cached(key)?, partition);
         self.caller.confirm_missing(look_up).await
     }
 }

@@ -194,7 +194,7 @@ impl Session {
         })?;
         self.caller
             .topics()
-            .to(operation)
+            .for_operation(operation)
             .find_partition(topic, partition)
             .await
     }

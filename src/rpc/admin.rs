@@ -42,7 +42,7 @@ impl GrpcServices {
         mut request: v1::DeleteRecordsRequest,
         caller: &Caller,
     ) -> Result<v1::DeleteRecordsResponse, ErrorInfo> {
-        let topics = caller.topics().to(Operation::Delete);
+        let topics = caller.topics().for_operation(Operation::Delete);
         let partition = self
             .find_partition(
                 topics,
@@ -172,7 +172,7 @@ impl Admin for GrpcServices {
         let mut topics: Vec<_> = image
             .topics()
             .values()
-            .filter(|topic| caller.topics().shows(topic))
+            .filter(|topic| caller.topics().is_visible(topic))
             .map(|topic| describe::topic_summary(&image, topic))
             .collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));

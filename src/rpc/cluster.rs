@@ -36,7 +36,7 @@ fn requested_topics<'a>(
     request: &v1::DescribeClusterRequest,
     caller: &Caller,
 ) -> Vec<&'a Topic> {
-    let is_visible = |topic: &&Topic| caller.topics().shows(topic);
+    let is_visible = |topic: &&Topic| caller.topics().is_visible(topic);
     if request.all_topics {
         return image.topics().values().filter(is_visible).collect();
     }

@@ -35,7 +35,11 @@ impl GrpcServices {
         let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
         let id = id.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
-        let topic = caller.topics().to(Operation::Read).find(key).await?;
+        let topic = caller
+            .topics()
+            .for_operation(Operation::Read)
+            .find(key)
+            .await?;
 
         // The stream fetches from other nodes for the partitions that they lead.
         let forwarding_caller = caller.forwarding();

@@ -56,7 +56,7 @@ impl GrpcServices {
         mut request: v1::FetchRequest,
         caller: &Caller,
     ) -> Result<(v1::FetchResponse, Option<SharedPermit>), ErrorInfo> {
-        let topics = caller.topics().to(Operation::Read);
+        let topics = caller.topics().for_operation(Operation::Read);
         let partition = self
             .find_partition(
                 topics,

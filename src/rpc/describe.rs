@@ -25,7 +25,10 @@ pub(crate) fn nodes(list: &[NodeId]) -> Vec<u32> {
 /// Describes a topic with its partitions, and with the settings that the caller may read. The high watermarks and logs
 /// are left empty.
 pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1::TopicDescription {
-    let may_read_all = caller.topics().to(Operation::DescribeConfigs).shows(topic);
+    let may_read_all = caller
+        .topics()
+        .for_operation(Operation::DescribeConfigs)
+        .is_visible(topic);
     // `min.insync.replicas` is needed to assess the health of the cluster, so describing the cluster includes it.
     let is_shown = |name: &str| {
         may_read_all

@@ -42,7 +42,7 @@ impl GrpcServices {
         };
         // Fails if the first partition does not exist.
         let first = topics
-            .known_partition(topic.clone(), start)?
+            .find_cached_partition(topic.clone(), start)?
             .id
             .partition
             .get();

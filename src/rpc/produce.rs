@@ -62,7 +62,7 @@ impl GrpcServices {
         let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
         let id = id.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
-        let topics = caller.topics().to(Operation::Write);
+        let topics = caller.topics().for_operation(Operation::Write);
         let topic = topics.find(key).await?;
 
         let number = match request.partition {
@@ -83,7 +83,7 @@ impl GrpcServices {
             }
         };
 
-        let partition = match topics.known_partition(topic, number) {
+        let partition = match topics.find_cached_partition(topic, number) {
             Ok(partition) => partition,
             Err(_missing) => topics.find_partition(key, number).await?,
         };

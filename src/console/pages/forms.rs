@@ -90,7 +90,7 @@ fn topic_fields(topic: &Topic) -> Markup {
 }
 
 fn find(console: &Console, name: &str) -> Result<Topic, NotFound> {
-    let topic = console.caller().topics().known(TopicKey::Name(name));
+    let topic = console.caller().topics().find_cached(TopicKey::Name(name));
     topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))
 }
 

@@ -129,7 +129,7 @@ async fn positions(
     for partition in console
         .caller()
         .topics()
-        .shown_partitions(image, partitions)
+        .visible_partitions(image, partitions)
     {
         let topic_partitions = topics.entry(partition.topic_id).or_default();
         topic_partitions.push(partition.partition);

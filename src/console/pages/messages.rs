@@ -43,8 +43,8 @@ pub(crate) fn stop_search(console: &Console, address: &PageAddress) {
     if let Ok(topic) = console
         .caller()
         .topics()
-        .to(Operation::Read)
-        .known(TopicKey::Name(name))
+        .for_operation(Operation::Read)
+        .find_cached(TopicKey::Name(name))
     {
         let query = parse_query(&topic, address);
         console.searches().stop(console.caller(), &query);
@@ -84,8 +84,8 @@ pub(crate) async fn page(
     address: &PageAddress,
     visit: Visit,
 ) -> Result<Page, NotFound> {
-    let topics = console.caller().topics().to(Operation::Read);
-    let topic = topics.known(TopicKey::Name(name));
+    let topics = console.caller().topics().for_operation(Operation::Read);
+    let topic = topics.find_cached(TopicKey::Name(name));
     let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
     let query = parse_query(&topic, address);
     let filter = Filter::parse(&query.filter);

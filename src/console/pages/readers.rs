@@ -56,7 +56,7 @@ impl Reader {
 
                 let partition = caller
                     .topics()
-                    .known_partition(topic.clone(), number)
+                    .find_cached_partition(topic.clone(), number)
                     .ok()?;
                 let batch = caller.logs().batch_at(&partition, next).await?;
                 let now = Timestamp::now().millis();

@@ -92,7 +92,9 @@ async fn pause(console: &Console, topic: &Topic, row: &PartitionRow) -> Option<D
 
     let topics = console.caller().topics();
     let logs = console.caller().logs();
-    let partition = topics.known_partition(topic.clone(), row.number).ok()?;
+    let partition = topics
+        .find_cached_partition(topic.clone(), row.number)
+        .ok()?;
     let before = logs.batch_at(&partition, last).await?;
     let after = logs.batch_at(&partition, log.epoch_start).await?;
     // Compaction may have removed the records next to the leader change.
@@ -112,7 +114,7 @@ pub(crate) async fn page(
     address: &PageAddress,
 ) -> Result<Page, NotFound> {
     let caller = console.caller();
-    let topic = caller.topics().known(TopicKey::Name(name));
+    let topic = caller.topics().find_cached(TopicKey::Name(name));
     let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
     let image = caller.metadata();
 
@@ -155,7 +157,7 @@ pub(crate) async fn page(
         (regions.add("partitions", "panel", &view.partitions(console)))
         div.half {
             (regions.add("groups", "panel", &view.groups()))
-            @if console.caller().topics().to(Operation::DescribeConfigs).shows(&topic) {
+            @if console.caller().topics().for_operation(Operation::DescribeConfigs).is_visible(&topic) {
                 (regions.add("settings", "panel", &view.settings()))
             }
         }

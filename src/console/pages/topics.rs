@@ -109,7 +109,7 @@ pub(crate) fn sorted(
     let mut rows: Vec<TopicRow> = image
         .topics()
         .values()
-        .filter(|topic| topics.shows(topic))
+        .filter(|topic| topics.is_visible(topic))
         .filter(|topic| topic.name.as_str().to_lowercase().contains(&needle))
         .map(|topic| row(image, topic, counts.topic(topic.id), latest))
         .collect();

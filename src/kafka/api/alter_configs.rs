@@ -183,7 +183,10 @@ async fn alter_topic(
     alteration: &Alteration<'_>,
     validate_only: bool,
 ) -> Result<(), RequestError> {
-    let topics = session.caller.topics().to(Operation::AlterConfigs);
+    let topics = session
+        .caller
+        .topics()
+        .for_operation(Operation::AlterConfigs);
     let topic = topics.find(TopicKey::Name(alteration.name)).await?;
 
     let mut set = BTreeMap::new();

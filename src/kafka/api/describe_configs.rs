@@ -224,7 +224,10 @@ async fn settings_of_topic(
     session: &Session,
     name: &str,
 ) -> Result<Vec<DescribeConfigsResourceResult>, RequestError> {
-    let topics = session.caller.topics().to(Operation::DescribeConfigs);
+    let topics = session
+        .caller
+        .topics()
+        .for_operation(Operation::DescribeConfigs);
     let topic = topics.find(TopicKey::Name(name)).await?;
 
     let image = session.caller.metadata();

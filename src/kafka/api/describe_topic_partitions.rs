@@ -46,7 +46,7 @@ pub(crate) async fn handle(
     let image = caller.metadata();
     let mut names: Vec<String> = if requested_names.is_empty() {
         let all = image.topics().values();
-        let visible_topics = all.filter(|topic| caller.topics().shows(topic));
+        let visible_topics = all.filter(|topic| caller.topics().is_visible(topic));
         visible_topics.map(|topic| topic.name.to_string()).collect()
     } else {
         requested_names.into_iter().map(str::to_owned).collect()

@@ -141,7 +141,7 @@ pub(crate) async fn list(
     let mut transaction_states = Vec::new();
     for (name, producer) in image.transactions().iter() {
         let matches_filters = image.shard(shard_of(name.as_str())).coordinator == Some(me)
-            && session.caller.transactions().shows(Some(name))
+            && session.caller.transactions().is_visible(Some(name))
             && (states.is_empty() || states.contains(state_of(producer, &open)))
             && (ids.is_empty() || ids.contains(&producer.open.id.to_signed()))
             && min_age.is_none_or(|min_age| {

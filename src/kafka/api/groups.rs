@@ -98,7 +98,7 @@ pub(crate) async fn list(
             _ => "classic",
         };
         let is_visible =
-            image.coordinator(id).coordinator == Some(me) && session.caller.groups().shows(id);
+            image.coordinator(id).coordinator == Some(me) && session.caller.groups().is_visible(id);
         let state = state(group, rebalancing.contains(id));
         let is_listed =
             is_visible && matches_filter(&states, state) && matches_filter(&types, kind);
@@ -221,7 +221,7 @@ fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Byte
     for partition in session
         .caller
         .topics()
-        .shown_partitions(image, member.assigned())
+        .visible_partitions(image, member.assigned())
     {
         if let Some(topic) = image.topic(partition.topic_id) {
             topics.entry(&topic.name).or_default().push(partition);

@@ -124,7 +124,7 @@ pub(crate) async fn handle(
         let visible_topics = image
             .topics()
             .values()
-            .filter(|topic| session.caller.topics().shows(topic));
+            .filter(|topic| session.caller.topics().is_visible(topic));
         let mut topics: Vec<Topic> = visible_topics.cloned().collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         let lookups = topics

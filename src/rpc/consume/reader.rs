@@ -268,7 +268,7 @@ impl PartitionReader {
         let deletion_error = self
             .caller
             .topics()
-            .known(key)
+            .find_cached(key)
             .err()
             .filter(|error| !error.code.is_access_refused());
 
@@ -404,7 +404,7 @@ impl PartitionReader {
                     Some(_) => Holder::ReservedStream,
                     None => Holder::Stream,
                 };
-                let topics = caller.topics().to(Operation::Read);
+                let topics = caller.topics().for_operation(Operation::Read);
                 let partition = topics.find_partition(topic, number).await?;
                 let fetch = logs.fetch(&partition, position, limits, holder);
                 let (fetched, memory) = fetch.await?;

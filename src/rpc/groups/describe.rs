@@ -56,7 +56,7 @@ fn shown_partitions(
         image,
         caller
             .topics()
-            .shown_partitions(image, partitions)
+            .visible_partitions(image, partitions)
             .into_iter(),
     )
 }
@@ -132,7 +132,7 @@ impl GrpcServices {
         };
 
         let remaining_groups = image.groups().range((from, Bound::Unbounded));
-        let mut groups = remaining_groups.filter(|(id, _)| caller.groups().shows(id));
+        let mut groups = remaining_groups.filter(|(id, _)| caller.groups().is_visible(id));
         let entries = groups.by_ref().take(GROUPS_PER_PAGE);
         let summaries = entries.map(|(id, group)| summary(&image, id, group));
         let mut page = Page::default();
@@ -225,7 +225,7 @@ async fn group_lag(
     let owners = &partition_owners(image, group);
     partitions.extend(owners.keys().copied());
     partitions.retain(|id| after.is_none_or(|last| *id > last));
-    let mut partitions = caller.topics().shown_partitions(image, partitions);
+    let mut partitions = caller.topics().visible_partitions(image, partitions);
     partitions.sort();
     partitions.dedup();
 

@@ -194,7 +194,7 @@ pub(crate) fn parse_partitions(
                 .map_err(|error| ErrorInfo::new(ErrorCode::InvalidTopic, error.to_string()))?;
             let topic = image.topic_by_name(&name);
             topic
-                .filter(|topic| caller.topics().shows(topic))
+                .filter(|topic| caller.topics().is_visible(topic))
                 .map(|topic| topic.id)
         } else {
             let id = quorate_wire::topic_id(&topic.topic_id);

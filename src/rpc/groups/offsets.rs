@@ -171,7 +171,7 @@ impl GrpcServices {
                 numbers.is_empty() || numbers.contains(&partition.partition)
             };
             let topic = image.topic(partition.topic_id);
-            let is_shown = || topic.is_some_and(|topic| caller.topics().shows(topic));
+            let is_shown = || topic.is_some_and(|topic| caller.topics().is_visible(topic));
             filter.is_empty() && is_shown() || numbers.is_some_and(is_among)
         };
         let offsets = committed
@@ -214,11 +214,11 @@ fn requested_partitions(
         let id = bytes.map(quorate_wire::topic_id).transpose();
         let key = TopicKey::new(&requested.topic, id.map_err(invalid_request)?);
         let topic = topic_api
-            .known(key)
+            .find_cached(key)
             .inspect_err(|error| caller.note_refusal(error))?;
         let numbers = requested.partitions.iter().map(|number| {
             let number = PartitionId::from_signed(*number).map_err(invalid_request)?;
-            let partition = topic_api.known_partition(topic.clone(), number)?;
+            let partition = topic_api.find_cached_partition(topic.clone(), number)?;
             Ok(partition.id.partition)
         });
         Ok((

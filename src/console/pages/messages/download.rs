@@ -46,7 +46,7 @@ async fn next_lines(
     let read_records = async {
         let partition = caller
             .topics()
-            .known_partition(topic.clone(), number)
+            .find_cached_partition(topic.clone(), number)
             .ok()?;
         let batch = read_batch(caller, &partition, first).await?;
 
@@ -95,8 +95,8 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
     let topic = match console
         .caller()
         .topics()
-        .to(Operation::Read)
-        .known(TopicKey::Name(name))
+        .for_operation(Operation::Read)
+        .find_cached(TopicKey::Name(name))
     {
         Ok(topic) => topic,
         Err(error) => {

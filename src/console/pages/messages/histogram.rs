@@ -67,7 +67,10 @@ async fn count_all(
     address: &PageAddress,
 ) -> Option<Markup> {
     let caller = console.caller();
-    let topic = caller.topics().known(TopicKey::Name(&query.topic)).ok()?;
+    let topic = caller
+        .topics()
+        .find_cached(TopicKey::Name(&query.topic))
+        .ok()?;
     let numbers: Vec<PartitionId> = match query.partition {
         Some(partition) => vec![partition],
         None => (0..topic.partitions).map(PartitionId::new).collect(),
@@ -93,7 +96,7 @@ async fn count_all(
     let lookups = numbers.iter().zip(&logs).map(|(number, log)| async {
         let partition = caller
             .topics()
-            .known_partition(topic.clone(), *number)
+            .find_cached_partition(topic.clone(), *number)
             .ok()?;
         count(console, &partition, log.as_ref()?, edges).await
     });

@@ -39,7 +39,7 @@ pub(crate) async fn read(
     let caller = console.caller();
     let partition = caller
         .topics()
-        .known_partition(topic.clone(), number)
+        .find_cached_partition(topic.clone(), number)
         .ok()?;
     let batch = read_batch(caller, &partition, offset).await?;
     pick(caller, batch, BTreeSet::from([offset])).await?.pop()
