@@ -15,7 +15,7 @@ use quorate_group::{
 };
 use quorate_metadata::{
     AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage,
-    OffsetCommit, Outcome, RefusedItem, Shard, Tenant,
+    Outcome, RefusedItem, Shard, Tenant,
 };
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;

@@ -117,7 +117,7 @@ fn replication_advice(
     if !running.is_empty() {
         let names = nodes(running, "and");
         advice.push(format!(
-            "wait for {who} to catch up; if a node makes no progress, check its log"
+            "wait for {names} to catch up; if a node makes no progress, check its log"
         ));
     }
     advice

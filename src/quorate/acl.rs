@@ -48,7 +48,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     ];
     let resources = lists
         .into_iter()
-        .flat_map(|(kind, names)| names.iter().map(move |name| Resource { kind, name: name }));
+        .flat_map(|(kind, names)| names.iter().map(move |name| Resource { kind, name }));
     let cluster = (args.cluster.as_deref() == Some("")).then_some(Resource::CLUSTER);
 
     let mut acls = Vec::new();

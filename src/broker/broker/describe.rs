@@ -24,7 +24,7 @@ impl Broker {
         let earliest = Timestamp::from_millis(i64::MIN);
         // Ignore a failed lookup, so that a damaged log can still be described.
         let lookup = self
-            .search_log(move || reader.offset_for_timestamp(first, high_watermark))
+            .search_log(move || reader.offset_for_timestamp(earliest, high_watermark))
             .await;
         let oldest = lookup.ok().flatten().map(|(_, time)| time);
 

@@ -207,7 +207,7 @@ impl FetchSet {
         let deadline = Instant::now() + limits.max_wait;
         let mut response = Response {
             repairs_until: Some(Instant::now() + REPAIR_WAIT),
-            ..Answer::default()
+            ..Response::default()
         };
 
         // The positions are new, so any partition may have records to read.
@@ -420,9 +420,9 @@ impl FetchSet {
     /// Collects the results of all partitions, including those without records.
     fn finish(&self, mut response: Response) -> FetchedSet {
         let is_silent = || self.broker.silence() > self.broker.inner.session_timeout;
-        let is_cut_off = answer.bytes == 0 && !answer.is_complete && is_silent();
+        let is_cut_off = response.bytes == 0 && !response.is_complete && is_silent();
         let result = |id: &TopicPartition| {
-            let fetched = match answer.partitions.remove(id) {
+            let fetched = match response.partitions.remove(id) {
                 Some(Err(error)) => Err(error),
                 // There may be a new leader with more records (R6).
                 _ if is_cut_off => Err(FetchError::ControllerSilent),
@@ -433,7 +433,7 @@ impl FetchSet {
         };
 
         let partitions = self.partitions.keys().map(result).collect();
-        let memory = answer.memory;
+        let memory = response.memory;
         FetchedSet { partitions, memory }
     }
 }
