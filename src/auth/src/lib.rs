@@ -7,42 +7,33 @@
 mod acl;
 mod acls;
 mod change;
-mod cookie;
 mod der;
-mod guesses;
 mod login;
+mod logins;
 mod network;
 mod principal;
 mod quota;
 mod report;
-mod scram;
-mod scram_exchange;
 mod secret;
 mod security;
-#[cfg(test)]
-mod security_tests;
 mod subject;
 mod tenant;
-mod token;
-mod token_keys;
-#[cfg(test)]
-mod token_tests;
 
 pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
 pub use acls::Acls;
 pub use change::{SecurityChange, UserChange};
-pub use cookie::COOKIE_LIFETIME;
 pub use der::DerElement;
-pub use guesses::{Failures, Guesses};
 pub use login::{CertificateRole, Fingerprint, Login, LoginMethod};
+pub use logins::cookie::COOKIE_LIFETIME;
+pub use logins::guesses::{Failures, Guesses};
+pub use logins::scram::{ScramKeys, ScramMechanism, draw_password};
+pub use logins::scram_exchange::{ScramChallenge, ScramRequest};
+pub use logins::token::{TokenError, TokenIssuer, TokenKeys};
 pub use network::{Hosts, is_nearby, network_of};
 pub use principal::Principal;
 pub use quota::{Bucket, QuotaEntity, QuotaKind, QuotaName, Quotas, Rate};
 pub use report::{CertificateReport, SecurityReport, SeenClient, SeenRefusal};
-pub use scram::{ScramKeys, ScramMechanism, draw_password};
-pub use scram_exchange::{ScramChallenge, ScramRequest};
 pub use secret::Secret;
 pub use security::{Denial, Mode, Policy, Security, User};
 pub use subject::Subject;
 pub use tenant::Tenant;
-pub use token::{TokenError, TokenIssuer, TokenKeys};

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::acl::Acl;
 use crate::login::Fingerprint;
+use crate::logins::scram::{ScramKeys, ScramMechanism};
+use crate::logins::token::TokenIssuer;
 use crate::principal::{Principal, invalid, shell_word};
 use crate::quota::{QuotaEntity, QuotaKind, Rate};
-use crate::scram::{ScramKeys, ScramMechanism};
 use crate::secret::Secret;
 use crate::security::{Policy, Security, User};
-use crate::token::TokenIssuer;
 
 const MAX_ACLS: usize = 20_000;
 /// The maximum number of users, of quota entities, and of revoked certificates.

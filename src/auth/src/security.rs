@@ -1,5 +1,8 @@
 //! A cluster's security settings, and the admission and authorization decisions that are based on them.
 
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
 
 use imbl::OrdMap;
@@ -9,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::acl::{Operation, Pattern, Permission, Resource, ResourceType};
 use crate::acls::Acls;
 use crate::login::{Fingerprint, Login, LoginMethod};
+use crate::logins::scram::{ScramKeys, ScramMechanism};
+use crate::logins::token::TokenIssuer;
 use crate::principal::{Principal, shell_word};
 use crate::quota::Quotas;
-use crate::scram::{ScramKeys, ScramMechanism};
 use crate::secret::Secret;
-use crate::token::TokenIssuer;
 
 /// The maximum number of characters of a resource name in an error message.
 const SHOWN_NAME: usize = 255;

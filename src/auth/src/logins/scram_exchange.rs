@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use crate::scram::ScramKeys;
+use crate::logins::scram::ScramKeys;
 
 const MALFORMED: &str = "the SCRAM message is malformed";
 

@@ -6,9 +6,9 @@ use quorate_types::{RequestError, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::logins::token_keys::SigningKey;
 use crate::principal::{Principal, invalid};
 use crate::secret::Secret;
-use crate::token_keys::SigningKey;
 
 /// How far the issuer's clock may be ahead, in seconds.
 const CLOCK_AHEAD: f64 = 60.0;

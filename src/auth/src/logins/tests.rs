@@ -1,0 +1,3 @@
+//! Tests of the `logins` module.
+
+mod token;
