@@ -43,9 +43,9 @@ const WAITING_FETCHES: u64 = 96 << 20;
 
 /// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/timing.rs`).
 const COORDINATOR: u64 = 128 << 20;
-/// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/transaction_changes.rs`).
+/// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/src/quorum/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;
-/// Memory in bytes of the key maps of four concurrent compaction passes (`src/broker/disk_work.rs`).
+/// Memory in bytes of the key maps of four concurrent compaction passes (`src/broker/src/disk/work.rs`).
 const COMPACTION_KEYS: u64 = 4 * (36 << 20);
 /// Memory in bytes of the two Kafka requests, one produce and one other, that may exceed `request-bytes`
 /// (`src/kafka/frames.rs`).

@@ -1,0 +1,349 @@
+//! The broker's public API.
+
+mod copy;
+mod deletions;
+mod describe;
+mod fetch_set;
+mod health;
+mod lease;
+mod produce;
+mod start;
+mod transactions;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
+use quorate_auth::Tenant;
+use quorate_group::GroupTiming;
+use quorate_log::{DataDirectory, Space, TailBudget};
+use quorate_macros::boxed;
+use quorate_net::{SharedLimit, WorkQueue};
+use quorate_quorum::QuorumHandle;
+use quorate_replication::{StreamId, Timing, ToLeader};
+use quorate_types::{
+    BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, Timestamp,
+    TopicPartition,
+};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use crate::calls::{FetchError, ListedOffset, OffsetPosition};
+use crate::clock::{Clock, ControllerContact};
+use crate::disk::pressure::DiskPressure;
+use crate::disk::scrubber::ScrubConfig;
+use crate::fetch::budget::FetchBudget;
+use crate::fetch::storage_result;
+use crate::groups::Groups;
+use crate::metrics::{FetchMetrics, Queue};
+use crate::progress::Progress;
+use crate::quorum::lifecycle::LifecycleConfig;
+use crate::quorum::transaction_changes::TransactionChanges;
+use crate::replicas::hosted::{HostedPartition, HostedReplica, HostedReplicas};
+use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::streams::lost_leaders::LostLeaders;
+use crate::streams::receiver::{MessagesToFollower, follower_stream};
+use crate::totals::{TotalCounters, Totals};
+
+pub use fetch_set::FetchSet;
+pub use produce::PendingProduce;
+
+/// The settings and identity of a broker.
+pub struct BrokerConfig {
+    /// This node.
+    pub node: NodeId,
+    /// Timings of the replication protocol.
+    pub timing: Timing,
+    /// Timings of the registration and of the session with the controller.
+    pub lifecycle: LifecycleConfig,
+    /// The address for clients.
+    pub client: Endpoint,
+    /// The address for other nodes.
+    pub internal: Endpoint,
+    /// The addresses for Kafka clients, by the names of the listeners.
+    pub listeners: BTreeMap<String, Endpoint>,
+    /// The rack, if configured.
+    pub rack: Option<String>,
+    /// The limit on the bytes of unacknowledged batches. Further produce requests wait for memory. Waiting requests that
+    /// did not arrive on a produce stream may hold the same amount again, and are rejected beyond that.
+    pub produce_bytes: usize,
+    /// Limit on the bytes of fetch responses in memory. Near the limit, responses first become smaller,
+    /// then wait.
+    pub fetch_bytes: usize,
+    /// Memory for the newest batches, in bytes, for all partitions together.
+    pub tail_cache_bytes: usize,
+    /// Timings and limits of consumer groups.
+    pub groups: GroupTiming,
+    /// How often and how fast to check the logs for damage.
+    pub scrub: ScrubConfig,
+}
+
+struct BrokerInner {
+    incarnation: Incarnation,
+    node: NodeId,
+    session_timeout: Duration,
+    hosted: HostedReplicas,
+    directory: Arc<DataDirectory>,
+    lost_leaders: LostLeaders,
+    mailbox: Mailbox,
+    quorum: QuorumHandle,
+    clock: Clock,
+    contact: ControllerContact,
+    /// The times of the first and the latest write that found no lease. Cleared when a write finds one.
+    without_lease: Mutex<Option<Range<Duration>>>,
+    progress: Progress,
+    produce_memory: SharedLimit,
+    /// The bytes of produce requests that are waiting for memory and that no connection accounts for.
+    produce_waiting: SharedLimit,
+    memory_wait: metrics::Histogram,
+    fetch_metrics: FetchMetrics,
+    totals: Arc<TotalCounters>,
+    fetch_budget: FetchBudget,
+    groups: Groups,
+    transaction_changes: Arc<TransactionChanges>,
+    tails: Arc<TailBudget>,
+    timestamp_lookups: WorkQueue,
+    recompressions: WorkQueue,
+    disk_pressure: Arc<DiskPressure>,
+    next_stream: AtomicU64,
+    epoch: watch::Receiver<Option<BrokerEpoch>>,
+    wants_shutdown: watch::Sender<bool>,
+    may_stop: watch::Receiver<bool>,
+    stays_fenced: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<String>>,
+    cancel: CancellationToken,
+    replica_loop: Mutex<Option<std::thread::JoinHandle<()>>>,
+    tasks: Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// A running broker. Cheap to clone.
+#[derive(Clone)]
+pub struct Broker {
+    inner: Arc<BrokerInner>,
+}
+
+impl Broker {
+    /// The time since this node sent the last heartbeat to which the controller has responded.
+    fn silence(&self) -> Duration {
+        let inner = &self.inner;
+        inner.clock.now().saturating_sub(inner.contact.last())
+    }
+
+    /// The timestamp for records that have none. It is the cluster's time if known, in case this node's clock is wrong.
+    pub fn time(&self) -> Timestamp {
+        let inner = &self.inner;
+        let time = inner.contact.cluster_time(inner.clock.now());
+        time.unwrap_or_else(Clock::wall)
+    }
+
+    /// Returns a clock for the cluster's time (R15), which reads `None` while this node does not know that time. The clock
+    /// does not keep the broker alive.
+    pub fn cluster_clock(&self) -> impl Fn() -> Option<Timestamp> + Send + Sync + use<> {
+        let contact = self.inner.contact.clone();
+        let clock = self.inner.clock;
+        move || contact.cluster_time(clock.now())
+    }
+
+    /// The memory for fetch responses, charged to `tenant`.
+    pub fn fetch_memory(&self, tenant: Tenant) -> FetchBudget {
+        self.inner.fetch_budget.for_tenant(tenant)
+    }
+
+    /// Runs a search of a log, which may read and decompress many batches. Only a few searches run at a time.
+    async fn search_log<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+        &self,
+        search: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, FetchError> {
+        storage_result(self.inner.timestamp_lookups.run(search).await)
+    }
+
+    /// Looks up an offset by position or by timestamp.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    #[boxed]
+    pub async fn list_offset(
+        &self,
+        partition: TopicPartition,
+        position: OffsetPosition,
+        isolation: Isolation,
+        current_epoch: Option<LeaderEpoch>,
+    ) -> Result<ListedOffset, FetchError> {
+        let hosted = self.hosted_replica(&partition)?;
+        let state = hosted.state();
+        state.check_leading(current_epoch)?;
+
+        let record = match position {
+            OffsetPosition::Earliest | OffsetPosition::Latest | OffsetPosition::RecordsEnd => None,
+            OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
+                let reader = hosted.reader.clone();
+                let up_to = state.end_for(isolation);
+                let look_up = move || match position {
+                    OffsetPosition::Timestamp(at) => reader.offset_for_timestamp(at, up_to),
+                    _ => reader.offset_of_max_timestamp(up_to),
+                };
+                // The lookup may have to decompress a batch.
+                self.search_log(look_up).await?
+            }
+        };
+
+        state.listed(position, isolation, record)
+    }
+
+    /// Finds the largest leader epoch in the log that is not above `epoch`, and its end offset (KIP-320). Returns `None`
+    /// if every epoch in the log is newer, or if the leader has not reached `epoch`.
+    ///
+    /// # Errors
+    /// [`FetchError`].
+    pub fn end_of_epoch(
+        &self,
+        partition: &TopicPartition,
+        epoch: LeaderEpoch,
+        current_epoch: Option<LeaderEpoch>,
+    ) -> Result<Option<(LeaderEpoch, Offset)>, FetchError> {
+        let hosted = self.hosted_replica(partition)?;
+        let state = hosted.state();
+        state.end_of_epoch(epoch, current_epoch, &hosted.history.read())
+    }
+
+    /// The leader epoch at which the record at this offset was appended; `None` if this node does not know it.
+    pub fn epoch_at(&self, partition: &TopicPartition, offset: Offset) -> Option<LeaderEpoch> {
+        let hosted = self.inner.hosted.get(partition)?;
+        let state = hosted.state();
+        // The published history lacks the current epoch until it has records.
+        match state.leading? {
+            (epoch, epoch_start) if offset >= epoch_start => Some(epoch),
+            _ => hosted.history.read().epochs.epoch_at(offset),
+        }
+    }
+
+    fn hosted_replica(&self, id: &TopicPartition) -> Result<Arc<HostedReplica>, FetchError> {
+        self.inner.hosted.get(id).ok_or(FetchError::NotLeader)
+    }
+
+    /// The first offset of a partition that this node hosts.
+    pub fn log_start(&self, partition: &TopicPartition) -> Option<Offset> {
+        let hosted = self.inner.hosted.get(partition)?;
+        Some(hosted.state().log_start)
+    }
+
+    /// Whether this node leads the partition, as far as it knows.
+    pub fn leads(&self, partition: &TopicPartition) -> bool {
+        self.inner
+            .hosted
+            .get(partition)
+            .is_some_and(|hosted| hosted.state().leading.is_some())
+    }
+
+    /// The high watermark of a partition that this node leads. `None` until a new leader knows what is
+    /// committed (R10).
+    pub fn high_watermark(&self, partition: &TopicPartition) -> Option<Offset> {
+        let hosted = self.inner.hosted.get(partition)?;
+        hosted.state().latest().ok()
+    }
+
+    /// The consumer groups that this node coordinates.
+    pub fn groups(&self) -> &Groups {
+        &self.inner.groups
+    }
+
+    /// A snapshot of the partitions that this node hosts.
+    pub fn hosted(&self) -> Vec<HostedPartition> {
+        self.inner.hosted.list()
+    }
+
+    /// Bytes of a partition's log on this node's disk; `None` if it is not hosted here.
+    pub fn log_size(&self, partition: &TopicPartition) -> Option<u64> {
+        Some(self.inner.hosted.get(partition)?.reader.size())
+    }
+
+    /// The data directory's path, and the space on its disk if the file system reports it.
+    pub fn log_directory(&self) -> (&Path, Option<Space>) {
+        let directory = &self.inner.directory;
+        (directory.root(), directory.space().measure())
+    }
+
+    /// This broker's traffic counters since it started.
+    pub fn totals(&self) -> Totals {
+        self.inner.totals.get()
+    }
+
+    /// The fill levels of this broker's queues and memory budgets.
+    pub fn queues(&self) -> [Queue; 6] {
+        let inner = &self.inner;
+        let (messages, messages_limit) = inner.mailbox.usage();
+        let [group_requests, commit_bytes] = inner.groups.queues();
+        [
+            group_requests,
+            commit_bytes,
+            Queue {
+                name: "plane_messages",
+                used: messages,
+                limit: messages_limit,
+            },
+            Queue {
+                name: "produce_bytes",
+                used: inner.produce_memory.used(),
+                limit: inner.produce_memory.capacity(),
+            },
+            Queue {
+                name: "fetch_bytes",
+                used: inner.fetch_budget.used(),
+                limit: inner.fetch_budget.limit(),
+            },
+            Queue {
+                name: "tail_cache_bytes",
+                used: inner.tails.used(),
+                limit: inner.tails.limit(),
+            },
+        ]
+    }
+
+    /// The replica loop's runtime, on which the connections of followers are to run (S25). `None` until the logs are
+    /// recovered, and while the loop has been stalled for a second or more, because it could not close the connections.
+    pub fn replica_loop_runtime(&self) -> Option<&Handle> {
+        self.inner.progress.running_replica_loop()
+    }
+
+    /// Serves a follower's stream: passes its messages to the replicas and returns the queue of their
+    /// replies. The stream ends when either side drops its end.
+    pub fn follower_stream(
+        &self,
+        from: NodeId,
+        incoming: impl Stream<Item = ToLeader> + Send + 'static,
+    ) -> MessagesToFollower {
+        let inner = &self.inner;
+        let stream = StreamId(inner.next_stream.fetch_add(1, Ordering::Relaxed));
+        let mailbox = inner.mailbox.clone();
+        let (outgoing, replies) = follower_stream(stream, from, mailbox.clone());
+        mailbox.notify(Mail::FollowerStreamOpened { stream, outgoing });
+
+        let cancel = inner.cancel.child_token();
+        let pump = async move {
+            let mut messages = pin!(incoming);
+            while let Some(message) = messages.next().await {
+                let mail = Mail::FromFollower {
+                    stream,
+                    from,
+                    message,
+                };
+                if !mailbox.send(mail).await {
+                    break;
+                }
+            }
+            mailbox.notify(Mail::FollowerStreamClosed { stream });
+        };
+
+        // The task ends when `incoming` does, or when the broker stops.
+        tokio::spawn(async move { cancel.run_until_cancelled(pump).await });
+        replies
+    }
+}

@@ -1,0 +1,487 @@
+//! Reads from many partitions at once, and waits until any of them has records. A fetch from a single partition uses a
+//! set of one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use quorate_auth::Tenant;
+use quorate_log::{LogSlice, ReadError};
+use quorate_macros::boxed;
+use quorate_net::SharedPermit;
+use quorate_record::{AbortedTransaction, BatchHeader};
+use quorate_replication::{ReadView, Readable};
+use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
+use tokio::time::{Instant, timeout_at};
+
+use super::Broker;
+use crate::calls::{FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, Holder};
+use crate::fetch::budget::{FetchBudget, shrink};
+use crate::fetch::changes::Changes;
+use crate::fetch::{REPAIR_WAIT, read};
+use crate::replicas::hosted::HostedReplica;
+
+/// Bytes that [`FetchSet::find_batch`] reads at a time.
+const SEARCH_BLOCK: usize = 256 << 10;
+/// The maximum number of blocks that one call of [`FetchSet::find_batch`] reads.
+const MAX_SEARCH_BLOCKS: usize = 64;
+
+/// The partitions that one client reads. Reuse the set between fetches, so that only newly added partitions have to be
+/// subscribed to.
+pub struct FetchSet {
+    broker: Broker,
+    holder: Holder,
+    budget: FetchBudget,
+    partitions: BTreeMap<TopicPartition, Reader>,
+    changes: Arc<Changes>,
+    /// The partition at which the last response stopped. The next one starts after it, so that the first partitions do
+    /// not starve the others.
+    last: Option<TopicPartition>,
+}
+
+/// A partition of the set.
+struct Reader {
+    position: FetchPosition,
+    /// `None` if this node does not host the partition.
+    hosted: Option<Arc<HostedReplica>>,
+}
+
+/// The data that the current fetch has read so far.
+#[derive(Default)]
+struct Response {
+    partitions: BTreeMap<TopicPartition, Result<Read, FetchError>>,
+    bytes: usize,
+    memory: Option<SharedPermit>,
+    /// Waiting for more records would not help, because there is an error or a divergence to report, or nothing more fits.
+    is_complete: bool,
+    /// No more records fit, or there is no memory for them.
+    is_full: bool,
+    /// The deadline for waiting on the repair of damaged segments. It applies only while there is nothing to return.
+    repairs_until: Option<Instant>,
+}
+
+struct Read {
+    state: ReadView,
+    pieces: Vec<Bytes>,
+    aborted: Vec<AbortedTransaction>,
+    next: Offset,
+    last_epoch: Option<LeaderEpoch>,
+    diverging: Option<(LeaderEpoch, Offset)>,
+}
+
+impl Broker {
+    /// Creates an empty set. `holder` determines how much memory its reads must reserve.
+    pub fn fetch_set(&self, holder: Holder) -> FetchSet {
+        FetchSet {
+            broker: self.clone(),
+            holder,
+            budget: self.fetch_memory(Tenant::Privileged),
+            partitions: BTreeMap::new(),
+            changes: Arc::default(),
+            last: None,
+        }
+    }
+
+    /// Reads records of one partition below the high watermark, with memory from the share of `tenant`.
+    ///
+    /// # Errors
+    /// [`FetchError`]. The wait for new records ends after `max_wait`.
+    pub async fn fetch(
+        &self,
+        partition: TopicPartition,
+        position: FetchPosition,
+        limits: FetchLimits,
+        holder: Holder,
+        tenant: Tenant,
+    ) -> Result<(Fetched, Option<SharedPermit>), FetchError> {
+        let mut set = self.fetch_set(holder);
+        set.charge_to(tenant);
+        set.replace(BTreeMap::from([(partition, position)]));
+        let mut response = set.read(limits).await;
+        let fetched = response
+            .partitions
+            .remove(&partition)
+            .unwrap_or(Err(FetchError::NotLeader))?;
+        Ok((fetched, response.memory))
+    }
+}
+
+impl FetchSet {
+    /// Sets the tenant whose share of the fetch memory the following reads use. A new set reads for the node itself.
+    pub fn charge_to(&mut self, tenant: Tenant) {
+        self.budget = self.broker.fetch_memory(tenant);
+    }
+
+    /// Replaces the set's partitions and their fetch positions.
+    pub fn replace(&mut self, positions: BTreeMap<TopicPartition, FetchPosition>) {
+        let changes = &self.changes;
+        self.partitions.retain(|id, reader| {
+            let stays = positions.contains_key(id);
+            if !stays && let Some(hosted) = &reader.hosted {
+                hosted.unwatch(changes);
+            }
+            stays
+        });
+
+        for (id, position) in positions {
+            let hosted = self.broker.inner.hosted.get(&id);
+            let previous = self
+                .partitions
+                .get(&id)
+                .and_then(|partition| partition.hosted.as_ref());
+            if previous.map(Arc::as_ptr) != hosted.as_ref().map(Arc::as_ptr) {
+                if let Some(previous) = previous {
+                    previous.unwatch(changes);
+                }
+                if let Some(replica) = &hosted {
+                    replica.watch(changes);
+                }
+            }
+            self.partitions.insert(id, Reader { position, hosted });
+        }
+    }
+
+    /// The position of a partition's next read; `None` if the partition is not in the set.
+    pub fn position(&self, id: &TopicPartition) -> Option<FetchPosition> {
+        self.partitions.get(id).map(|reader| reader.position)
+    }
+
+    /// Sets the offset at which the next read of a partition begins.
+    pub fn seek(&mut self, id: &TopicPartition, offset: Offset) {
+        if let Some(reader) = self.partitions.get_mut(id) {
+            reader.position.offset = offset;
+        }
+    }
+
+    /// A partition's result with its watermarks but no records.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`], also if the partition is not in the set.
+    pub fn without_records(&self, id: &TopicPartition) -> Result<Fetched, FetchError> {
+        let reader = self.partitions.get(id).ok_or(FetchError::NotLeader)?;
+        let state = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?.state();
+        state.check_leading(None)?;
+        Ok(Read::empty(state, reader.position.offset).into_fetched())
+    }
+
+    /// Returns the offset of the first batch in `range` for which `is_wanted` holds. If there is none, returns the offset
+    /// at which the search stopped, which is the end of the range or about 16 MiB into it.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`] if this node does not host the partition, or [`FetchError::Storage`].
+    pub async fn find_batch(
+        &self,
+        id: &TopicPartition,
+        range: Range<Offset>,
+        is_wanted: impl Fn(&BatchHeader) -> bool + Send + 'static,
+    ) -> Result<Offset, FetchError> {
+        if range.is_empty() {
+            return Ok(range.start);
+        }
+
+        let reader = self.broker.hosted_replica(id)?.reader.clone();
+        let search = move || -> Result<Offset, ReadError> {
+            let mut next = range.start;
+            for _ in 0..MAX_SEARCH_BLOCKS {
+                let slice = reader.read(next, range.end, SEARCH_BLOCK)?;
+                if let Some(header) = BatchHeader::read_all(&slice.bytes).find(&is_wanted) {
+                    return Ok(header.base_offset.max(next));
+                }
+                next = next.max(slice.to);
+                if next >= range.end {
+                    break;
+                }
+            }
+            Ok(next)
+        };
+
+        self.broker.search_log(search).await
+    }
+
+    /// Reads from all partitions of the set, and waits for records within the limits. Does not wait if any partition has an
+    /// error. The response contains at least one batch if any is available, however small the limits are.
+    #[boxed]
+    pub async fn read(&mut self, limits: FetchLimits) -> FetchedSet {
+        let deadline = Instant::now() + limits.max_wait;
+        let mut response = Response {
+            repairs_until: Some(Instant::now() + REPAIR_WAIT),
+            ..Response::default()
+        };
+
+        // The positions are new, so any partition may have records to read.
+        let mut candidates: BTreeSet<TopicPartition> = self.partitions.keys().copied().collect();
+        self.changes.take();
+        loop {
+            self.read_candidates(&candidates, &limits, &mut response)
+                .await;
+            let has_enough = response.bytes >= limits.min_bytes.min(limits.max_bytes);
+            if has_enough || response.is_complete || Instant::now() >= deadline {
+                break;
+            }
+            if timeout_at(deadline, self.changes.wait()).await.is_err() {
+                break;
+            }
+            candidates = self.changes.take();
+        }
+        self.finish(response)
+    }
+
+    /// Reads from the partitions that may have new records, starting after the one at which the last response stopped.
+    async fn read_candidates(
+        &mut self,
+        candidates: &BTreeSet<TopicPartition>,
+        limits: &FetchLimits,
+        response: &mut Response,
+    ) {
+        let start = self.last.map_or(Unbounded, Excluded);
+        let wraparound = self
+            .last
+            .map(|last| candidates.range(..=last))
+            .into_iter()
+            .flatten();
+
+        for id in candidates.range((start, Unbounded)).chain(wraparound) {
+            let Some(reader) = self.partitions.get(id) else {
+                continue;
+            };
+
+            let bytes_before = response.bytes;
+            if let Err(error) = self.read_partition(id, reader, limits, response).await {
+                response.is_full |= error == FetchError::Throttled;
+                response.partitions.insert(*id, Err(error));
+                response.is_complete = true;
+            }
+
+            if response.bytes > bytes_before {
+                self.last = Some(*id);
+            }
+            response.is_full |= response.bytes > 0 && response.bytes >= limits.max_bytes;
+            if response.is_full {
+                response.is_complete = true;
+                return;
+            }
+        }
+    }
+
+    /// Continues reading one partition, and adds to what the response already has for it.
+    async fn read_partition(
+        &self,
+        id: &TopicPartition,
+        reader: &Reader,
+        limits: &FetchLimits,
+        response: &mut Response,
+    ) -> Result<(), FetchError> {
+        let position = &reader.position;
+        let hosted = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?;
+        let state = hosted.state();
+        let readable = state.readable(position, || hosted.history.read())?;
+
+        let entry = response.partitions.remove(id).and_then(Result::ok);
+        let mut partition_read = entry.unwrap_or(Read::empty(state, position.offset));
+        partition_read.state = state;
+        let up_to = match readable {
+            Readable::UpTo(end) => {
+                assert!(
+                    end <= state.end_for(position.isolation),
+                    "a consumer of {id} would read uncommitted records"
+                );
+                end
+            }
+            Readable::Diverging(epoch, end) => {
+                partition_read.diverging = partition_read.pieces.is_empty().then_some((epoch, end));
+                response.is_complete = true;
+                position.offset
+            }
+        };
+
+        if partition_read.next < up_to {
+            let size = partition_read.pieces.iter().map(Bytes::len).sum::<usize>();
+            let partition_room = position.max_bytes.saturating_sub(size);
+            let response_room = limits.max_bytes - response.bytes;
+            let max_bytes = partition_room.min(response_room);
+            let range = partition_read.next..up_to;
+            let rewrites = hosted.reader.rewrites();
+            let mut slice = self
+                .read_records(hosted, *id, range, max_bytes, response)
+                .await?;
+
+            if position.isolation == Isolation::Committed
+                && state.has_markers
+                && !slice.bytes.is_empty()
+            {
+                let aborted = hosted.reader.aborted(slice.from..slice.to);
+                // A truncation or compaction since the read may have removed markers, and aborted records would then look
+                // committed. Discard what was read in that case (TX-6).
+                if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites {
+                    slice.bytes = Bytes::new();
+                    slice.to = partition_read.next;
+                } else {
+                    partition_read.aborted.extend(aborted);
+                    // Some clients rely on this order.
+                    partition_read
+                        .aborted
+                        .sort_by_key(|transaction| transaction.first_offset);
+                }
+                response.is_complete |= !partition_read.aborted.is_empty();
+            }
+
+            // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
+            // the next one did not fit, and waiting would not help.
+            response.is_complete |= slice.to < state.end_for(position.isolation);
+            // If only the partition's own limit was reached, there is still room for other partitions.
+            response.is_full |= slice.to == partition_read.next && response_room <= partition_room;
+            if slice.to > partition_read.next {
+                partition_read.next = slice.to;
+                let last = Offset::new(slice.to.get() - 1);
+                let epoch = || hosted.history.read().epochs.epoch_at(last);
+                partition_read.last_epoch = slice.bytes.is_empty().then(epoch).flatten();
+            }
+
+            if !slice.bytes.is_empty() {
+                partition_read.pieces.push(slice.bytes);
+            }
+        }
+        response.partitions.insert(*id, Ok(partition_read));
+        Ok(())
+    }
+
+    /// Reads up to `max_bytes` and reserves memory for them. The first read of a response returns at least one batch, and
+    /// later reads return only what fits.
+    async fn read_records(
+        &self,
+        hosted: &Arc<HostedReplica>,
+        id: TopicPartition,
+        range: Range<Offset>,
+        max_bytes: usize,
+        response: &mut Response,
+    ) -> Result<LogSlice, FetchError> {
+        let inner = &self.broker.inner;
+        let budget = &self.budget;
+        let until = if response.bytes == 0 {
+            response.repairs_until
+        } else {
+            None
+        };
+        let read = |limit| {
+            read(
+                hosted,
+                &inner.fetch_metrics,
+                &inner.mailbox,
+                id,
+                range.clone(),
+                limit,
+                until,
+            )
+        };
+
+        if response.bytes > 0 {
+            let granted_bytes = budget.grow(&mut response.memory, max_bytes);
+            let records = if granted_bytes > 0 {
+                Some(read(granted_bytes).await?)
+            } else {
+                None
+            };
+            let empty = LogSlice {
+                from: range.start,
+                to: range.start,
+                bytes: Bytes::new(),
+            };
+            let slice = records
+                .filter(|slice| slice.bytes.len() <= granted_bytes)
+                .unwrap_or(empty);
+            response.bytes += slice.bytes.len();
+            shrink(&mut response.memory, response.bytes);
+            return Ok(slice);
+        }
+
+        let (granted_bytes, mut permit) = budget.reserve(max_bytes, self.holder).await?;
+        let mut slice = read(granted_bytes).await?;
+        let size = slice.bytes.len();
+        if size > granted_bytes && self.holder != Holder::ReservedStream {
+            // The first batch is larger than the granted memory. If more is not available right away, drop the batch while
+            // waiting, and read it again.
+            drop(permit.take());
+            permit = budget.try_reserve_exact(size);
+            if permit.is_none() {
+                drop(slice);
+                permit = budget.reserve_exact(size, self.holder).await?;
+                slice = read(size).await?;
+            }
+        }
+
+        response.bytes = slice.bytes.len();
+        shrink(&mut permit, response.bytes);
+        response.memory = permit;
+        Ok(slice)
+    }
+
+    /// Collects the results of all partitions, including those without records.
+    fn finish(&self, mut response: Response) -> FetchedSet {
+        let is_silent = || self.broker.silence() > self.broker.inner.session_timeout;
+        let is_cut_off = response.bytes == 0 && !response.is_complete && is_silent();
+        let result = |id: &TopicPartition| {
+            let fetched = match response.partitions.remove(id) {
+                Some(Err(error)) => Err(error),
+                // There may be a new leader with more records (R6).
+                _ if is_cut_off => Err(FetchError::ControllerSilent),
+                Some(Ok(read)) => Ok(read.into_fetched()),
+                None => self.without_records(id),
+            };
+            (*id, fetched)
+        };
+
+        let partitions = self.partitions.keys().map(result).collect();
+        let memory = response.memory;
+        FetchedSet { partitions, memory }
+    }
+}
+
+impl Drop for FetchSet {
+    fn drop(&mut self) {
+        let partitions = self.partitions.values();
+        for hosted in partitions.filter_map(|partition| partition.hosted.as_ref()) {
+            hosted.unwatch(&self.changes);
+        }
+    }
+}
+
+impl Read {
+    fn empty(state: ReadView, next: Offset) -> Self {
+        Self {
+            state,
+            pieces: Vec::new(),
+            aborted: Vec::new(),
+            next,
+            last_epoch: None,
+            diverging: None,
+        }
+    }
+
+    fn into_fetched(mut self) -> Fetched {
+        let bytes = match self.pieces.len() {
+            0 | 1 => self.pieces.pop().unwrap_or_default(),
+            _ => {
+                let size = self.pieces.iter().map(Bytes::len).sum();
+                let mut buffer = BytesMut::with_capacity(size);
+                self.pieces
+                    .iter()
+                    .for_each(|piece| buffer.extend_from_slice(piece));
+                buffer.freeze()
+            }
+        };
+
+        Fetched {
+            bytes,
+            next: self.next,
+            last_epoch: self.last_epoch,
+            high_watermark: self.state.high_watermark,
+            last_stable: self.state.last_stable,
+            aborted: self.state.has_markers.then_some(self.aborted),
+            log_start: self.state.log_start,
+            leader_epoch: self.state.leader_epoch,
+            diverging: self.diverging,
+        }
+    }
+}

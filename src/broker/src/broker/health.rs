@@ -1,0 +1,265 @@
+//! Readiness, failure detection and shutdown.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use quorate_macros::boxed;
+use quorate_net::aligned_interval;
+use quorate_replication::ProduceError;
+use quorate_types::BrokerEpoch;
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Broker;
+use crate::progress::Stall;
+use crate::quorum::lifecycle::{ShutdownOutcome, is_active};
+use crate::replicas::mailbox::Mail;
+
+/// How often the broker's threads and tasks are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest interval between checks of whether a waiting request must give up.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// Closing the logs is abandoned after this long without progress. A single sync of all logs can take seconds.
+const LOG_CLOSE_MAX: Duration = Duration::from_secs(3);
+/// Extra time for closing the logs after the shutdown timeout, which may have been used up waiting for other nodes.
+const EXTRA_CLOSE_TIME: Duration = Duration::from_secs(5);
+
+impl Broker {
+    /// Checks that this node can serve clients: it is registered and unfenced, it is not stalled, the controller responds
+    /// to its heartbeats, and it sees no outage of the quorum.
+    ///
+    /// # Errors
+    /// The reason why it cannot.
+    pub fn ready(&self) -> Result<(), String> {
+        let quorum = &self.inner.quorum;
+        if let Some(conflict) = quorum.second_cluster() {
+            return Err(conflict.describe());
+        }
+
+        match (self.has_session(), quorum.outage()) {
+            (session, None) => session,
+            (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
+            (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
+        }
+    }
+
+    fn has_session(&self) -> Result<(), String> {
+        let inner = &self.inner;
+        if let Some(stall) = self.stall() {
+            return Err(stall.to_string());
+        }
+
+        let image = inner.quorum.image();
+        let epoch = *inner.epoch.borrow();
+        if epoch.is_none() {
+            return Err(if inner.progress.is_recovering() {
+                inner.progress.recovery()
+            } else {
+                "not registered with the cluster yet".to_owned()
+            });
+        }
+
+        if !is_active(image.broker(inner.node), inner.incarnation, epoch) {
+            let why = inner
+                .stays_fenced
+                .borrow()
+                .clone()
+                .map(|why| format!(": {why}"))
+                .unwrap_or_default();
+            return Err(format!(
+                "fenced: the controller has not admitted this node{why}"
+            ));
+        }
+
+        let silence = self.silence();
+        if silence > inner.session_timeout {
+            return Err(format!(
+                "no response from the controller for {} ms",
+                silence.as_millis()
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits up to 500 ms for the image to show new leaders for the partitions of a broker that has just failed. Clients
+    /// refresh their metadata at that moment, and some would wait a whole second before they ask again.
+    #[boxed]
+    pub async fn wait_for_new_leaders(&self) {
+        let inner = &self.inner;
+        inner.lost_leaders.wait_for_decision(&inner.quorum).await;
+    }
+
+    /// Whether this process is registered as a broker. It appends nothing until then.
+    fn is_registered(&self) -> bool {
+        self.inner.epoch.borrow().is_some()
+    }
+
+    /// Waits until this process is registered as a broker.
+    #[boxed]
+    pub async fn registered(&self) {
+        let mut epoch = self.inner.epoch.clone();
+        if epoch.wait_for(Option::is_some).await.is_err() {
+            // The broker stopped without registering.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Whether this process is registered as a broker. If the quorum has a leader, a registration may be
+    /// in flight, so this waits up to `max_wait` for it.
+    #[boxed]
+    pub async fn wait_registered(&self, max_wait: Duration) -> bool {
+        let mut epoch = self.inner.epoch.clone();
+        if self.inner.quorum.leadership().borrow().leader.is_some() {
+            let _late = timeout(max_wait, epoch.wait_for(Option::is_some)).await;
+        }
+        self.is_registered()
+    }
+
+    /// Waits for `work`, which depends on the replica loop, but gives up early if this node may have been replaced.
+    ///
+    /// # Errors
+    /// [`ProduceError::LeadershipLost`] if the replica loop is blocked, or if both the controller's silence and `work`
+    /// have lasted a session timeout. [`ProduceError::TimedOut`] at `until`.
+    pub(crate) async fn unless_blocked<T>(
+        &self,
+        until: Instant,
+        work: impl Future<Output = T>,
+    ) -> Result<T, ProduceError> {
+        let mut work = pin!(work);
+        let session = self.inner.session_timeout;
+        let grace_until = Instant::now() + session;
+        loop {
+            let is_cut_off = || self.silence() > session && Instant::now() >= grace_until;
+            // Thousands of requests may be waiting, so sleep until the earliest time at which one could have to give up.
+            let stalls_in = session.saturating_sub(self.inner.progress.stall().duration);
+            let grace = grace_until.saturating_duration_since(Instant::now());
+            let cut_off_in = session.saturating_sub(self.silence()).max(grace);
+            let ends_in = until.saturating_duration_since(Instant::now());
+            let pause = stalls_in
+                .min(cut_off_in)
+                .min(ends_in)
+                .clamp(CHECK_INTERVAL, CHECK_INTERVAL_MAX);
+
+            match timeout(pause, &mut work).await {
+                Ok(result) => return Ok(result),
+                Err(_) if self.stall().is_some() || is_cut_off() => {
+                    return Err(ProduceError::LeadershipLost);
+                }
+                Err(_) if Instant::now() >= until => return Err(ProduceError::TimedOut),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The current stall, if it has lasted longer than a session timeout.
+    fn stall(&self) -> Option<Stall> {
+        let stall = self.inner.progress.stall();
+        (stall.duration > self.inner.session_timeout).then_some(stall)
+    }
+
+    /// Asks the controller to move all leader roles to other nodes, and waits until it has. Returns immediately if the
+    /// broker never registered, and gives up early if no controller has responded for a session timeout.
+    #[boxed]
+    pub async fn controlled_shutdown(&self, within: Duration) -> ShutdownOutcome {
+        let inner = &self.inner;
+        if !self.is_registered() {
+            return ShutdownOutcome::Released;
+        }
+        inner.wants_shutdown.send_replace(true);
+
+        let mut may_stop = inner.may_stop.clone();
+        let release = may_stop.wait_for(|may_stop| *may_stop);
+        let no_controller = async {
+            let mut check = aligned_interval(CHECK_INTERVAL);
+            while self.silence() <= inner.session_timeout {
+                check.tick().await;
+            }
+        };
+        tokio::select! {
+            Ok(_) = release => ShutdownOutcome::Released,
+            () = no_controller => ShutdownOutcome::NoController,
+            () = sleep(within) => ShutdownOutcome::TimedOut,
+        }
+    }
+
+    /// Flushes and closes every log and ends every task. Returns the broker epoch for the clean shutdown marker, or `None`
+    /// if the marker must not be written.
+    ///
+    /// # Errors
+    /// The reason why some logs were still open after `max_wait`, plus up to 5 s if the disk is making progress.
+    #[boxed]
+    pub async fn stop(&self, max_wait: Duration) -> Result<Option<BrokerEpoch>, String> {
+        let inner = &self.inner;
+        let (sender, receiver) = oneshot::channel();
+        inner.mailbox.notify(Mail::Stop(sender));
+
+        let give_up = async {
+            sleep(max_wait).await;
+            if !self.is_registered() {
+                // Recovery of the logs may still be running. Nothing was appended to them.
+                return Ok(None);
+            }
+            let deadline = Instant::now() + EXTRA_CLOSE_TIME;
+            while Instant::now() < deadline {
+                let stall = inner.progress.stall();
+                if stall.duration > LOG_CLOSE_MAX {
+                    return Err(stall.to_string());
+                }
+                sleep(CHECK_INTERVAL).await;
+            }
+            Err("closing all logs took longer than `shutdown-timeout`".to_owned())
+        };
+
+        let logs_closed = tokio::select! {
+            logs_closed = receiver => logs_closed.unwrap_or(false),
+            result = give_up => {
+                inner.cancel.cancel();
+                return result;
+            }
+        };
+
+        self.inner.cancel.cancel();
+        let tasks = std::mem::take(&mut *self.inner.tasks.lock());
+        for task in tasks {
+            let _cancelled = task.await;
+        }
+
+        let handle = self.inner.replica_loop.lock().take();
+        let thread_ended = match handle {
+            Some(replica_loop) => {
+                tokio::task::spawn_blocking(move || replica_loop.join().is_ok()).await
+            }
+            None => Ok(false),
+        };
+
+        let epoch = *self.inner.epoch.borrow();
+        let is_clean = logs_closed && thread_ended.unwrap_or(false);
+        Ok(if is_clean { epoch } else { None })
+    }
+
+    /// Waits until log recovery, the replica loop or a background task fails, and returns the reason.
+    #[boxed]
+    pub async fn wait_for_failure(&self) -> String {
+        let mut check = aligned_interval(CHECK_INTERVAL);
+        loop {
+            check.tick().await;
+            if let Some(failure) = self.inner.failure.borrow().clone() {
+                return failure;
+            }
+
+            let replica_loop = self.inner.replica_loop.lock();
+            if replica_loop
+                .as_ref()
+                .is_some_and(|thread| thread.is_finished())
+            {
+                return "the thread that owns the logs has ended unexpectedly".to_owned();
+            }
+
+            let tasks = self.inner.tasks.lock();
+            if !self.inner.cancel.is_cancelled() && tasks.iter().any(JoinHandle::is_finished) {
+                return "a background task has ended unexpectedly".to_owned();
+            }
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Assembles a broker and starts its threads and tasks.
+
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::{io, thread};
+
+use parking_lot::Mutex;
+use quorate_log::{DataDirectory, TailBudget};
+use quorate_metadata::{DamagedReplica, RegisterBroker};
+use quorate_net::{SharedLimit, WorkQueue};
+use quorate_quorum::QuorumHandle;
+use quorate_types::BrokerEpoch;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, info_span};
+
+use super::{Broker, BrokerConfig, BrokerInner};
+use crate::clock::{Clock, ControllerContact};
+use crate::disk::pressure::DiskPressure;
+use crate::disk::reports::watch_space;
+use crate::disk::scrubber::Scrubber;
+use crate::error::BrokerError;
+use crate::fetch::budget::FetchBudget;
+use crate::groups::Groups;
+use crate::metrics::{FetchMetrics, memory_wait};
+use crate::progress::Progress;
+use crate::quorum::lifecycle::Lifecycle;
+use crate::quorum::transaction_changes::TransactionChanges;
+use crate::replicas::hosted::HostedReplicas;
+use crate::replicas::mailbox::{Inbox, Mail, Mailbox, mailbox};
+use crate::replicas::replica_loop::{ReplicaLoop, ReplicaLoopParts};
+use crate::streams::leader_links::LeaderLinks;
+use crate::totals::TotalCounters;
+use crate::transport::{ControllerLink, ReplicationTransport};
+
+/// The maximum number of batches that are recompressed concurrently.
+const MAX_RECOMPRESSIONS: usize = 4;
+/// The maximum number of concurrent timestamp lookups, each of which may decompress a batch.
+const MAX_TIMESTAMP_LOOKUPS: usize = 4;
+
+impl Broker {
+    /// Starts recovering the logs and returns at once, so that Raft and the rest of the node can run
+    /// meanwhile. When the logs are recovered, the broker registers with the quorum and serves its
+    /// partitions. The internal listener must be open already. [`Self::wait_for_failure`] reports later
+    /// failures.
+    ///
+    /// # Errors
+    /// [`BrokerError`] if the operating system refuses a thread.
+    pub fn start(
+        config: BrokerConfig,
+        directory: Arc<DataDirectory>,
+        quorum: QuorumHandle,
+        transport: Arc<dyn ReplicationTransport>,
+        link: Arc<dyn ControllerLink>,
+    ) -> Result<Self, BrokerError> {
+        let (mailbox, inbox) = mailbox();
+        let clock = Clock::since(quorum.started());
+        let contact = ControllerContact::default();
+        let progress = Progress::new(clock, quorum.clone(), config.timing.replica_lag_time_max);
+        let hosted = HostedReplicas::default();
+        let cancel = CancellationToken::new();
+        let tails = TailBudget::new(config.tail_cache_bytes);
+        let runtime = Handle::current();
+        let links = LeaderLinks::new(transport, mailbox.clone(), cancel.clone());
+        let lost_leaders = links.lost.clone();
+        let totals = Arc::<TotalCounters>::default();
+        let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
+
+        let parts = ReplicaLoopParts {
+            transaction_changes: Arc::clone(&transaction_changes),
+            totals: Arc::clone(&totals),
+            me: config.node,
+            timing: config.timing,
+            directory: Arc::clone(&directory),
+            hosted: hosted.clone(),
+            tails: Arc::clone(&tails),
+            links,
+            quorum: quorum.clone(),
+            runtime,
+            mailbox: mailbox.clone(),
+            clock,
+            contact: contact.clone(),
+            progress: progress.clone(),
+        };
+        let (replica_loop, recovery) = start_replica_loop(parts, inbox)?;
+
+        let (failure_sender, failure) = watch::channel(None);
+        let (epoch, epoch_receiver) = watch::channel(None);
+        let (wants_shutdown, shutdown_receiver) = watch::channel(false);
+        let (may_stop, may_stop_receiver) = watch::channel(false);
+        let (stays_fenced, fenced_receiver) = watch::channel(None);
+        let lifecycle = Lifecycle {
+            registration: registration(&config, &directory),
+            directory: Arc::clone(&directory),
+            link,
+            quorum: quorum.clone(),
+            hosted: hosted.clone(),
+            clock,
+            contact: contact.clone(),
+            progress: progress.clone(),
+            cancel: cancel.clone(),
+            epoch,
+            wants_shutdown: shutdown_receiver,
+            may_stop,
+            stays_fenced,
+            config: config.lifecycle.clone(),
+        };
+
+        let scrubber = Scrubber {
+            config: config.scrub,
+            hosted: hosted.clone(),
+            directory: Arc::clone(&directory),
+            mailbox: mailbox.clone(),
+            cancel: cancel.clone(),
+        };
+
+        let run_lifecycle = async move {
+            match recovery.await {
+                Ok(Ok(damaged)) => {
+                    tokio::join!(lifecycle.run(damaged), scrubber.run());
+                }
+                Ok(Err(error)) => {
+                    failure_sender.send_replace(Some(error.to_string()));
+                }
+                Err(_panicked) => {
+                    let why = "the thread that recovers the logs panicked";
+                    failure_sender.send_replace(Some(why.to_owned()));
+                }
+            }
+        };
+
+        let (groups, runner, inbox) =
+            Groups::new(quorum.clone(), clock, contact.clone(), config.groups);
+        let run_groups = runner.run(inbox, cancel.clone());
+        let stalls = progress
+            .clone()
+            .log_stalls(config.lifecycle.session_timeout);
+        let metadata = follow_metadata(
+            quorum.clone(),
+            epoch_receiver.clone(),
+            mailbox.clone(),
+            cancel.clone(),
+        );
+        let disk_pressure = Arc::<DiskPressure>::default();
+        let watch = watch_space(
+            quorum.clone(),
+            config.node,
+            Arc::clone(&directory),
+            Arc::clone(&disk_pressure),
+        );
+        let tasks = vec![
+            spawn_until_cancelled(cancel.clone(), watch),
+            spawn_until_cancelled(cancel.clone(), stalls),
+            tokio::spawn(run_groups.instrument(info_span!("groups"))),
+            tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
+            tokio::spawn(metadata.instrument(info_span!("metadata"))),
+        ];
+
+        Ok(Self {
+            inner: Arc::new(BrokerInner {
+                incarnation: directory.incarnation(),
+                node: config.node,
+                session_timeout: config.lifecycle.session_timeout,
+                hosted,
+                directory,
+                lost_leaders,
+                mailbox,
+                quorum,
+                clock,
+                contact,
+                without_lease: Mutex::default(),
+                progress,
+                produce_memory: SharedLimit::new(config.produce_bytes),
+                produce_waiting: SharedLimit::new(config.produce_bytes),
+                memory_wait: memory_wait(),
+                fetch_metrics: FetchMetrics::new(Arc::clone(&totals)),
+                totals,
+                tails,
+                fetch_budget: FetchBudget::new(config.fetch_bytes),
+                groups,
+                transaction_changes,
+                timestamp_lookups: WorkQueue::new(MAX_TIMESTAMP_LOOKUPS),
+                recompressions: WorkQueue::new(MAX_RECOMPRESSIONS),
+                disk_pressure,
+                next_stream: AtomicU64::new(1),
+                epoch: epoch_receiver,
+                wants_shutdown,
+                may_stop: may_stop_receiver,
+                stays_fenced: fenced_receiver,
+                failure,
+                cancel,
+                replica_loop: Mutex::new(Some(replica_loop)),
+                tasks: Mutex::new(tasks),
+            }),
+        })
+    }
+}
+
+fn spawn_until_cancelled(
+    cancel: CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(async move {
+        cancel.run_until_cancelled(task).await;
+    })
+}
+
+/// Delivers the damaged replicas once the logs are recovered.
+type Recovery = oneshot::Receiver<Result<Vec<DamagedReplica>, BrokerError>>;
+
+/// Starts the thread that recovers the logs and then runs the replica loop.
+fn start_replica_loop(
+    parts: ReplicaLoopParts,
+    inbox: Inbox,
+) -> io::Result<(thread::JoinHandle<()>, Recovery)> {
+    let progress = parts.progress.clone();
+    let (sender, recovery) = oneshot::channel();
+    let run = move || {
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(BrokerError::from);
+        match runtime.and_then(|runtime| Ok((runtime, ReplicaLoop::recover(parts)?))) {
+            Ok((runtime, (replica_loop, damaged))) => {
+                progress.set_replica_loop_runtime(runtime.handle().clone());
+                let _gone = sender.send(Ok(damaged));
+                // Run the loop as a task, because waking the future of `block_on` costs a system call even on this thread.
+                let result = runtime.block_on(runtime.spawn(replica_loop.run(inbox)));
+                // Do not wait for blocking tasks: a DNS lookup may still be running.
+                runtime.shutdown_background();
+                if let Err(error) = result {
+                    resume_unwind(error.into_panic());
+                }
+            }
+            Err(error) => {
+                let _gone = sender.send(Err(error));
+            }
+        }
+    };
+
+    let builder = thread::Builder::new().name("quorate-plane".to_owned());
+    Ok((builder.spawn(run)?, recovery))
+}
+
+/// The registration of this process. The damaged replicas are added when the logs are recovered.
+fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBroker {
+    let id = directory.directory_id();
+    let incarnation = directory.incarnation();
+    RegisterBroker {
+        boot: directory.boot_id(),
+        clean_epoch: directory.clean_epoch(),
+        seen: directory.seen(),
+        was_older_copy: directory.was_older_copy(),
+        internal: config.internal.clone(),
+        rack: config.rack.clone(),
+        min_level: quorate_metadata::MIN_LEVEL,
+        max_level: quorate_metadata::MAX_LEVEL,
+        listeners: config.listeners.clone(),
+        ..RegisterBroker::new(config.node, id, incarnation, config.client.clone())
+    }
+}
+
+/// Sends the replica loop each new metadata image, and this broker's epoch once it is registered. Images may be skipped
+/// under load; the loop misses nothing, because it compares each image with the last one that it received.
+async fn follow_metadata(
+    quorum: QuorumHandle,
+    mut epoch: watch::Receiver<Option<BrokerEpoch>>,
+    mailbox: Mailbox,
+    cancel: CancellationToken,
+) {
+    let mut images = quorum.images();
+    let follow = async {
+        let mut is_registered = false;
+        loop {
+            let image = images.borrow_and_update().clone();
+            if !mailbox.send(Mail::Image(image)).await {
+                return;
+            }
+
+            tokio::select! {
+                changed = images.changed() => if changed.is_err() { return },
+                changed = epoch.changed(), if !is_registered => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let current = *epoch.borrow_and_update();
+                    if let Some(broker_epoch) = current {
+                        is_registered = true;
+                        if !mailbox.send(Mail::Registered(broker_epoch)).await {
+                            return;
+                        }
+                    }
+                }
+            }
+        }
+    };
+    cancel.run_until_cancelled(follow).await;
+}

@@ -1,0 +1,68 @@
+//! The broker's API for changing and inspecting transactions.
+
+use std::cmp::Reverse;
+
+use quorate_macros::boxed;
+use quorate_metadata::{Tenant, TransactionChange, TransactionResult};
+use quorate_record::ProducerState;
+use quorate_types::TopicPartition;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::Broker;
+use crate::calls::{FetchError, PartitionTransaction};
+use crate::replicas::mailbox::{Inspection, Mail};
+
+/// The maximum number of open transactions that a node lists.
+const MAX_LISTED: usize = 10_000;
+
+impl Broker {
+    /// Proposes a change to a transaction. When a result is returned, this node's image reflects it. Returns `None` if the
+    /// quorum has not decided within 10 s, in which case the change may still be applied.
+    #[boxed]
+    pub async fn change_transaction(
+        &self,
+        change: TransactionChange,
+        tenant: &Tenant,
+    ) -> Option<TransactionResult> {
+        self.inner.transaction_changes.propose(change, tenant).await
+    }
+
+    /// Sends a query to the replica loop. Returns `None` if the loop is blocked or has stopped.
+    async fn inspect<T>(
+        &self,
+        build: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
+    ) -> Option<T> {
+        let (answer, receiver) = oneshot::channel();
+        let inspection = build(answer);
+        let request = async {
+            self.inner.mailbox.send(Mail::Inspect(inspection)).await;
+            receiver.await.ok()?
+        };
+        timeout(self.inner.session_timeout, request).await.ok()?
+    }
+
+    /// The open transactions of the partitions that this node leads, oldest first and at most 10,000. Returns `None` if the
+    /// broker is blocked or has stopped.
+    #[boxed]
+    pub async fn open_transactions(&self) -> Option<Vec<PartitionTransaction>> {
+        let mut transactions = self.inspect(Inspection::OpenTransactions).await?;
+        transactions.sort_by_key(|transaction| Reverse(transaction.age));
+        transactions.truncate(MAX_LISTED);
+        Some(transactions)
+    }
+
+    /// The idempotent and transactional producers of a partition that this node leads.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`].
+    #[boxed]
+    pub async fn producers(
+        &self,
+        partition: TopicPartition,
+    ) -> Result<Vec<ProducerState>, FetchError> {
+        self.inspect(|answer| Inspection::Producers(partition, answer))
+            .await
+            .ok_or(FetchError::NotLeader)
+    }
+}

@@ -1,0 +1,271 @@
+//! Runs the replica loop's disk work on other threads, so that the loop never waits for a disk (S1). This includes reads
+//! for followers, creating and deleting logs, compaction, repairs, and replica steps that sync files.
+
+use std::future::ready;
+use std::io;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use metrics::counter;
+use quorate_log::{CompactionTicket, LogError, OffsetMap, RepairTicket};
+use quorate_replication::{Context, Event, NoStreams, ReadTicket};
+use quorate_types::{NodeId, TopicPartition};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use crate::Disk;
+use crate::clock::{Clock, ControllerContact};
+use crate::disk::compaction_turns::{CompactionOwner, CompactionTurns};
+use crate::disk::repairs::Repairer;
+use crate::replicas::mailbox::{DiskWorkDone, Mail, Mailbox};
+use crate::replicas::slot::{ReturnedReplica, Slot};
+use crate::streams::follower_queue::ReadShare;
+
+/// Threads for work that changes logs.
+const WRITERS: usize = 8;
+
+/// Threads that read for followers.
+const READERS: usize = 4;
+
+/// The maximum number of concurrent compaction passes, each for a different owner.
+const COMPACTORS: usize = 4;
+
+/// The number of keys that one compaction pass can track, at about 20 bytes each.
+const COMPACTED_KEYS: usize = 1_800_000;
+
+/// After each block, compaction pauses for this multiple of the time that the block took. It therefore uses at most a
+/// fifth of the disk and of a CPU, and less if the disk is busy. A fixed rate made the slowest writes 1.6 times slower.
+const PAUSE_FACTOR: u32 = 4;
+
+/// A pass also pauses after its last block if that block took longer than this.
+const SLOW_BLOCK: Duration = Duration::from_secs(1);
+
+/// How often a pause is interrupted to check whether the node is stopping.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The `nice` value of compaction threads, which gives them about a quarter of a busy CPU.
+const NICE: i32 = 5;
+
+/// How long each of `passes` concurrent passes pauses after `work`, so that together they use no more than one would.
+fn pause_time(work: Duration, passes: usize) -> Duration {
+    work * ((PAUSE_FACTOR + 1) * passes as u32).saturating_sub(1)
+}
+
+/// Sleeps for `time`, or until the node stops.
+fn pause(mut time: Duration, has_stopped: &AtomicBool) {
+    while !time.is_zero() && !has_stopped.load(Ordering::Acquire) {
+        let interval = time.min(STOP_CHECK_INTERVAL);
+        thread::sleep(interval);
+        time -= interval;
+    }
+}
+
+/// Runs long work on a low-priority thread, so that requests get the CPU first.
+///
+/// # Errors
+/// The operating system's error if the thread cannot be started.
+fn with_low_priority<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let run = || {
+        // On Linux, this affects only the calling thread.
+        let _unchanged = rustix::process::nice(NICE);
+        work()
+    };
+    thread::scope(|threads| {
+        let thread = thread::Builder::new().name("quorate-compact".to_owned());
+        let result = thread.spawn_scoped(threads, run)?.join();
+        Ok(result.unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+/// Runs disk work on blocking threads, with a concurrency limit for each kind of work.
+pub(crate) struct DiskWork {
+    runtime: Handle,
+    mailbox: Mailbox,
+    writers: Arc<Semaphore>,
+    readers: Arc<Semaphore>,
+    compactors: Arc<Semaphore>,
+    compaction_turns: CompactionTurns,
+    /// One segment is repaired at a time.
+    repairs: Arc<Semaphore>,
+    repairer: Repairer,
+    has_stopped: Arc<AtomicBool>,
+    /// The number of unfinished jobs that change logs.
+    pub(crate) writes: usize,
+    /// The number of those jobs that are replica steps.
+    pub(crate) steps: usize,
+}
+
+impl DiskWork {
+    pub(crate) fn new(mailbox: Mailbox, repairer: Repairer) -> Self {
+        Self {
+            runtime: repairer.runtime.clone(),
+            mailbox,
+            writers: Arc::new(Semaphore::new(WRITERS)),
+            readers: Arc::new(Semaphore::new(READERS)),
+            compactors: Arc::new(Semaphore::new(COMPACTORS)),
+            compaction_turns: CompactionTurns::default(),
+            repairs: Arc::new(Semaphore::new(1)),
+            repairer,
+            has_stopped: Arc::default(),
+            writes: 0,
+            steps: 0,
+        }
+    }
+
+    /// Runs `work` once `ready` has completed and a thread is free, then sends its result to the replica loop.
+    fn run<T: Send + 'static>(
+        &self,
+        limit: &Arc<Semaphore>,
+        ready: impl Future<Output = T> + Send + 'static,
+        work: impl FnOnce(T) -> Mail + Send + 'static,
+    ) {
+        let threads = Arc::clone(limit);
+        let mailbox = self.mailbox.clone();
+        self.runtime.spawn(async move {
+            let value = ready.await;
+            let _thread = threads.acquire_owned().await;
+            match tokio::task::spawn_blocking(|| work(value)).await {
+                Ok(mail) => mailbox.notify(mail),
+                Err(error) => {
+                    // A cancelled task means that the runtime is shutting down, and the replica loop with it.
+                    if let Ok(panic) = error.try_into_panic() {
+                        mailbox.notify(Mail::DiskWorkDone(DiskWorkDone::Panicked(panic)));
+                    }
+                }
+            }
+        });
+    }
+
+    /// Runs work that changes logs.
+    pub(crate) fn write(&mut self, work: impl FnOnce() + Send + 'static) {
+        self.writes += 1;
+        self.run(&self.writers, ready(()), move |()| {
+            work();
+            Mail::DiskWorkDone(DiskWorkDone::Other)
+        });
+    }
+
+    /// Reads batches for a follower, once its share of the read budget is available.
+    pub(crate) fn read(
+        &self,
+        partition: TopicPartition,
+        ticket: ReadTicket<Disk>,
+        share: impl Future<Output = ReadShare> + Send + 'static,
+    ) {
+        self.run(&self.readers, share, move |share| {
+            Mail::Read(partition, ticket.run(|bytes| share.shrink_to(bytes)))
+        });
+    }
+
+    /// Runs a compaction pass, once no other pass of its owner is running and a thread is free.
+    pub(crate) fn compact(
+        &self,
+        partition: TopicPartition,
+        owner: CompactionOwner,
+        ticket: CompactionTicket<Disk>,
+    ) {
+        let has_stopped = Arc::clone(&self.has_stopped);
+        let compactors = Arc::clone(&self.compactors);
+        let turn = self.compaction_turns.clone().wait(owner);
+
+        self.run(&self.compactors, turn, move |_turn| {
+            let pause_after = |work: Duration| {
+                let passes = COMPACTORS - compactors.available_permits();
+                pause(pause_time(work, passes), &has_stopped);
+            };
+            let mut block_start = Instant::now();
+            let should_continue = || {
+                pause_after(block_start.elapsed());
+                block_start = Instant::now();
+                !has_stopped.load(Ordering::Acquire)
+            };
+
+            let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue);
+            let result = with_low_priority(pass)
+                .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
+
+            let last_block = block_start.elapsed();
+            if last_block > SLOW_BLOCK {
+                pause_after(last_block);
+            }
+
+            if let Ok(Some(compacted)) = &result {
+                counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
+            }
+            Mail::Compacted(partition, result.map(|compacted| compacted.is_some()))
+        });
+    }
+
+    /// Repairs a damaged segment, one at a time.
+    pub(crate) fn repair(
+        &self,
+        partition: TopicPartition,
+        ticket: RepairTicket<Disk>,
+        sources: Vec<NodeId>,
+    ) {
+        let repairer = self.repairer.clone();
+        let has_stopped = Arc::clone(&self.has_stopped);
+        self.run(&self.repairs, ready(()), move |()| {
+            let result = repairer.run(partition, ticket, &sources, &has_stopped);
+            Mail::Repaired(partition, result)
+        });
+    }
+
+    /// Stops the running compaction passes and repair, and prevents new ones.
+    pub(crate) fn stop_compaction(&self) {
+        self.has_stopped.store(true, Ordering::Release);
+    }
+
+    /// Lets a replica handle one event on another thread, then returns the replica to the replica loop.
+    pub(crate) fn step(
+        &mut self,
+        partition: TopicPartition,
+        mut slot: Slot,
+        event: Event,
+        clock: Clock,
+        contact: ControllerContact,
+    ) {
+        assert!(
+            !matches!(event, Event::Produce(_)),
+            "a batch for {partition} would be appended without checking its transaction"
+        );
+
+        self.writes += 1;
+        self.steps += 1;
+        self.run(&self.writers, ready(()), move |()| {
+            let now = clock.now();
+            let cx = Context {
+                now,
+                wall: Clock::wall(),
+                controller_contact: contact.last(),
+                cluster_time: contact.cluster_time(now),
+                streams: &NoStreams,
+                // Only produce requests and settling use the transactions, and neither happens here.
+                transactions: &Default::default(),
+                confirmed_image: None,
+            };
+
+            let mut actions = Vec::new();
+            slot.replica.handle(&cx, event, &mut actions);
+            let returned = Box::new(ReturnedReplica { slot, actions });
+            Mail::DiskWorkDone(DiskWorkDone::Step(partition, returned))
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_passes_together_work_a_fifth_of_the_time() {
+        let work = Duration::from_secs(1);
+        for passes in 1..=COMPACTORS {
+            let cycle = work + pause_time(work, passes);
+            assert_eq!(work * passes as u32, cycle / 5);
+        }
+    }
+}

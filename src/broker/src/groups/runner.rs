@@ -1,0 +1,460 @@
+//! The task that owns this node's group coordinator. It passes heartbeats, metadata images, the time and proposal outcomes
+//! to the coordinator, and carries out its actions. When the broker stops, waiting callers get an error.
+//!
+//! The inbox, the number of proposals in flight and the size of each ([`Accumulator`]) are bounded here. The number of
+//! heartbeats that await a response is bounded by the gRPC server's request limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::{Counter, Gauge, counter, gauge};
+use quorate_group::{
+    Action, Answer, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
+    Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RequestId,
+};
+use quorate_metadata::{
+    AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage,
+    Outcome, RefusedItem, Shard, Tenant,
+};
+use quorate_net::aligned_interval;
+use quorate_quorum::QuorumHandle;
+use quorate_types::{GroupId, GroupShard, MemberId, NodeId};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::clock::{Clock, ControllerContact};
+use crate::groups::offset_commits::{self, AcceptedPart, CommitOutcome, CommitPart};
+use crate::quorum::accumulator::{Accumulator, MAX_IN_FLIGHT, Size};
+
+/// The maximum number of requests that wait for the runner.
+pub(crate) const CAPACITY: usize = 4_096;
+/// The maximum number of requests per turn. Deadlines and outcomes are checked between turns.
+const MAX_BATCH: usize = 256;
+/// The longest pause between two ticks of the coordinator.
+const TICK: Duration = Duration::from_millis(100);
+/// The timeout for proposing group changes. After it, the outcome is unknown and the coordinator decides what to do.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) enum GroupMail {
+    Heartbeat {
+        beat: Heartbeat,
+        answer: oneshot::Sender<Result<Answer, GroupError>>,
+    },
+    Delete {
+        group: GroupId,
+        answer: oneshot::Sender<Result<Answer, GroupError>>,
+    },
+    Classic {
+        event: ClassicRequest,
+        answer: oneshot::Sender<ClassicResult>,
+    },
+    Commit(CommitPart),
+    Rebalancing(oneshot::Sender<BTreeSet<GroupId>>),
+}
+
+/// The response to a member of a classic group.
+pub(crate) type ClassicResult = Result<ClassicAnswer, GroupError>;
+
+/// The coordinator of each group shard, by the shard's number.
+pub type Coordinators = Arc<Vec<Shard>>;
+
+pub(crate) struct GroupRunner {
+    pub(crate) quorum: QuorumHandle,
+    pub(crate) clock: Clock,
+    pub(crate) contact: ControllerContact,
+    pub(crate) timing: GroupTiming,
+    pub(crate) coordinators: watch::Sender<Coordinators>,
+}
+
+/// The outcome of a proposal.
+enum ProposalOutcome {
+    Changes {
+        ids: Vec<ProposalId>,
+        /// `None` if the outcome is unknown.
+        refused: Option<Vec<RefusedItem>>,
+    },
+    Commits(CommitOutcome),
+}
+
+struct RunnerState {
+    core: Coordinator,
+    image: Arc<MetadataImage>,
+    quorum: QuorumHandle,
+    timing: GroupTiming,
+    answers: BTreeMap<RequestId, oneshot::Sender<Result<Answer, GroupError>>>,
+    classic_answers: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
+    next_request: RequestId,
+    changes: Accumulator<(ProposalId, AlterGroup)>,
+    /// Each commit has a number, from the client or from here, so they may be applied in any order.
+    commits: Accumulator<AcceptedPart>,
+    /// The number of the last commit that its client did not number.
+    last_arrival: u64,
+    proposals: JoinSet<ProposalOutcome>,
+    /// Whether the warning about approaching `max-groups` has been logged.
+    has_warned: bool,
+    metrics: GroupMetrics,
+}
+
+struct GroupMetrics {
+    heartbeats: Counter,
+    items: Counter,
+    commit_proposals: Counter,
+    changes: Counter,
+    proposals: Counter,
+    groups: Gauge,
+}
+
+impl GroupRunner {
+    pub(crate) async fn run(self, inbox: mpsc::Receiver<GroupMail>, cancel: CancellationToken) {
+        // Callers that are still waiting get an error, because their channels close.
+        cancel.run_until_cancelled(self.run_loop(inbox)).await;
+    }
+
+    async fn run_loop(self, mut inbox: mpsc::Receiver<GroupMail>) {
+        let mut images = self.quorum.images();
+        let mut runner = RunnerState {
+            core: Coordinator::new(self.quorum.node(), self.timing, self.clock.now()),
+            image: images.borrow_and_update().clone(),
+            quorum: self.quorum.clone(),
+            timing: self.timing,
+            answers: BTreeMap::new(),
+            classic_answers: BTreeMap::new(),
+            next_request: RequestId(0),
+            changes: Accumulator::new(MAX_IN_FLIGHT),
+            commits: Accumulator::new(MAX_IN_FLIGHT),
+            last_arrival: 0,
+            proposals: JoinSet::new(),
+            has_warned: false,
+            metrics: GroupMetrics::new(),
+        };
+
+        let mut mail = Vec::with_capacity(MAX_BATCH);
+        let mut last_tick = self.clock.now();
+        let mut ticks = aligned_interval(TICK);
+        self.on_image(&mut runner);
+
+        loop {
+            let deadline = runner.core.next_deadline();
+            let mut tick_at = deadline.unwrap_or(Duration::MAX).min(last_tick + TICK);
+            let pause = tick_at.saturating_sub(self.clock.now());
+            tokio::select! {
+                count = inbox.recv_many(&mut mail, MAX_BATCH) => if count == 0 { return },
+                changed = images.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    runner.image = images.borrow_and_update().clone();
+                    self.on_image(&mut runner);
+                }
+                Some(outcome) = runner.proposals.join_next() => match outcome {
+                    Ok(outcome) => self.step(&mut runner, |state, cx, out| {
+                        state.on_outcome(outcome, cx, out);
+                    }),
+                    // The panic has been logged, and the callers get an error when their channels close.
+                    Err(_panicked) => return,
+                },
+                _ = ticks.tick() => tick_at = Duration::ZERO,
+                () = async { sleep(pause).await }, if deadline == Some(tick_at) => {}
+            }
+
+            for mail in mail.drain(..) {
+                self.step(&mut runner, |state, cx, out| state.on_mail(mail, cx, out));
+            }
+            // Check in every turn, so that sessions expire on time even under constant load.
+            if self.clock.now() >= tick_at {
+                last_tick = self.clock.now();
+                self.step(&mut runner, |state, cx, out| state.core.tick(cx, out));
+                let groups = runner.core.active_groups();
+                runner.metrics.groups.set(groups as f64);
+            }
+
+            runner.propose();
+        }
+    }
+
+    /// Passes the newest metadata image to the coordinator, and publishes who coordinates each shard.
+    fn on_image(&self, runner: &mut RunnerState) {
+        self.step(runner, |state, cx, out| state.core.take_image(cx, out));
+        runner.warn_of_many_groups();
+
+        let image = &runner.image;
+        self.coordinators.send_if_modified(|coordinators| {
+            let shards = (0..GROUP_SHARDS).map(|shard| image.shard(GroupShard::new(shard)));
+            let has_changed = !shards.clone().eq(coordinators.iter().copied());
+            if has_changed {
+                *coordinators = Arc::new(shards.collect());
+            }
+            has_changed
+        });
+    }
+
+    /// Runs `event` with the current time and image, then carries out the actions that result.
+    fn step(
+        &self,
+        state: &mut RunnerState,
+        event: impl FnOnce(&mut RunnerState, &Context<'_>, &mut Vec<Action>),
+    ) {
+        let image = Arc::clone(&state.image);
+        let cx = Context {
+            now: self.clock.now(),
+            controller_contact: self.contact.last(),
+            image: &image,
+        };
+        let mut out = Vec::new();
+        event(state, &cx, &mut out);
+        out.into_iter().for_each(|action| state.carry_out(action));
+    }
+}
+
+impl RunnerState {
+    fn warn_of_many_groups(&mut self) {
+        let groups = self.image.groups().len();
+        let limit = self.timing.max_groups;
+        let percent = self.timing.groups_percent(groups);
+        if percent >= MANY_GROUPS_PERCENT && !self.has_warned {
+            self.has_warned = true;
+            tracing::warn!(
+                groups,
+                limit,
+                "the number of groups is close to `max-groups`; at the limit, creating a group deletes an \
+                 empty group of the same user or of the user with the most groups, along with its committed offsets"
+            );
+        }
+        // Warn again only after the count has dropped well below the threshold.
+        self.has_warned &= percent > MANY_GROUPS_PERCENT * 9 / 10;
+    }
+
+    fn on_mail(&mut self, mail: GroupMail, cx: &Context<'_>, out: &mut Vec<Action>) {
+        match mail {
+            GroupMail::Heartbeat { beat, answer } => {
+                self.metrics.heartbeats.increment(1);
+                let request = self.add_request(answer);
+                self.core.heartbeat(cx, request, beat, out);
+            }
+            GroupMail::Delete { group, answer } => {
+                let request = self.add_request(answer);
+                self.core.delete(cx, request, &group, out);
+            }
+            GroupMail::Classic { event, answer } => {
+                self.metrics.heartbeats.increment(1);
+                self.next_request.0 += 1;
+                self.classic_answers.insert(self.next_request, answer);
+                self.core.classic(cx, self.next_request, event, out);
+            }
+            GroupMail::Rebalancing(answer) => {
+                let _gone = answer.send(self.core.rebalancing_groups(cx));
+            }
+            GroupMail::Commit(part) => {
+                match self
+                    .core
+                    .commit(cx, &part.group, part.by.as_ref(), part.memory.tenant())
+                {
+                    Ok((epoch, claim)) => {
+                        let size = offset_commits::commit_size(
+                            &part.group,
+                            part.by.as_ref(),
+                            &part.offsets,
+                        );
+                        let by_client = part.by.as_ref().is_some_and(|by| by.seq.is_some());
+                        self.last_arrival += 1;
+                        let arrival = (!by_client).then_some(self.last_arrival);
+                        let accepted = AcceptedPart {
+                            part,
+                            epoch,
+                            claim,
+                            arrival,
+                        };
+                        let tenant = accepted.part.memory.tenant().clone();
+                        self.commits.push_for(tenant, accepted, size);
+                    }
+                    Err(error) => {
+                        let _gone = part.answer.send(Err(error));
+                    }
+                }
+            }
+        }
+    }
+
+    fn add_request(&mut self, answer: oneshot::Sender<Result<Answer, GroupError>>) -> RequestId {
+        self.next_request.0 += 1;
+        self.answers.insert(self.next_request, answer);
+        self.next_request
+    }
+
+    fn carry_out(&mut self, action: Action) {
+        match action {
+            Action::Propose { id, change } => {
+                log_change(&change);
+                let size = change_size(&change);
+                let tenant = match (&change.claim, self.image.group(&change.group)) {
+                    (Some(claim), _) => claim.tenant.clone(),
+                    (None, Some(group)) => group.tenant.clone(),
+                    (None, None) => Tenant::Privileged,
+                };
+                self.changes.push_for(tenant, (id, change), size);
+            }
+            Action::Answer { request, result } => {
+                if let Some(answer) = self.answers.remove(&request) {
+                    let _gone = answer.send(result);
+                }
+            }
+            Action::AnswerClassic { request, result } => {
+                if let Some(answer) = self.classic_answers.remove(&request) {
+                    let _gone = answer.send(result);
+                }
+            }
+        }
+    }
+
+    /// Starts as many proposals as the accumulators allow.
+    fn propose(&mut self) {
+        while let Some(changes) = self.changes.next_batch(|_| true) {
+            self.metrics.proposals.increment(1);
+            self.metrics.changes.increment(changes.len() as u64);
+            let quorum = self.quorum.clone();
+            self.proposals.spawn(propose_changes(quorum, changes));
+        }
+        let is_wanted = |accepted: &AcceptedPart| !accepted.part.answer.is_closed();
+        while let Some(commits) = self.commits.next_batch(is_wanted) {
+            self.metrics.commit_proposals.increment(1);
+            let items = commits.iter().map(|accepted| accepted.part.offsets.len());
+            self.metrics.items.increment(items.sum::<usize>() as u64);
+            let proposal = offset_commits::propose(self.quorum.clone(), commits);
+            self.proposals
+                .spawn(async move { ProposalOutcome::Commits(proposal.await) });
+        }
+    }
+
+    fn on_outcome(&mut self, outcome: ProposalOutcome, cx: &Context<'_>, out: &mut Vec<Action>) {
+        match outcome {
+            ProposalOutcome::Changes { ids, refused } => {
+                self.changes.on_outcome();
+                for (group, id) in (0..).zip(ids) {
+                    let result = match &refused {
+                        None => ProposalResult::Unknown,
+                        Some(items) => {
+                            let refusal = items.iter().find(|item| item.group == group);
+                            refusal.map_or(ProposalResult::Applied, |item| {
+                                ProposalResult::Refused(item.code)
+                            })
+                        }
+                    };
+                    self.core.on_proposal_result(cx, id, result, out);
+                }
+            }
+            ProposalOutcome::Commits(outcome) => {
+                self.commits.on_outcome();
+                outcome.answer(|group| not_coordinator(cx.image, self.quorum.node(), group));
+            }
+        }
+    }
+}
+
+/// The error for a group that another node coordinates. It names that node, unless the image still shows this one, in
+/// which case the new coordinator is not known yet.
+pub(crate) fn not_coordinator(image: &MetadataImage, me: NodeId, group: &GroupId) -> GroupError {
+    let coordinator = image.coordinator(group).coordinator;
+    GroupError::NotCoordinator {
+        coordinator: coordinator.filter(|node| *node != me),
+    }
+}
+
+/// Proposes changes of several groups as one command.
+async fn propose_changes(
+    quorum: QuorumHandle,
+    proposals: Vec<(ProposalId, AlterGroup)>,
+) -> ProposalOutcome {
+    let (ids, changes): (Vec<_>, Vec<_>) = proposals.into_iter().unzip();
+    let command = Command::AlterGroups { changes };
+    let outcome = quorum
+        .propose(vec![command], PROPOSE_TIMEOUT)
+        .await
+        .map(|outcomes| outcomes.into_iter().next());
+
+    let refusals = match outcome {
+        Ok(Some(Outcome::Judged { refused })) => Some(refused),
+        // The whole command was refused, and so was every change in it.
+        Ok(Some(Outcome::Refused(refusal))) => {
+            let code = refusal.code;
+            let items = (0..).take(ids.len()).map(|group| RefusedItem {
+                group,
+                item: 0,
+                code,
+            });
+            Some(items.collect())
+        }
+        Ok(_) | Err(_) => None,
+    };
+    ProposalOutcome::Changes {
+        ids,
+        refused: refusals,
+    }
+}
+
+/// Logs the members that join and leave. Only the first few are named.
+fn log_change(change: &AlterGroup) {
+    const MAX_NAMES: usize = 4;
+    let group = &change.group;
+    if change.delete {
+        tracing::info!(%group, "deleting the group");
+        return;
+    }
+
+    let names = |members: Vec<&MemberId>| {
+        let first_names = members.iter().take(MAX_NAMES).map(ToString::to_string);
+        let mut names: Vec<String> = first_names.collect();
+        if members.len() > MAX_NAMES {
+            names.push(format!("{} more", members.len() - MAX_NAMES));
+        }
+        names.join(", ")
+    };
+
+    let has_profile = |member: &&MemberChange| member.profile.is_some();
+    let joiners = change.members.iter().filter(has_profile);
+    let joining = names(joiners.map(|change| &change.member).collect());
+    let leaving = names(change.gone.iter().collect());
+    if !joining.is_empty() {
+        tracing::info!(%group, members = joining, "members joined the group or changed their subscription");
+    }
+    if !leaving.is_empty() {
+        tracing::info!(%group, members = leaving, "members left the group or their sessions expired");
+    }
+}
+
+/// Approximate size of a change in the metadata log.
+fn change_size(change: &AlterGroup) -> Size {
+    const PARTITION: usize = 64;
+    const MEMBER: usize = 320;
+    let profile = |profile: &MemberProfile| {
+        let topics = profile.topics.iter().map(|topic| topic.as_str().len() + 3);
+        topics.sum::<usize>() + profile.client_id.len() + profile.client_host.len()
+    };
+    let members = change.members.iter().map(|member| {
+        let lists = member.release.len() + member.revoke.len() + member.assign.len();
+        MEMBER + PARTITION * lists + member.profile.as_ref().map_or(0, profile)
+    });
+
+    Size {
+        items: change.gone.len() + change.members.len().max(1),
+        bytes: MEMBER * (1 + change.gone.len())
+            + change.group.as_str().len()
+            + members.sum::<usize>()
+            + change.classic.as_ref().map_or(0, ClassicChange::size),
+    }
+}
+
+impl GroupMetrics {
+    fn new() -> Self {
+        Self {
+            heartbeats: counter!("quorate_group_heartbeats_total"),
+            items: counter!("quorate_group_commit_items_total"),
+            commit_proposals: counter!("quorate_group_commit_proposals_total"),
+            changes: counter!("quorate_group_changes_total"),
+            proposals: counter!("quorate_group_change_proposals_total"),
+            groups: gauge!("quorate_groups_coordinated"),
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! Hosts the partitions of one data directory and carries out the decisions of the pure replication code. This crate
+//! knows nothing about gRPC services or codecs. It defines traits for the streams to leaders and for the session with
+//! the controller, which higher layers implement.
+//!
+//! One operating system thread, the *replica loop*, owns every hosted replica and its log, so they need no locks.
+//! Requests, stream messages, metadata images and completed flushes reach it through one mailbox. Reads bypass the
+//! replica loop, and see everything below the published high watermark.
+
+mod broker;
+mod calls;
+mod clock;
+mod disk;
+mod error;
+mod fetch;
+mod groups;
+mod metrics;
+mod progress;
+mod quorum;
+mod replicas;
+mod streams;
+mod totals;
+mod transport;
+
+pub use broker::{Broker, BrokerConfig, FetchSet, PendingProduce};
+pub use calls::{
+    AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, FirstSequence,
+    Holder, ListedOffset, LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition,
+    PartitionTransaction, ProduceCall,
+};
+pub use disk::scrubber::ScrubConfig;
+pub use error::BrokerError;
+pub use fetch::budget::FetchBudget;
+pub use groups::Groups;
+pub use groups::offset_commits::{CommitCall, RefusedOffsets};
+pub use metrics::{Queue, describe as describe_metrics};
+pub use quorate_log::Space;
+pub use quorum::lifecycle::{LifecycleConfig, ShutdownOutcome};
+pub use replicas::hosted::HostedPartition;
+pub use streams::receiver::MessagesToFollower;
+pub use totals::{LATENCY_BUCKETS, Totals, latency_bucket_start};
+pub use transport::{
+    ControllerLink, ControllerSession, Heartbeat, HeartbeatReply, ImageDifference, LeaderStream,
+    ReplicationTransport, TransportError,
+};
+
+/// The operating system's disk, with a sync delay that tests may set.
+pub(crate) type Disk = quorate_log::SlowDir<quorate_log::OsDir>;

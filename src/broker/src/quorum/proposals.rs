@@ -1,0 +1,181 @@
+//! Carries the replicas' proposals to the metadata quorum.
+
+use std::time::Duration;
+
+use quorate_metadata::{AlterPartition, Command, Outcome};
+use quorate_quorum::{ProposeError, QuorumHandle};
+use quorate_replication::{ProposalId, ProposalResult};
+use quorate_types::TopicPartition;
+use tokio::runtime::Handle;
+
+use crate::quorum::accumulator::{Accumulator, Size};
+use crate::replicas::mailbox::{EndedProposals, Mail, Mailbox};
+
+/// The timeout of one proposal. After it, the outcome is unknown and the replica decides what to do.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Approximate size of an ISR change in the metadata log.
+const ISR_CHANGE_BYTES: usize = 400;
+
+/// An ISR change that a leader proposes for its partition.
+type IsrChange = (TopicPartition, ProposalId, AlterPartition);
+
+/// Sends proposals and returns their outcomes to the replica loop, with one task per proposal. Each replica has at most one
+/// proposal in flight, so the tasks and the waiting changes are bounded by the number of partitions on this node.
+pub(crate) struct Proposals {
+    quorum: QuorumHandle,
+    runtime: Handle,
+    mailbox: Mailbox,
+    /// ISR changes. Those that arrive while a proposal is in flight are batched into the next one.
+    isr_changes: Accumulator<IsrChange>,
+}
+
+fn result_of(outcomes: Result<Vec<Outcome>, ProposeError>) -> ProposalResult {
+    match outcomes.map(|outcomes| outcomes.into_iter().next()) {
+        Ok(Some(Outcome::Refused(refusal))) => ProposalResult::Refused(refusal.code),
+        Ok(Some(_)) => ProposalResult::Applied,
+        Ok(None) | Err(_) => ProposalResult::Unknown,
+    }
+}
+
+/// The result of each change that shared a proposal.
+fn results_of(
+    changes: Vec<IsrChange>,
+    outcomes: Result<Vec<Outcome>, ProposeError>,
+) -> Vec<(TopicPartition, ProposalId, ProposalResult)> {
+    let refusals = match outcomes.as_deref() {
+        Ok([Outcome::Judged { refused }]) => refused.clone(),
+        _ => Vec::new(),
+    };
+
+    let overall_result = result_of(outcomes);
+    let mut results: Vec<_> = changes
+        .into_iter()
+        .map(|(partition, id, _)| (partition, id, overall_result))
+        .collect();
+
+    for refusal in refusals {
+        if let Some((_, _, result)) = results.get_mut(refusal.group as usize) {
+            *result = ProposalResult::Refused(refusal.code);
+        }
+    }
+    results
+}
+
+impl Proposals {
+    pub(crate) fn new(quorum: QuorumHandle, runtime: Handle, mailbox: Mailbox) -> Self {
+        Self {
+            quorum,
+            runtime,
+            mailbox,
+            isr_changes: Accumulator::new(1),
+        }
+    }
+
+    /// Proposes a command. An ISR change is held back until [`Self::send_isr_changes`].
+    pub(crate) fn propose(&mut self, partition: TopicPartition, id: ProposalId, command: Command) {
+        if let Command::AlterPartition(alter) = command {
+            let size = Size {
+                items: 1,
+                bytes: ISR_CHANGE_BYTES,
+            };
+            self.isr_changes.push((partition, id, alter), size);
+            return;
+        }
+
+        let quorum = self.quorum.clone();
+        let mailbox = self.mailbox.clone();
+        self.runtime.spawn(async move {
+            let result = result_of(quorum.propose(vec![command], TIMEOUT).await);
+            mailbox.notify(Mail::ProposalsEnded(EndedProposals {
+                results: vec![(partition, id, result)],
+                is_shared: false,
+            }));
+        });
+    }
+
+    /// Proposes a report without waiting for the outcome, because the replica loop repeats it periodically.
+    pub(crate) fn report(&self, command: Command) {
+        let quorum = self.quorum.clone();
+        self.runtime
+            .spawn(async move { quorum.propose(vec![command], TIMEOUT).await });
+    }
+
+    /// Proposes the accumulated ISR changes, unless a proposal is already in flight.
+    pub(crate) fn send_isr_changes(&mut self) {
+        while let Some(batch) = self.isr_changes.next_batch(|_| true) {
+            let quorum = self.quorum.clone();
+            let mailbox = self.mailbox.clone();
+            self.runtime.spawn(async move {
+                let changes = batch.iter().map(|(_, _, change)| change.clone());
+                let command = Command::AlterPartitions {
+                    changes: changes.collect(),
+                };
+                let outcomes = quorum.propose(vec![command], TIMEOUT).await;
+                let results = results_of(batch, outcomes);
+                mailbox.notify(Mail::ProposalsEnded(EndedProposals {
+                    results,
+                    is_shared: true,
+                }));
+            });
+        }
+    }
+
+    /// Must be called for each [`Mail::ProposalsEnded`].
+    pub(crate) fn on_ended(&mut self, ended: &EndedProposals) {
+        if ended.is_shared {
+            self.isr_changes.on_outcome();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_metadata::RefusedItem;
+    use quorate_types::{
+        BrokerEpoch, ErrorCode, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId, TopicId,
+    };
+
+    use super::*;
+
+    fn change(number: u32) -> IsrChange {
+        let topic = TopicId::from_bytes([1; 16]);
+        let partition = TopicPartition::new(topic, PartitionId::new(number));
+        let alter = AlterPartition {
+            partition,
+            leader: NodeId::new(1),
+            leader_broker_epoch: BrokerEpoch::new(1),
+            leader_epoch: LeaderEpoch::ZERO,
+            partition_epoch: PartitionEpoch::ZERO,
+            isr: Vec::new(),
+            fsync_established: false,
+            tombstone_horizon: Offset::ZERO,
+        };
+        (partition, ProposalId(number.into()), alter)
+    }
+
+    #[test]
+    fn each_replica_gets_the_result_of_its_own_change() {
+        let results = |outcomes| {
+            let results = results_of((0..3).map(change).collect(), outcomes)
+                .into_iter()
+                .zip(0..3)
+                .map(|((partition, id, result), number)| {
+                    assert_eq!((partition, id), (change(number).0, change(number).1));
+                    result
+                });
+            results.collect::<Vec<_>>()
+        };
+        let code = ErrorCode::InvalidUpdateVersion;
+        let refused = vec![RefusedItem {
+            group: 1,
+            item: 0,
+            code,
+        }];
+        let (applied, refusal) = (ProposalResult::Applied, ProposalResult::Refused(code));
+        let judged = results(Ok(vec![Outcome::Judged { refused }]));
+        assert_eq!(judged, [applied, refusal, applied]);
+        let unknown = Err(ProposeError::Unknown("no answer".to_owned()));
+        assert_eq!(results(unknown), [ProposalResult::Unknown; 3]);
+    }
+}

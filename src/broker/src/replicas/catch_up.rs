@@ -1,0 +1,120 @@
+//! Delivers stream changes and new registrations to busy replicas immediately, and to idle ones a few per turn.
+
+use std::ops::Bound::{Excluded, Unbounded};
+use std::time::Duration;
+
+use quorate_replication::Event;
+use quorate_types::TopicPartition;
+
+use crate::replicas::deferred_events::StreamChange;
+use crate::replicas::replica_loop::ReplicaLoop;
+
+/// The number of idle replicas that receive their deferred events in one turn of the replica loop.
+const IDLE_PER_TURN: usize = 64;
+/// The delay before idle replicas are notified of a broken stream, which leaves the CPU to the failover of busy ones.
+const AFTER_CLOSE: Duration = Duration::from_millis(100);
+/// The delay before idle replicas receive new registrations if there are more than [`MANY_VIEWS`]. Their subscriptions
+/// would otherwise delay those of the busy replicas.
+const AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
+const MANY_VIEWS: usize = 256;
+
+impl ReplicaLoop {
+    /// Notifies all replicas that a stream has opened or closed.
+    pub(crate) fn on_stream_change(&mut self, change: StreamChange) {
+        let now = self.clock.now();
+        let deferred = &mut self.deferred;
+        let busy = deferred.busy(now);
+        if matches!(change, StreamChange::LeaderOpened(_)) {
+            deferred.sweeps_from = now;
+        } else if deferred.changes.is_empty() && !busy.is_empty() {
+            deferred.sweeps_from = now + AFTER_CLOSE;
+        }
+        deferred.changes.push_back(change);
+
+        for absence in self.absent.values_mut() {
+            absence.events.push(change.event());
+        }
+        for partition in busy {
+            self.catch_up(partition);
+        }
+    }
+
+    /// Notifies these replicas that their registration has changed.
+    pub(crate) fn on_new_views(&mut self, partitions: Vec<TopicPartition>) {
+        let now = self.clock.now();
+        let is_many = partitions.len() > MANY_VIEWS;
+        if is_many && self.deferred.views.is_empty() && !self.deferred.busy(now).is_empty() {
+            self.deferred.views_from = now + AFTER_MANY_VIEWS;
+        }
+
+        let is_urgent = |id: &TopicPartition| {
+            self.deferred.written_at.contains_key(id) || self.absent.contains_key(id)
+        };
+        let urgent: Vec<_> = partitions.iter().copied().filter(is_urgent).collect();
+        self.deferred.views.extend(partitions);
+        for partition in urgent {
+            self.catch_up(partition);
+        }
+    }
+
+    /// Delivers all deferred events to a replica. Returns whether they included its newest registration.
+    pub(crate) fn catch_up(&mut self, partition: TopicPartition) -> bool {
+        let deferred = &mut self.deferred;
+        let mut events = Vec::new();
+        if !deferred.changes.is_empty()
+            && let Some(slot) = self.slots.get_mut(&partition)
+        {
+            let known_changes = std::mem::replace(&mut slot.known_changes, deferred.change_count());
+            assert!(
+                known_changes >= deferred.forgotten,
+                "a stream change was dropped before {partition} received it"
+            );
+
+            let changes = deferred
+                .changes
+                .iter()
+                .skip((known_changes - deferred.forgotten) as usize)
+                .filter(|change| change.concerns(slot.replica.leader()));
+            events.extend(changes.map(|change| change.event()));
+        }
+
+        let has_view = deferred.views.remove(&partition);
+        if has_view {
+            events.extend(self.hosting.view_of(&partition).map(Event::View));
+        }
+
+        for event in events {
+            self.step(partition, event);
+        }
+        has_view
+    }
+
+    /// Delivers the deferred events of the next few idle replicas.
+    pub(crate) fn pass_deferred_events(&mut self) {
+        let now = self.clock.now();
+        let deferred = &mut self.deferred;
+        let mut partitions = Vec::new();
+        if !deferred.views.is_empty() && deferred.views_from <= now {
+            partitions.extend(deferred.views.iter().take(IDLE_PER_TURN));
+        } else if !deferred.changes.is_empty() && deferred.sweeps_from <= now {
+            let (after, count_at_start) = match deferred.sweep.take() {
+                Some((last, count)) => (Excluded(last), count),
+                None => (Unbounded, deferred.change_count()),
+            };
+            let next = self.slots.range((after, Unbounded)).take(IDLE_PER_TURN);
+            partitions.extend(next.map(|(id, _)| *id));
+            deferred.sweep = partitions.last().map(|last| (*last, count_at_start));
+            if partitions.is_empty() {
+                // The sweep is complete, so every replica has received the changes from before its start.
+                deferred
+                    .changes
+                    .drain(..(count_at_start - deferred.forgotten) as usize);
+                deferred.forgotten = count_at_start;
+            }
+        }
+
+        for partition in partitions {
+            self.catch_up(partition);
+        }
+    }
+}

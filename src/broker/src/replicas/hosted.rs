@@ -1,0 +1,201 @@
+//! The state that the replica loop publishes for each hosted partition, so that readers never wait for the loop.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use quorate_balance::ReplicaLoad;
+use quorate_log::LogReader;
+use quorate_replication::{ReadHistory, ReadView};
+use quorate_types::{Isolation, Offset, TopicPartition};
+
+use crate::Disk;
+use crate::fetch::changes::Changes;
+
+/// The public view of a hosted partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostedPartition {
+    /// The partition.
+    pub id: TopicPartition,
+    /// Whether this node leads it.
+    pub leading: bool,
+    /// Log start offset of this replica.
+    pub log_start: Offset,
+    /// Log end offset of this replica.
+    pub log_end: Offset,
+    /// High watermark, as far as this node knows.
+    pub high_watermark: Offset,
+    /// The high watermark without the markers and aborted records directly before it. Lag counts up to here (TX-7).
+    pub lag_end: Offset,
+}
+
+/// A hosted partition as the fetch path reads it.
+pub(crate) struct HostedReplica {
+    id: TopicPartition,
+    pub(crate) reader: LogReader<Disk>,
+    state: RwLock<ReadView>,
+    /// The fetch sets that contain the partition.
+    watching: Mutex<Vec<Arc<Changes>>>,
+    /// The log's leader epochs and losses. It is complete only while this node leads.
+    pub(crate) history: RwLock<ReadHistory>,
+    /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
+    damage_reported: AtomicBool,
+    /// Whether a damaged segment is being repaired.
+    is_repairing: AtomicBool,
+    written_bytes: AtomicU64,
+    read_bytes: AtomicU64,
+}
+
+impl HostedReplica {
+    /// The state after the last step.
+    pub(crate) fn state(&self) -> ReadView {
+        *self.state.read()
+    }
+
+    pub(crate) fn count_written(&self, bytes: usize) {
+        self.written_bytes
+            .fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn count_read(&self, bytes: usize) {
+        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn load(&self) -> ReplicaLoad {
+        ReplicaLoad {
+            bytes: self.reader.size(),
+            log_end: self.state().log_end,
+            written: self.written_bytes.load(Ordering::Relaxed),
+            read: self.read_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Publishes a new state. Wakes the readers if it differs.
+    pub(crate) fn publish(&self, state: ReadView) {
+        let old = std::mem::replace(&mut *self.state.write(), state);
+        if old != state {
+            let watching = self.watching.lock();
+            watching.iter().for_each(|changes| changes.add(self.id));
+        }
+    }
+
+    /// Tells waiting readers that this node no longer has the partition.
+    pub(crate) fn retire(&self) {
+        self.accept_damage_reports();
+        self.set_repairing(false);
+        self.publish(ReadView {
+            leading: None,
+            ..self.state()
+        });
+    }
+
+    /// Adds the partition to `changes` whenever its state changes, until [`Self::unwatch`].
+    pub(crate) fn watch(&self, changes: &Arc<Changes>) {
+        self.watching.lock().push(Arc::clone(changes));
+    }
+
+    pub(crate) fn unwatch(&self, changes: &Arc<Changes>) {
+        let mut watching = self.watching.lock();
+        let position = watching
+            .iter()
+            .position(|watcher| Arc::ptr_eq(watcher, changes));
+        if let Some(at) = position {
+            watching.swap_remove(at);
+        }
+    }
+
+    /// Whether a reader that has found a damaged batch must report it to the replica loop. Only the first one
+    /// must, until the replica loop calls [`Self::accept_damage_reports`].
+    pub(crate) fn must_report_damage(&self) -> bool {
+        !self.damage_reported.swap(true, Ordering::AcqRel)
+    }
+
+    pub(crate) fn set_repairing(&self, is_repairing: bool) {
+        self.is_repairing.store(is_repairing, Ordering::Release);
+    }
+
+    /// Whether a read that failed because of damage may succeed soon.
+    pub(crate) fn may_be_repaired(&self) -> bool {
+        self.damage_reported.load(Ordering::Acquire) || self.is_repairing()
+    }
+
+    pub(crate) fn is_repairing(&self) -> bool {
+        self.is_repairing.load(Ordering::Acquire)
+    }
+
+    /// Records that the replica loop has handled the last report, so the next reader that finds damage sends a new one.
+    pub(crate) fn accept_damage_reports(&self) {
+        self.damage_reported.store(false, Ordering::Release);
+    }
+}
+
+/// All hosted partitions.
+#[derive(Clone, Default)]
+pub(crate) struct HostedReplicas {
+    partitions: Arc<RwLock<BTreeMap<TopicPartition, Arc<HostedReplica>>>>,
+}
+
+impl HostedReplicas {
+    pub(crate) fn get(&self, id: &TopicPartition) -> Option<Arc<HostedReplica>> {
+        self.partitions.read().get(id).cloned()
+    }
+
+    /// The first partition after `last`, or the very first one if `last` is `None`.
+    pub(crate) fn next_after(
+        &self,
+        last: Option<TopicPartition>,
+    ) -> Option<(TopicPartition, Arc<HostedReplica>)> {
+        let partitions = self.partitions.read();
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        let next = partitions.range((from, Bound::Unbounded)).next();
+        next.map(|(id, hosted)| (*id, Arc::clone(hosted)))
+    }
+
+    pub(crate) fn insert(&self, id: TopicPartition, reader: LogReader<Disk>) -> Arc<HostedReplica> {
+        let hosted = Arc::new(HostedReplica {
+            id,
+            reader,
+            state: RwLock::default(),
+            watching: Mutex::default(),
+            history: RwLock::default(),
+            damage_reported: AtomicBool::new(false),
+            is_repairing: AtomicBool::new(false),
+            written_bytes: AtomicU64::new(0),
+            read_bytes: AtomicU64::new(0),
+        });
+        self.partitions.write().insert(id, Arc::clone(&hosted));
+        hosted
+    }
+
+    pub(crate) fn remove(&self, id: &TopicPartition) {
+        self.partitions.write().remove(id);
+    }
+
+    /// The current state of all hosted partitions.
+    pub(crate) fn list(&self) -> Vec<HostedPartition> {
+        let partitions = self.partitions.read();
+        let describe = |(id, hosted): (&TopicPartition, &Arc<HostedReplica>)| {
+            let state = hosted.state();
+            HostedPartition {
+                id: *id,
+                leading: state.leading.is_some(),
+                log_start: state.log_start,
+                log_end: state.log_end,
+                high_watermark: state.high_watermark,
+                lag_end: state.lag_end(Isolation::Uncommitted),
+            }
+        };
+        partitions.iter().map(describe).collect()
+    }
+
+    /// The number of partitions that this node leads.
+    pub(crate) fn count_led(&self) -> u32 {
+        let partitions = self.partitions.read();
+        let leaders = partitions
+            .values()
+            .filter(|hosted| hosted.state().leading.is_some());
+        u32::try_from(leaders.count()).unwrap_or(u32::MAX)
+    }
+}

@@ -1,0 +1,226 @@
+//! The replica loop's mailbox, its limits, and the messages that it carries.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+
+use quorate_log::{Damage, FlushDone, LogError, LogStart, PartitionLog, RecoveryReport, Repaired};
+use quorate_metadata::MetadataImage;
+use quorate_net::SharedPermit;
+use quorate_record::ProducerState;
+use quorate_replication::{
+    LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, StreamId,
+    ToFollower, ToLeader,
+};
+use quorate_types::{BrokerEpoch, LeaderEpoch, NodeId, TopicPartition};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::Disk;
+use crate::calls::{PartitionTransaction, ProduceCall};
+use crate::replicas::slot::ReturnedReplica;
+use crate::streams::follower_queue::FollowerQueue;
+
+/// The maximum number of requests and stream messages that wait for the replica loop.
+const CAPACITY: usize = 4_096;
+
+/// The maximum number of requests and stream messages per turn, after which changes are published.
+const MAIL_PER_TURN: usize = 512;
+
+/// The maximum bytes of batches per turn, unless one batch is larger. Longer turns would delay completed flushes.
+const BYTES_PER_TURN: usize = 1 << 20;
+
+/// Distinguishes successive streams to one leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LinkId(pub(crate) u64);
+
+pub(crate) type OpenResult = Result<(PartitionLog<Disk>, RecoveryReport), LogError>;
+
+/// The logs of new replicas, or an error if none of them may be used.
+pub(crate) struct OpenedLogs {
+    pub(crate) ids: Vec<TopicPartition>,
+    pub(crate) logs: Result<Vec<OpenResult>, LogError>,
+}
+
+impl fmt::Debug for OpenedLogs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(&self.ids).finish()
+    }
+}
+
+/// The results of the proposals of several replicas.
+#[derive(Debug)]
+pub(crate) struct EndedProposals {
+    pub(crate) results: Vec<(TopicPartition, ProposalId, ProposalResult)>,
+    /// Whether they were batched into one proposal to the quorum.
+    pub(crate) is_shared: bool,
+}
+
+/// The completion of a job on a disk thread.
+#[derive(Debug)]
+pub(crate) enum DiskWorkDone {
+    /// A job that is not a step. It has already sent its result as separate mail.
+    Other,
+    Step(TopicPartition, Box<ReturnedReplica>),
+    /// The thread panicked with this value.
+    Panicked(Box<dyn Any + Send>),
+}
+
+/// A query about transactions or producers, with the channel for its response.
+#[derive(Debug)]
+pub(crate) enum Inspection {
+    OpenTransactions(oneshot::Sender<Option<Vec<PartitionTransaction>>>),
+    /// The answer is `None` unless this node leads the partition.
+    Producers(TopicPartition, oneshot::Sender<Option<Vec<ProducerState>>>),
+}
+
+/// A message to the replica loop.
+#[derive(Debug)]
+pub(crate) enum Mail {
+    Image(Arc<MetadataImage>),
+    /// This process is registered as a broker, at this epoch.
+    Registered(BrokerEpoch),
+    Produce {
+        call: ProduceCall,
+        deadline: std::time::Duration,
+        answer: oneshot::Sender<Result<Produced, ProduceError>>,
+        /// Held until the response, which bounds the bytes of pending produce requests.
+        permit: SharedPermit,
+        /// When it was put into the mailbox, by the broker's clock.
+        sent: std::time::Duration,
+    },
+    FollowerStreamOpened {
+        stream: StreamId,
+        outgoing: FollowerQueue,
+    },
+    FollowerStreamClosed {
+        stream: StreamId,
+    },
+    FromFollower {
+        stream: StreamId,
+        from: NodeId,
+        message: ToLeader,
+    },
+    /// The queue to a follower was full, and half of it is free again.
+    FollowerStreamWritable {
+        stream: StreamId,
+    },
+    LeaderStreamOpened {
+        leader: NodeId,
+        link: LinkId,
+        outgoing: mpsc::Sender<ToLeader>,
+    },
+    LeaderStreamClosed {
+        leader: NodeId,
+        link: LinkId,
+    },
+    FromLeader {
+        from: NodeId,
+        link: LinkId,
+        message: ToFollower,
+    },
+    /// A reader found a damaged batch on the disk. Not sent again before the replica loop has handled it.
+    Unreadable {
+        partition: TopicPartition,
+        damage: Damage,
+    },
+    /// Delete records of a partition that this node leads at this epoch.
+    DeleteBefore {
+        partition: TopicPartition,
+        epoch: LeaderEpoch,
+        start: LogStart,
+    },
+    Flushed(Vec<(TopicPartition, FlushDone)>),
+    /// The logs of new replicas are open.
+    Opened(OpenedLogs),
+    /// The logs of these replicas are marked as deleted.
+    Deleted(Vec<TopicPartition>),
+    /// A compaction pass has ended or failed. The value is `false` if the pass did not run to completion.
+    Compacted(TopicPartition, Result<bool, LogError>),
+    /// A repair has ended.
+    Repaired(TopicPartition, Result<Repaired, String>),
+    /// Batches for a follower were read.
+    Read(TopicPartition, ReadDone),
+    DiskWorkDone(DiskWorkDone),
+    /// The quorum has decided on the replicas' proposals, or did not respond in time.
+    ProposalsEnded(EndedProposals),
+    Inspect(Inspection),
+    /// Flush and close every log, then report whether all of them closed without an error.
+    Stop(oneshot::Sender<bool>),
+}
+
+impl Mail {
+    /// The size of the batches in the message.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Produce { call, .. } => call.batch.size(),
+            Self::FromLeader {
+                message: ToFollower::Replica(LeaderMessage::Batches(batches)),
+                ..
+            } => batches.bytes.len(),
+            _ => 0,
+        }
+    }
+}
+
+/// The two channels into the replica loop. Senders of requests and stream messages wait while their queue is full. Senders
+/// of notices never wait, because a busy replica loop must not block them. Notices are bounded nonetheless: there is at
+/// most one flush, one proposal and one damage report per partition, and one close per stream.
+#[derive(Debug, Clone)]
+pub(crate) struct Mailbox {
+    requests: mpsc::Sender<Mail>,
+    notices: mpsc::UnboundedSender<Mail>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Inbox {
+    pub(crate) requests: mpsc::Receiver<Mail>,
+    pub(crate) notices: mpsc::UnboundedReceiver<Mail>,
+}
+
+impl Inbox {
+    /// Adds all waiting notices to `mail`, and as many requests as fit into one turn of the replica loop.
+    pub(crate) fn take_turn(&mut self, mail: &mut Vec<Mail>) {
+        while let Ok(notice) = self.notices.try_recv() {
+            mail.push(notice);
+        }
+
+        let mut bytes: usize = mail.iter().map(Mail::bytes).sum();
+        while mail.len() < MAIL_PER_TURN
+            && bytes < BYTES_PER_TURN
+            && let Ok(request) = self.requests.try_recv()
+        {
+            bytes += request.bytes();
+            mail.push(request);
+        }
+    }
+}
+
+pub(crate) fn mailbox() -> (Mailbox, Inbox) {
+    let (requests, request_receiver) = mpsc::channel(CAPACITY);
+    let (notices, notice_receiver) = mpsc::unbounded_channel();
+    (
+        Mailbox { requests, notices },
+        Inbox {
+            requests: request_receiver,
+            notices: notice_receiver,
+        },
+    )
+}
+
+impl Mailbox {
+    /// The number of waiting requests and stream messages, and their limit.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        let limit = self.requests.max_capacity();
+        (limit - self.requests.capacity(), limit)
+    }
+
+    /// Waits while the queue is full. `false` if the replica loop has stopped.
+    pub(crate) async fn send(&self, mail: Mail) -> bool {
+        self.requests.send(mail).await.is_ok()
+    }
+
+    /// Never waits. The notice is lost if the replica loop has stopped.
+    pub(crate) fn notify(&self, mail: Mail) {
+        let _stopped = self.notices.send(mail);
+    }
+}
