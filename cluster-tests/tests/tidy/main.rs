@@ -26,7 +26,7 @@ const GATEWAY_METHODS: usize = 40;
 /// Where connections are opened. `foreign_server` looks for strangers at an address, and `minimal_replication` measures plain TCP.
 const OPENS_CONNECTIONS: [&str; 3] = [
     "src/net/",
-    "src/client/foreign_server.rs",
+    "src/client/src/foreign_server.rs",
     "src/workload/examples/minimal_replication.rs",
 ];
 

@@ -1,6 +1,9 @@
 //! The client's copy of the cluster's metadata: nodes, topics and partition leaders. It may be out
 //! of date.
 
+pub(crate) mod cache;
+pub(crate) mod refresh;
+
 use std::collections::BTreeMap;
 
 use quorate_proto::v1;

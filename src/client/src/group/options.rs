@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_proto::v1;
 use quorate_types::{Assignor, GroupId, InstanceId, Offset, Timestamp, TopicName};
 
-use crate::consumer_types::ConsumerOptions;
+use crate::consumer::types::ConsumerOptions;
 use crate::error::ClientError;
 
 /// Where to start a partition for which the group has no committed offset.

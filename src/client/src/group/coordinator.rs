@@ -17,7 +17,7 @@ use crate::address_fallback::Route;
 use crate::client::{Client, RetryBudget, node_error, to_leader};
 use crate::credentials::Channel;
 use crate::error::ClientError;
-use crate::refresh::SUSPECT_AFTER;
+use crate::metadata::refresh::SUSPECT_AFTER;
 
 /// How long to wait for one node's response to a request about offsets.
 pub(super) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -79,43 +79,31 @@
 //! The client retries through failovers of leaders and coordinators. A [`ClientError`] means that
 //! retrying cannot help, or that the timeout has passed.
 
-mod accumulator;
 mod address_fallback;
 mod admin;
 mod client;
 mod consumer;
-mod consumer_types;
 mod credentials;
-mod delivery;
 mod error;
 mod failed_attempts;
-mod fetcher;
 mod foreign_server;
 mod group;
-mod in_flight;
 mod leader_stream;
 mod metadata;
-mod metadata_cache;
 mod producer;
-mod producer_ids;
-mod producer_types;
-mod refresh;
-mod replicas;
-mod security;
-mod sender;
 mod transaction;
 mod waiting;
 
 pub use client::{Client, ClientOptions};
 pub use consumer::Consumer;
-pub use consumer_types::{ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset};
+pub use consumer::types::{ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset};
 pub use credentials::{Channel, Credentials};
-pub use delivery::{Acked, Delivery};
 pub use error::ClientError;
 pub use group::{GroupConsumer, GroupEvent, GroupOptions, OffsetToCommit, StartPosition};
 pub use metadata::{Metadata, PartitionInfo, TopicInfo};
 pub use producer::Producer;
-pub use producer_types::{ProducerOptions, ProducerRecord};
+pub use producer::delivery::{Acked, Delivery};
+pub use producer::types::{ProducerOptions, ProducerRecord};
 pub use transaction::{Transaction, TransactionOptions, TransactionalProducer};
 
 pub use quorate_proto::v1;

@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::address_fallback::Route;
 use crate::client::Client;
-use crate::consumer_types::{ConsumerOptions, ConsumerRecords, TopicPartition};
+use crate::consumer::types::{ConsumerOptions, ConsumerRecords, TopicPartition};
 use crate::error::{ClientError, error_info};
 use crate::leader_stream::{FetchCall, LeaderStreams, PartitionStream};
-use crate::refresh::SUSPECT_AFTER;
+use crate::metadata::refresh::SUSPECT_AFTER;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_millis(250);

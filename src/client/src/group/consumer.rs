@@ -26,7 +26,7 @@ use super::session::{self, Membership};
 use super::start::{self, StartOffset, StartingPartition};
 use crate::client::Client;
 use crate::consumer::Consumer;
-use crate::consumer_types::{ConsumerRecords, TopicPartition, TopicPartitionOffset};
+use crate::consumer::types::{ConsumerRecords, TopicPartition, TopicPartitionOffset};
 use crate::error::ClientError;
 
 /// The shortest interval of auto commit.

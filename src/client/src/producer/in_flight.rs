@@ -5,8 +5,8 @@ use quorate_wire::ErrorInfo;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use crate::accumulator::SealedBatch;
-use crate::delivery::DeliveryPromise;
+use crate::producer::accumulator::SealedBatch;
+use crate::producer::delivery::DeliveryPromise;
 
 /// An in-flight batch. Its sequence numbers stay the same across retries.
 pub(crate) struct InFlightBatch {

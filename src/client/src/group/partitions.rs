@@ -8,7 +8,7 @@ use quorate_group::Answer;
 use quorate_proto::v1;
 use quorate_types::{GroupEpoch, PartitionId, TopicId};
 
-use crate::consumer_types::TopicPartition;
+use crate::consumer::types::TopicPartition;
 
 /// A partition with its topic's name and ID. If a topic is deleted and created again, its
 /// partitions are different ones.

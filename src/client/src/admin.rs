@@ -1,5 +1,8 @@
 //! Administrative calls about topics, the cluster and its events, and the retry loop for calls that any node can serve.
 
+mod replicas;
+mod security;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ use crate::client::{Client, RetryBudget, node_error};
 use crate::credentials::Channel;
 use crate::error::ClientError;
 use crate::failed_attempts::FailedAttempts;
-use crate::producer_types::ProducerRecord;
+use crate::producer::types::ProducerRecord;
 use crate::waiting::REPORT_WAIT_AFTER;
 
 /// How long to wait for one node's response.

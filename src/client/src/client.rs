@@ -18,8 +18,8 @@ use crate::address_fallback::{AddressFallback, Route};
 use crate::credentials::{Channel, Credentials};
 use crate::error::ClientError;
 use crate::foreign_server;
+use crate::metadata::cache::MetadataCache;
 use crate::metadata::{Metadata, TopicInfo};
-use crate::metadata_cache::MetadataCache;
 use crate::waiting::{WaitReason, WaitReasons};
 
 /// A topic counts as missing once nodes have reported it as unknown for this long.

@@ -5,6 +5,9 @@
 //! older generation are dropped when they come out of the buffer, so nothing from before the call
 //! is returned after it.
 
+mod fetcher;
+pub(crate) mod types;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -14,11 +17,11 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::client::Client;
-use crate::consumer_types::{
+use crate::consumer::fetcher::{FetchEpochs, FetchResult, Fetcher};
+use crate::consumer::types::{
     ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset,
 };
 use crate::error::ClientError;
-use crate::fetcher::{FetchEpochs, FetchResult, Fetcher};
 use crate::leader_stream::{FetchCall, LeaderStreams};
 
 /// Whether a partition is being fetched.

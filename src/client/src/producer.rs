@@ -1,6 +1,13 @@
 //! The producer. Each partition has an accumulator, which collects records into batches, and a
 //! sender, which delivers them in order. The senders share one stream to each leader.
 
+pub(crate) mod accumulator;
+pub(crate) mod delivery;
+mod ids;
+mod in_flight;
+mod sender;
+pub(crate) mod types;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,15 +22,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::accumulator::Accumulator;
 use crate::client::Client;
-use crate::delivery::Delivery;
 use crate::error::ClientError;
 use crate::leader_stream::{LeaderStreams, ProduceCall};
 use crate::metadata::{Metadata, TopicInfo};
-use crate::producer_ids::ProducerIds;
-use crate::producer_types::{ProducerOptions, ProducerRecord};
-use crate::sender::PartitionSender;
+use crate::producer::accumulator::Accumulator;
+use crate::producer::delivery::Delivery;
+use crate::producer::ids::ProducerIds;
+use crate::producer::sender::PartitionSender;
+use crate::producer::types::{ProducerOptions, ProducerRecord};
 
 /// The maximum delivery timeout. After retrying for longer, the cluster may have forgotten the producer
 /// (`producer-id-expiration`, a day by default) and could not recognize a duplicate.

@@ -17,12 +17,12 @@ use quorate_types::{Sequence, TransactionKey};
 use quorate_wire::transaction_key;
 use tokio::runtime::Handle;
 
-use crate::accumulator::now;
 use crate::client::Client;
-use crate::consumer_types::TopicPartition;
+use crate::consumer::types::TopicPartition;
 use crate::error::ClientError;
 use crate::group::{GroupConsumer, ReturnedOffsets};
-use crate::producer_types::ProducerRecord;
+use crate::producer::accumulator::now;
+use crate::producer::types::ProducerRecord;
 
 /// The size at which the batch of a partition is sent.
 const BATCH_BYTES: usize = 256 << 10;

@@ -9,8 +9,8 @@ use quorate_types::Timestamp;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 
-use crate::delivery::{Delivery, DeliveryPromise};
-use crate::producer_types::{ProducerOptions, ProducerRecord};
+use crate::producer::delivery::{Delivery, DeliveryPromise};
+use crate::producer::types::{ProducerOptions, ProducerRecord};
 
 /// A batch of this size does not wait for `linger`. It still grows while the sender's window is full.
 const READY_BYTES: usize = 256 << 10;

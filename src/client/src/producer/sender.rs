@@ -14,15 +14,15 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::accumulator::Accumulator;
 use crate::client::Client;
-use crate::delivery::Acked;
 use crate::error::{ClientError, error_info};
-use crate::in_flight::{InFlightBatch, encode_on_blocking_thread, split_in_half};
 use crate::leader_stream::{LeaderStreams, PartitionStream, ProduceCall};
-use crate::producer_ids::ProducerIds;
-use crate::producer_types::ProducerOptions;
-use crate::refresh::SUSPECT_AFTER;
+use crate::metadata::refresh::SUSPECT_AFTER;
+use crate::producer::accumulator::Accumulator;
+use crate::producer::delivery::Acked;
+use crate::producer::ids::ProducerIds;
+use crate::producer::in_flight::{InFlightBatch, encode_on_blocking_thread, split_in_half};
+use crate::producer::types::ProducerOptions;
 use crate::waiting::{REPORT_WAIT_AFTER, WaitReason};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
