@@ -30,7 +30,7 @@ use crate::services::GrpcServices;
 use crate::starts::Start;
 
 /// At most this many partitions of a stream are being read, or have records that the client has not
-/// received. Each may use 64 KiB without a reservation (`STREAM` in `src/config/node.rs` accounts for
+/// received. Each may use 64 KiB without a reservation (`STREAM` in `src/config/src/node.rs` accounts for
 /// it). Anything above that counts against the memory that all streams share.
 pub(super) const READ_PERMITS: usize = 4;
 /// The most bytes that a client may request in one fetch.

@@ -3,6 +3,9 @@
 //! [`TOPIC_SETTINGS`] contains the settings that control a topic's logs. Kafka's remaining settings are in
 //! `other_settings.rs`: a topic stores them, but [`TopicSettings`] has no field for them.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 
 use quorate_types::{Compression, Durability, TimestampType};

@@ -11,15 +11,13 @@ mod kafka_names;
 mod key;
 mod keys;
 mod layers;
-#[cfg(test)]
-mod manual_tests;
 mod node;
 mod other_settings;
+#[cfg(test)]
+mod tests;
 mod throttles;
 mod topic;
 mod topic_setting;
-#[cfg(test)]
-mod topic_tests;
 mod units;
 
 pub use cluster::{BalanceMode, ClusterSettings};

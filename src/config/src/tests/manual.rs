@@ -3,7 +3,7 @@
 use crate::topic_setting::NEVER;
 use crate::{KEYS, TOPIC_SETTINGS};
 
-const MANUAL: &str = include_str!("../../deploy/configuration.md");
+const MANUAL: &str = include_str!("../../../../deploy/configuration.md");
 
 /// Node settings that only tests and `quorate dev` use.
 const UNDOCUMENTED: [&str; 2] = ["test-fsync-delay-ms", "dev-socket"];
