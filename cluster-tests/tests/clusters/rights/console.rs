@@ -13,8 +13,8 @@ use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
 use crate::console::answer_to_form;
 
 /// The files that name paths and actions.
-const ROUTES: &str = include_str!("../../../../src/console/lib.rs");
-const ACTIONS: &str = include_str!("../../../../src/console/actions.rs");
+const ROUTES: &str = include_str!("../../../../src/console/src/lib.rs");
+const ACTIONS: &str = include_str!("../../../../src/console/src/actions.rs");
 const REFUSALS: [&str; 4] = [
     "HTTP/1.1 401",
     "HTTP/1.1 403",
