@@ -17,11 +17,11 @@ use quorate_quorum::QuorumHandle;
 use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
 
-use crate::audit::Audit;
 use crate::forward::Forward;
-use crate::issuer_keys::IssuerKeys;
-use crate::login_queue::LoginQueue;
-use crate::producer_pool::ProducerPool;
+use crate::security::audit::Audit;
+use crate::security::issuer_keys::IssuerKeys;
+use crate::security::login_queue::LoginQueue;
+use crate::transactions::producer_pool::ProducerPool;
 
 /// Request timeouts, defaults for new topics, and security settings.
 #[derive(Debug, Clone)]

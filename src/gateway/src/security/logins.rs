@@ -16,7 +16,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::gateway::Gateway;
-use crate::login_queue::QueueFull;
+use crate::security::login_queue::QueueFull;
 
 /// The maximum time for checking a password and delaying its rejection. Clients wait at least 10 s for a login.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);

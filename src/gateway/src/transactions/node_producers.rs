@@ -15,7 +15,7 @@ use quorate_types::{RequestError, TransactionKey, TransactionalId};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::caller::{Caller, Transactions};
-use crate::producer_pool::{MAX_READY, NODE_PREFIX};
+use crate::transactions::producer_pool::{MAX_READY, NODE_PREFIX};
 use crate::transactions::refusal;
 
 /// A transactional producer that one call uses exclusively until it drops this value.

@@ -1,6 +1,10 @@
 //! Initializes transactional producers, admits their batches and offsets, and ends their transactions (TX-1 to TX-4,
 //! TX-12). Any node can handle these requests, because the quorum makes the decisions.
 
+pub(crate) mod node_producers;
+pub(crate) mod open_transactions;
+pub(crate) mod producer_pool;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +20,7 @@ use quorate_types::{ErrorCode, GroupId, RequestError, TransactionKey, Transactio
 use tokio::time::timeout;
 
 use crate::caller::Transactions;
-use crate::producer_pool::NODE_PREFIX;
+use crate::transactions::producer_pool::NODE_PREFIX;
 
 /// How long a request waits for this node's image to show its transaction before the node asks the quorum.
 const IMAGE_WAIT: Duration = Duration::from_millis(100);

@@ -4,31 +4,22 @@
 //! A frontend decodes a request, makes calls on behalf of its [`Caller`], and encodes the results. Only the gateway
 //! makes authorization decisions (SEC-22).
 
-mod access;
 mod admin;
-mod audit;
 mod caller;
 mod calls;
 mod changes;
 mod cluster;
 mod confirm;
-mod connections;
 mod forward;
 mod gateway;
 mod groups;
-mod issuer_keys;
 mod leaders;
-mod login_queue;
-mod logins;
 mod logs;
-mod node_producers;
 mod offsets;
-mod open_transactions;
 mod produce;
-mod producer_pool;
 mod producers;
-mod quotas;
 mod replicas;
+mod security;
 mod topics;
 mod transactions;
 
@@ -36,19 +27,19 @@ pub use admin::NewTopic;
 pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions};
 pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
-pub use connections::{CallerConnection, sweep_logins};
 pub use forward::{Forward, ForwardError, Retry};
 pub use gateway::{Gateway, GatewayConfig};
 pub use leaders::LeadersVersion;
-pub use logins::{Logins, ScramLogin};
 pub use logs::fetch_error;
-pub use node_producers::NodeProducer;
 pub use offsets::MAX_OFFSETS;
-pub use open_transactions::{DescribedTransaction, TransactionList};
 pub use produce::{PartitionBatch, StartedProduce, batch_error};
-pub use quotas::Quotas;
 pub use replicas::{ReassignOptions, Reassigned, Target};
+pub use security::connections::{CallerConnection, sweep_logins};
+pub use security::logins::{Logins, ScramLogin};
+pub use security::quotas::Quotas;
 pub use transactions::KeptClient;
+pub use transactions::node_producers::NodeProducer;
+pub use transactions::open_transactions::{DescribedTransaction, TransactionList};
 
 /// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
 pub fn describe_metrics() {
