@@ -41,7 +41,7 @@ const STREAM: u64 = 320 << 10;
 /// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/services.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
-/// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/timing.rs`).
+/// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/src/timing.rs`).
 const COORDINATOR: u64 = 128 << 20;
 /// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/src/quorum/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_metadata::{AlterGroup, MemberProfile, MetadataImage, Tenant};
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, NodeId, TopicPartition};
 
-use crate::classic_events::ClassicAnswer;
+use crate::classic::events::ClassicAnswer;
 
 /// The state of the node when the coordinator handles an event.
 pub struct Context<'a> {

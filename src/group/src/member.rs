@@ -14,6 +14,9 @@
 //! Records are *unprocessed* from when they are returned to the application until it reports them as processed. With auto
 //! commit, it does that by polling again or by returning flow-control credit. Otherwise it does that by committing them.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

@@ -1,6 +1,9 @@
 //! Plans a group's next change toward its target assignment (M22). The plan depends only on the image and the pending
 //! changes, so every coordinator computes the same one.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{AlterGroup, ConsumerMembers, MemberChange, MemberProfile, MetadataImage};

@@ -8,8 +8,8 @@ use quorate_metadata::{AlterGroup, ClassicChange, Group};
 use quorate_types::{Bug, GroupId, is_injected};
 
 use super::Coordinator;
+use crate::classic::events::{ClassicAnswer, ClassicRequest};
 use crate::classic::{ClassicContext, ClassicState};
-use crate::classic_events::{ClassicAnswer, ClassicRequest};
 use crate::events::{Action, Context, GroupError, RequestId};
 
 impl Coordinator {

@@ -155,7 +155,7 @@ fn members_are_told_if_another_group_has_taken_the_last_place() {
 #[test]
 fn classic_members_are_told_if_another_group_has_taken_the_last_place() {
     let mut world = world(1);
-    let request = world.joins(crate::classic_tests::join("a", false));
+    let request = world.joins(crate::classic::tests::rebalances::join("a", false));
     world.beat_in("other", Leave::No).unwrap();
 
     world.pass(Duration::from_secs(2));
@@ -176,7 +176,7 @@ fn a_coordinator_keeps_a_limited_number_of_bytes_for_joining_members() {
     };
     let mut world = World::new(2, timing);
     let large_join = |name| {
-        let mut join = crate::classic_tests::join(name, false);
+        let mut join = crate::classic::tests::rebalances::join(name, false);
         join.protocols
             .push(("unused".to_owned(), vec![0; 60_000].into()));
         join
@@ -196,7 +196,7 @@ fn a_coordinator_keeps_a_limited_number_of_bytes_for_joining_members() {
 fn a_classic_group_without_offsets_makes_room_before_an_older_group_with_offsets() {
     let mut world = world(2);
     world.commit_in("old").unwrap();
-    world.joins(crate::classic_tests::join("a", false));
+    world.joins(crate::classic::tests::rebalances::join("a", false));
     world.pass(Duration::from_millis(500));
     world.leave("a");
     assert_eq!(world.groups().len(), 2);

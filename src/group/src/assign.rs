@@ -1,6 +1,9 @@
 //! The assignors, which compute the target assignment of a group. They depend only on the members, their subscriptions and
 //! the partitions that they currently own, so every node computes the same result.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Assignor, InstanceId, MemberId, PartitionId, TopicId, TopicPartition};

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use quorate_metadata::{Command, GroupMembers};
 use quorate_types::ErrorCode;
 
-use crate::classic_tests::{assignments, caller, join};
+use crate::classic::tests::rebalances::{assignments, caller, join};
 use crate::test_world::{World, group, member};
 use crate::{Action, ClassicAnswer, ClassicRequest, GroupTiming, ProposalResult, RequestId};
 

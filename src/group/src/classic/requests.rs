@@ -9,7 +9,7 @@ use super::{
     ClassicContext, ClassicSession, ClassicState, PendingJoin, Replacement, answer, joined,
     milliseconds,
 };
-use crate::classic_events::{ClassicAnswer, ClassicCaller, Join};
+use crate::classic::events::{ClassicAnswer, ClassicCaller, Join};
 use crate::events::{Action, GroupError, RequestId};
 
 /// The maximum length in bytes of a protocol name or protocol type, as in Kafka. Both are stored with the generation.

@@ -5,8 +5,12 @@
 //! group leader's assignments are stored, and every member fetches its own. Each phase ends when the image shows its result,
 //! so a new coordinator can continue where the previous one stopped.
 
+pub(crate) mod consumer_protocol;
+pub(crate) mod events;
 mod generation;
 mod requests;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +22,7 @@ use quorate_metadata::{
 };
 use quorate_types::{GroupEpoch, InstanceId, MemberId};
 
-use crate::classic_events::{ClassicAnswer, Join, Joined};
+use crate::classic::events::{ClassicAnswer, Join, Joined};
 use crate::events::{Action, GroupError, ProposalId, RequestId};
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::timing::GroupTiming;

@@ -10,46 +10,22 @@
 //! released it or is no longer a member.
 
 mod assign;
-#[cfg(test)]
-mod assign_tests;
 mod by_time;
 mod classic;
-mod classic_events;
-#[cfg(test)]
-mod classic_random_tests;
-#[cfg(test)]
-mod classic_tests;
-mod consumer_protocol;
 mod coordinator;
-#[cfg(test)]
-mod coordinator_tests;
 mod events;
-#[cfg(test)]
-mod join_tests;
 mod member;
-#[cfg(test)]
-mod member_tests;
 mod members;
 mod memory;
 mod plan;
-#[cfg(test)]
-mod plan_tests;
-#[cfg(test)]
-mod rebalance_tests;
-#[cfg(test)]
-mod room_tests;
-#[cfg(test)]
-mod session_tests;
 mod sessions;
 #[cfg(test)]
 mod test_world;
 mod timing;
-#[cfg(test)]
-mod wait_tests;
 
 pub use assign::{Assignment, Subscriber, assign};
-pub use classic_events::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
-pub use consumer_protocol::{assigned_partitions, subscribed_topics, topics_of_all};
+pub use classic::consumer_protocol::{assigned_partitions, subscribed_topics, topics_of_all};
+pub use classic::events::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
 pub use coordinator::Coordinator;
 pub use events::{
     Action, Answer, Context, GroupError, Heartbeat, Leave, ProposalId, ProposalResult, RequestId,

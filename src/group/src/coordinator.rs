@@ -6,6 +6,8 @@ mod commits;
 mod deletions;
 mod heartbeats;
 mod limits;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,0 +1,4 @@
+//! Tests of the `classic` module.
+
+mod random;
+pub(crate) mod rebalances;

@@ -1,0 +1,8 @@
+//! Tests of the `coordinator` module.
+
+mod failover;
+mod joins;
+mod limits;
+mod rebalances;
+mod sessions;
+mod waits;
