@@ -5,7 +5,7 @@
 mod batches;
 // Taken in by path, so that nothing else of the Kafka port is built with a sanitizer.
 #[allow(dead_code, reason = "the target needs a part")]
-#[path = "../../../src/kafka/frames.rs"]
+#[path = "../../../src/kafka/src/frames.rs"]
 mod frames;
 mod kafka;
 mod logins;
@@ -13,7 +13,7 @@ mod message_sets;
 mod messages;
 mod metadata;
 #[allow(dead_code, reason = "the target needs a part")]
-#[path = "../../../src/kafka/reader.rs"]
+#[path = "../../../src/kafka/src/reader.rs"]
 mod reader;
 mod recovery;
 mod seeds;

@@ -48,7 +48,7 @@ const TRANSACTION_CHANGES: u64 = 16 << 20;
 /// Memory in bytes of the key maps of four concurrent compaction passes (`src/broker/src/disk/work.rs`).
 const COMPACTION_KEYS: u64 = 4 * (36 << 20);
 /// Memory in bytes of the two Kafka requests, one produce and one other, that may exceed `request-bytes`
-/// (`src/kafka/frames.rs`).
+/// (`src/kafka/src/frames.rs`).
 const KAFKA_OVERDRAFT: u64 = (100 + 16) << 20;
 
 /// Bytes of the largest batch that a node decompresses into memory.

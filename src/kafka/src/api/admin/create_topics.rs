@@ -11,7 +11,7 @@ use quorate_gateway::NewTopic;
 use quorate_types::{ErrorCode, RequestError, TopicId};
 use tokio::time::timeout;
 
-use crate::api::describe_configs::topic_settings;
+use crate::api::admin::describe_configs::topic_settings;
 use crate::api::{duplicate_error, duplicates, for_each, nodes, text, topic_name, uuid};
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};

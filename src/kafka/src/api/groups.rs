@@ -1,5 +1,10 @@
 //! ListGroups, DescribeGroups and DeleteGroups: the admin APIs for groups.
 
+pub(crate) mod classic;
+pub(crate) mod offset_commit;
+pub(crate) mod offset_delete;
+pub(crate) mod offset_fetch;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};

@@ -1,37 +1,18 @@
 //! The request handlers, with one module for each API or family of APIs. A handler decodes the request, calls the
 //! gateway, and encodes the response.
 
-mod acls;
-mod alter_configs;
+mod admin;
 pub(crate) mod api_versions;
-mod classic;
-mod client_quotas;
-mod create_partitions;
-mod create_topics;
-mod delete_records;
-mod delete_topics;
-mod describe_cluster;
-mod describe_configs;
-mod describe_log_dirs;
-mod describe_quorum;
-mod describe_topic_partitions;
 mod describe_transactions;
-mod elect_leaders;
 mod fetch;
 mod find_coordinator;
 mod groups;
 mod init_producer_id;
-mod list_config_resources;
 mod list_offsets;
 mod metadata;
-mod offset_commit;
-mod offset_delete;
-mod offset_fetch;
 mod offset_for_leader_epoch;
 pub(crate) mod produce;
-mod reassignments;
-pub(crate) mod sasl;
-mod scram_users;
+pub(crate) mod security;
 mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,23 +49,25 @@ pub(crate) async fn dispatch(
         ApiKey::Fetch => fetch::handle(session, version, request).await,
         ApiKey::ListOffsets => list_offsets::handle(session, version, request).await,
         ApiKey::Metadata => metadata::handle(session, version, request).await,
-        ApiKey::OffsetCommit => offset_commit::handle(session, version, request).await,
-        ApiKey::OffsetFetch => offset_fetch::handle(session, version, request).await,
+        ApiKey::OffsetCommit => groups::offset_commit::handle(session, version, request).await,
+        ApiKey::OffsetFetch => groups::offset_fetch::handle(session, version, request).await,
         ApiKey::FindCoordinator => find_coordinator::handle(session, version, request).await,
-        ApiKey::JoinGroup => classic::join(session, version, request, closed).await,
-        ApiKey::SyncGroup => classic::sync(session, version, request).await,
-        ApiKey::Heartbeat => classic::heartbeat(session, version, request).await,
-        ApiKey::LeaveGroup => classic::leave(session, version, request).await,
+        ApiKey::JoinGroup => groups::classic::join(session, version, request, closed).await,
+        ApiKey::SyncGroup => groups::classic::sync(session, version, request).await,
+        ApiKey::Heartbeat => groups::classic::heartbeat(session, version, request).await,
+        ApiKey::LeaveGroup => groups::classic::leave(session, version, request).await,
         ApiKey::ListGroups => groups::list(session, version, request).await,
         ApiKey::DescribeGroups => groups::describe(session, version, request).await,
         ApiKey::DeleteGroups => groups::delete(session, version, request).await,
-        ApiKey::OffsetDelete => offset_delete::delete_offsets(session, version, request).await,
+        ApiKey::OffsetDelete => {
+            groups::offset_delete::delete_offsets(session, version, request).await
+        }
         ApiKey::ApiVersions => api_versions::handle(session, version, request),
-        ApiKey::SaslHandshake => sasl::handshake(session, version, request),
-        ApiKey::SaslAuthenticate => sasl::authenticate(session, version, request).await,
-        ApiKey::CreateTopics => create_topics::handle(session, version, request).await,
-        ApiKey::DeleteTopics => delete_topics::handle(session, version, request).await,
-        ApiKey::DeleteRecords => delete_records::handle(session, version, request).await,
+        ApiKey::SaslHandshake => security::sasl::handshake(session, version, request),
+        ApiKey::SaslAuthenticate => security::sasl::authenticate(session, version, request).await,
+        ApiKey::CreateTopics => admin::create_topics::handle(session, version, request).await,
+        ApiKey::DeleteTopics => admin::delete_topics::handle(session, version, request).await,
+        ApiKey::DeleteRecords => admin::delete_records::handle(session, version, request).await,
         ApiKey::InitProducerId => init_producer_id::handle(session, version, request).await,
         ApiKey::OffsetForLeaderEpoch => {
             offset_for_leader_epoch::handle(session, version, request).await
@@ -92,7 +75,9 @@ pub(crate) async fn dispatch(
         ApiKey::AddPartitionsToTxn => transactions::add_partitions(session, version, request).await,
         ApiKey::AddOffsetsToTxn => transactions::add_offsets(session, version, request).await,
         ApiKey::EndTxn => transactions::end(session, version, request).await,
-        ApiKey::TxnOffsetCommit => offset_commit::in_transaction(session, version, request).await,
+        ApiKey::TxnOffsetCommit => {
+            groups::offset_commit::in_transaction(session, version, request).await
+        }
         ApiKey::WriteTxnMarkers => {
             describe_transactions::write_markers(session, version, request).await
         }
@@ -103,34 +88,48 @@ pub(crate) async fn dispatch(
             describe_transactions::describe(session, version, request).await
         }
         ApiKey::ListTransactions => describe_transactions::list(session, version, request).await,
-        ApiKey::DescribeAcls => acls::describe(session, version, request).await,
-        ApiKey::CreateAcls => acls::create(session, version, request).await,
-        ApiKey::DeleteAcls => acls::delete(session, version, request).await,
-        ApiKey::DescribeConfigs => describe_configs::handle(session, version, request).await,
-        ApiKey::AlterConfigs => alter_configs::handle_legacy(session, version, request).await,
-        ApiKey::CreatePartitions => create_partitions::handle(session, version, request).await,
+        ApiKey::DescribeAcls => security::acls::describe(session, version, request).await,
+        ApiKey::CreateAcls => security::acls::create(session, version, request).await,
+        ApiKey::DeleteAcls => security::acls::delete(session, version, request).await,
+        ApiKey::DescribeConfigs => admin::describe_configs::handle(session, version, request).await,
+        ApiKey::AlterConfigs => {
+            admin::alter_configs::handle_legacy(session, version, request).await
+        }
+        ApiKey::CreatePartitions => {
+            admin::create_partitions::handle(session, version, request).await
+        }
         ApiKey::IncrementalAlterConfigs => {
-            alter_configs::handle_incremental(session, version, request).await
+            admin::alter_configs::handle_incremental(session, version, request).await
         }
-        ApiKey::DescribeLogDirs => describe_log_dirs::handle(session, version, request).await,
-        ApiKey::ElectLeaders => elect_leaders::handle(session, version, request).await,
+        ApiKey::DescribeLogDirs => {
+            admin::describe_log_dirs::handle(session, version, request).await
+        }
+        ApiKey::ElectLeaders => admin::elect_leaders::handle(session, version, request).await,
         ApiKey::AlterPartitionReassignments => {
-            reassignments::alter(session, version, request).await
+            admin::reassignments::alter(session, version, request).await
         }
-        ApiKey::ListPartitionReassignments => reassignments::list(session, version, request).await,
-        ApiKey::DescribeClientQuotas => client_quotas::describe(session, version, request).await,
-        ApiKey::AlterClientQuotas => client_quotas::alter(session, version, request).await,
+        ApiKey::ListPartitionReassignments => {
+            admin::reassignments::list(session, version, request).await
+        }
+        ApiKey::DescribeClientQuotas => {
+            security::client_quotas::describe(session, version, request).await
+        }
+        ApiKey::AlterClientQuotas => {
+            security::client_quotas::alter(session, version, request).await
+        }
         ApiKey::DescribeUserScramCredentials => {
-            scram_users::describe(session, version, request).await
+            security::scram_users::describe(session, version, request).await
         }
-        ApiKey::AlterUserScramCredentials => scram_users::alter(session, version, request).await,
-        ApiKey::DescribeQuorum => describe_quorum::handle(session, version, request).await,
-        ApiKey::DescribeCluster => describe_cluster::handle(session, version, request),
+        ApiKey::AlterUserScramCredentials => {
+            security::scram_users::alter(session, version, request).await
+        }
+        ApiKey::DescribeQuorum => admin::describe_quorum::handle(session, version, request).await,
+        ApiKey::DescribeCluster => admin::describe_cluster::handle(session, version, request),
         ApiKey::ListConfigResources => {
-            list_config_resources::handle(session, version, request).await
+            admin::list_config_resources::handle(session, version, request).await
         }
         ApiKey::DescribeTopicPartitions => {
-            describe_topic_partitions::handle(session, version, request).await
+            admin::describe_topic_partitions::handle(session, version, request).await
         }
     }
 }

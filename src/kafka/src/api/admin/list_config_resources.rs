@@ -6,7 +6,7 @@ use kafka_protocol::messages::ListConfigResourcesResponse;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use quorate_auth::{Operation, Resource};
 
-use crate::api::describe_configs::{BROKER, TOPIC};
+use crate::api::admin::describe_configs::{BROKER, TOPIC};
 use crate::api::{outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;

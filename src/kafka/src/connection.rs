@@ -20,7 +20,8 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 
-use crate::api::{self, api_versions, produce, sasl};
+use crate::api::security::sasl;
+use crate::api::{self, api_versions, produce};
 use crate::frames::{Frames, ReadError, ReceivePermit};
 use crate::metrics::{count_closed, count_request};
 use crate::reader::Reader;

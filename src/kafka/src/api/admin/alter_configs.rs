@@ -12,7 +12,7 @@ use quorate_config::{Throttle, TopicSetting, list_items};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
-use crate::api::describe_configs::{BROKER, TOPIC, resource_of};
+use crate::api::admin::describe_configs::{BROKER, TOPIC, resource_of};
 use crate::api::{MessageBudget, duplicate_error, duplicates, outcome, text, unknown_topic_error};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;

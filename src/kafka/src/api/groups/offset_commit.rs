@@ -118,7 +118,7 @@ pub(crate) async fn handle(
 
 /// Commits or deletes offsets in chunks, because Kafka does not limit their number. Returns the rejected offsets by
 /// index.
-pub(super) async fn commit(
+pub(crate) async fn commit(
     session: &Session,
     group: &GroupId,
     committer: Option<&Committer>,

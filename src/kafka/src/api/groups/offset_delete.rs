@@ -12,7 +12,7 @@ use quorate_group::topics_of_all;
 use quorate_metadata::Committer;
 use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError, TopicName};
 
-use crate::api::offset_commit::commit;
+use crate::api::groups::offset_commit::commit;
 use crate::api::{group_id, topic_name, with_topics};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};

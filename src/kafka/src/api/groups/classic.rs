@@ -24,7 +24,7 @@ use crate::session::Session;
 const MEMBER_PREFIX_BYTES: usize = 212;
 
 /// Returns the caller's client ID in the form in which a group stores it, without control characters.
-pub(super) fn member_client_id(caller: &Caller) -> String {
+pub(crate) fn member_client_id(caller: &Caller) -> String {
     let visible = caller.login().client_id.chars().filter(|c| !c.is_control());
     visible.collect()
 }

@@ -12,7 +12,7 @@ use quorate_gateway::Caller;
 use quorate_metadata::{CommittedOffset, MetadataImage, OffsetStability, Offsets};
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
 
-use crate::api::classic::member_client_id;
+use crate::api::groups::classic::member_client_id;
 use crate::api::{committed_number, distinct_partitions, text, topic_name};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
