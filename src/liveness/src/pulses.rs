@@ -4,6 +4,9 @@
 //! - The nodes that are silent to its sender. From these reports, the controller learns that a broker has vanished.
 //! - An echo of the receiver's latest pulse. From the echoes, a broker learns that it cannot have been fenced as vanished.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -15,8 +15,6 @@
 mod admission;
 mod liveness;
 mod messages;
-#[cfg(test)]
-mod pulse_tests;
 mod pulses;
 mod rebalance;
 mod report;
