@@ -1,0 +1,85 @@
+//! The compaction state of a log, and the file that stores it.
+
+use quorate_types::{LeaderEpoch, Offset};
+
+use crate::error::{LogError, at};
+use crate::fs::{Dir, read_file};
+use crate::partition::checkpoint::{frame, unframe};
+
+/// The file with the compaction state. It is synced before a pass removes its first record.
+pub(crate) const CLEAN_FILE: &str = "clean";
+
+/// How far a log has been compacted, and which records may be missing as a result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Compacted {
+    /// Below this offset, no key has two records.
+    pub clean_end: Offset,
+    /// Records below this offset may have superseded older ones with the same key, in this log or in the one that it
+    /// was copied from. If this log ends below this offset, it may lack both the old and the new record of a key.
+    pub compared_end: Offset,
+    /// The number of bytes that the pass removed.
+    pub removed_bytes: u64,
+    /// The number of tombstones that remain below the clean end.
+    pub tombstones: u64,
+    /// Tombstones below this offset were removed.
+    pub horizon: Offset,
+    /// No tombstone is missing from this offset on. Some tombstones below it may not have been removed yet.
+    pub tombstones_complete_from: Offset,
+    /// The leader epoch in which this log last started out empty after an unclean election, or 0 if it never did.
+    pub copied_at: LeaderEpoch,
+    /// If this log started out empty, the offset up to which every log that it has copied from was clean. This log may
+    /// not have reached that offset yet (OPS-10).
+    pub source_clean_end: Offset,
+}
+
+impl Compacted {
+    /// Whether `other` accounts for more missing records than this state does.
+    pub fn knows_less_than(&self, other: &Self) -> bool {
+        self.compared_end < other.compared_end
+            || self.tombstones_complete_from < other.tombstones_complete_from
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let numbers = [
+            self.clean_end.get(),
+            self.compared_end.get(),
+            self.tombstones,
+            self.horizon.get(),
+            self.tombstones_complete_from.get(),
+            u64::from(self.copied_at.get()),
+            self.source_clean_end.get(),
+        ];
+        frame(&numbers.map(u64::to_be_bytes).concat())
+    }
+
+    /// Reads the stored state. A missing or corrupt file yields the default.
+    pub(crate) fn read<D: Dir>(dir: &D, folder: &str) -> Result<Self, LogError> {
+        let path = format!("{folder}/{CLEAN_FILE}");
+        let file = read_file(dir, &path).map_err(at(&path))?;
+        let body = file.as_deref().and_then(unframe).unwrap_or_default();
+        let words = body.as_chunks::<8>().0.iter();
+        let numbers: Vec<u64> = words.map(|word| u64::from_be_bytes(*word)).collect();
+        let [
+            clean_end,
+            compared_end,
+            tombstones,
+            horizon,
+            tombstones_complete_from,
+            copied_at,
+            source_clean_end,
+        ] = numbers[..]
+        else {
+            return Ok(Self::default());
+        };
+        Ok(Self {
+            clean_end: Offset::new(clean_end),
+            compared_end: Offset::new(compared_end),
+            removed_bytes: 0,
+            tombstones,
+            horizon: Offset::new(horizon),
+            tombstones_complete_from: Offset::new(tombstones_complete_from),
+            copied_at: LeaderEpoch::new(copied_at as u32),
+            source_clean_end: Offset::new(source_clean_end),
+        })
+    }
+}

@@ -1,0 +1,341 @@
+//! A node's data directory: its lock, its identity and its partitions.
+
+mod close_all;
+pub(crate) mod identity;
+mod open_all;
+mod removal;
+pub(crate) mod space;
+pub(crate) mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use nix::fcntl::{Flock, FlockArg};
+use parking_lot::Mutex;
+use quorate_types::{
+    BootId, BrokerEpoch, ClusterId, DirectoryId, Incarnation, NodeId, RaftIndex, TopicName,
+    TopicPartition,
+};
+use tracing::warn;
+use uuid::Uuid;
+
+use crate::directory::identity::{META, Meta};
+use crate::directory::removal::RemovalThread;
+use crate::directory::space::DiskSpace;
+use crate::directory::state::{DirectoryState, FoundPartition};
+use crate::error::{LogError, at};
+use crate::fs::os::{OsDir, SlowDir};
+use crate::fs::replace_file;
+use crate::recovery::open::RecoveryContext;
+use crate::recovery::scrub::ScrubProgress;
+
+pub(crate) const LOCK: &str = ".lock";
+
+/// An open data directory. The process holds its lock until this is dropped or released.
+pub struct DataDirectory {
+    dir: Arc<SlowDir<OsDir>>,
+    root: std::path::PathBuf,
+    meta: Mutex<Meta>,
+    incarnation: Incarnation,
+    directory_state: DirectoryState<SlowDir<OsDir>>,
+    space: Arc<DiskSpace>,
+    removal: OnceLock<RemovalThread>,
+    lock: Mutex<Option<Flock<File>>>,
+}
+
+impl DataDirectory {
+    /// Opens or creates the directory, locks it, and increments its start count. `sync_delay` slows down every sync,
+    /// for tests.
+    ///
+    /// # Errors
+    /// [`LogError::Directory`] if another process uses the directory, if it belongs to another
+    /// node, or if it cannot be written.
+    pub fn open(root: &Path, node: NodeId, sync_delay: Duration) -> Result<Self, LogError> {
+        let display_path = root.display().to_string();
+        let directory_error = |reason: String| LogError::Directory {
+            path: display_path.clone(),
+            reason,
+        };
+
+        fs::create_dir_all(root)
+            .map_err(|error| directory_error(format!("cannot be created: {error}")))?;
+        let lock = lock(root).map_err(directory_error)?;
+
+        let files = OsDir::new(root);
+        let space = Arc::clone(files.space());
+        let dir = Arc::new(SlowDir::new(files, sync_delay));
+
+        let meta = match fs::read_to_string(root.join(META)) {
+            Ok(text) => {
+                Meta::from_text(&text).map_err(|why| directory_error(format!("{META}: {why}")))?
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                DirectoryState::begin(&*dir)
+                    .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
+                let directory = DirectoryId::from(Uuid::new_v4());
+                let meta = Meta {
+                    node,
+                    directory,
+                    cluster: None,
+                };
+                replace_file(&*dir, ".", META, meta.to_text().as_bytes())
+                    .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
+                meta
+            }
+            Err(error) => return Err(directory_error(format!("{META}: {error}"))),
+        };
+
+        if meta.node != node {
+            return Err(directory_error(format!(
+                "belongs to node {}, but this is node {node}; give each node its own directory",
+                meta.node
+            )));
+        }
+
+        let directory_state =
+            DirectoryState::open(Arc::clone(&dir), boot_id()).map_err(|error| match error {
+                // The source already says what is wrong and what to do.
+                LogError::Io { source, .. } => directory_error(source.to_string()),
+                error => error,
+            })?;
+
+        let random = Uuid::new_v4().as_u64_pair().0;
+        Ok(Self {
+            dir,
+            root: root.to_owned(),
+            meta: Mutex::new(meta),
+            incarnation: Incarnation {
+                start: directory_state.start(),
+                random,
+            },
+            directory_state,
+            space,
+            removal: OnceLock::new(),
+            lock: Mutex::new(Some(lock)),
+        })
+    }
+
+    /// The path of the directory.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The directory tree that contains the logs.
+    pub fn dir(&self) -> Arc<SlowDir<OsDir>> {
+        Arc::clone(&self.dir)
+    }
+
+    /// The disk space for the directory.
+    pub fn space(&self) -> &DiskSpace {
+        &self.space
+    }
+
+    /// The directory's random ID.
+    pub fn directory_id(&self) -> DirectoryId {
+        self.meta.lock().directory
+    }
+
+    /// Identifies this run of the process.
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
+    }
+
+    /// The current boot of the machine.
+    pub fn boot_id(&self) -> BootId {
+        self.directory_state.boot_id()
+    }
+
+    /// The broker epoch of the last run, if that ended with a clean shutdown (R9).
+    pub fn clean_epoch(&self) -> Option<BrokerEpoch> {
+        self.directory_state.clean_epoch()
+    }
+
+    /// The last metadata log position that the directory had seen when it was opened. `None` if the directory must be
+    /// accepted without checking whether it is an outdated copy (R9).
+    pub fn seen(&self) -> Option<RaftIndex> {
+        self.directory_state.seen()
+    }
+
+    /// Whether the logs were written under a different directory ID, because this directory turned out to be an
+    /// outdated copy (R9).
+    pub fn was_older_copy(&self) -> bool {
+        self.directory_state.was_older_copy()
+    }
+
+    /// Durably records that the directory has seen the metadata log up to `index` (R9).
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn note_seen(&self, index: RaftIndex) -> Result<(), LogError> {
+        self.directory_state.note_seen(index)
+    }
+
+    /// Durably assigns a new ID to the directory, because it has lost data that it acknowledged under the old one. Its
+    /// seen index is reset to zero.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn change_id(&self, directory: DirectoryId) -> Result<(), LogError> {
+        self.note_seen(RaftIndex::ZERO)?;
+        let mut meta = self.meta.lock();
+        let new_meta = Meta { directory, ..*meta };
+        replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes()).map_err(at(META))?;
+        *meta = new_meta;
+        Ok(())
+    }
+
+    /// The progress of the background check of closed segments.
+    pub fn scrub_progress(&self) -> ScrubProgress {
+        ScrubProgress::read(&*self.dir)
+    }
+
+    /// Saves the progress of that check, so that it resumes after a restart.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn note_scrubbed(&self, progress: ScrubProgress) -> Result<(), LogError> {
+        progress.write(&*self.dir)
+    }
+
+    /// Releases the lock, so that another process can open the directory. Nothing may be written through this value
+    /// afterward.
+    pub fn release(&self) {
+        self.lock.lock().take();
+    }
+
+    /// The cluster that the directory belongs to, if known yet.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.meta.lock().cluster
+    }
+
+    /// The information about the previous run that recovery needs.
+    pub fn recovery_context(&self) -> RecoveryContext {
+        self.directory_state.recovery_context()
+    }
+
+    /// Durably records that all logs have been recovered and synced during this boot, and removes the clean-shutdown
+    /// mark (R9). Must be called before the first append. If the process dies before this call, the next one finds the
+    /// same state.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn mark_logs_opened(&self) -> Result<(), LogError> {
+        self.directory_state.mark_logs_opened()
+    }
+
+    /// Durably records which cluster the directory belongs to.
+    ///
+    /// # Errors
+    /// [`LogError::Directory`] if it belongs to another cluster.
+    pub fn set_cluster_id(&self, cluster: ClusterId) -> Result<(), LogError> {
+        let mut meta = self.meta.lock();
+        match meta.cluster {
+            Some(current) if current == cluster => Ok(()),
+            Some(current) => Err(LogError::Directory {
+                path: self.root.display().to_string(),
+                reason: format!("belongs to cluster {current}, not to {cluster}"),
+            }),
+            None => {
+                let new_meta = Meta {
+                    cluster: Some(cluster),
+                    ..*meta
+                };
+                replace_file(&*self.dir, ".", META, new_meta.to_text().as_bytes())
+                    .map_err(at(META))?;
+                *meta = new_meta;
+                Ok(())
+            }
+        }
+    }
+
+    /// Marks a clean shutdown. Must be called after the last flush.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn write_clean(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
+        self.directory_state.write_clean(epoch)
+    }
+
+    /// The partitions with a directory here. Directories with other names are ignored.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn partitions(&self) -> Result<Vec<FoundPartition>, LogError> {
+        self.directory_state.partitions()
+    }
+
+    /// Starts removing the directories of deleted partitions in the background, `grace` after their
+    /// deletion.
+    pub fn remove_deleted_after(&self, grace: Duration) {
+        match RemovalThread::start(self.dir(), grace) {
+            // If a thread is already running, it is kept, and the new one exits.
+            Ok(removal) => drop(self.removal.set(removal)),
+            Err(error) => {
+                warn!(%error, "cannot start a thread to remove deleted partitions, so they remain on disk");
+            }
+        }
+    }
+
+    /// The partitions that have, or had, a log here.
+    pub fn hosted(&self) -> BTreeSet<TopicPartition> {
+        self.directory_state.hosted()
+    }
+
+    /// Durably records that these partitions have a log here. From now on, a missing log counts as damage (R9). Must be
+    /// called before any of them becomes a leader or follower.
+    ///
+    /// # Errors
+    /// A disk error, in which case none of them is recorded.
+    pub fn note_hosted(
+        &self,
+        ids: impl IntoIterator<Item = TopicPartition>,
+    ) -> Result<(), LogError> {
+        self.directory_state.note_hosted(ids)
+    }
+
+    /// The path of a partition's directory.
+    pub fn partition_path(&self, topic: &TopicName, id: &TopicPartition) -> String {
+        self.directory_state.partition_path(topic, id)
+    }
+
+    /// Durably renames the partitions' directories, so that they are never opened again. They are removed later (see
+    /// [`Self::remove_deleted_after`], R14).
+    ///
+    /// # Errors
+    /// A disk error. If one directory cannot be renamed, the others still are.
+    pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
+        let result = self.directory_state.mark_deleted(ids);
+        if let Some(removal) = self.removal.get() {
+            removal.wake();
+        }
+        result
+    }
+}
+
+fn lock(root: &Path) -> Result<Flock<File>, String> {
+    let path = root.join(LOCK);
+    let file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(&path)
+        .map_err(|error| format!("cannot be written: {error}"))?;
+    Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| {
+        format!(
+            "is used by another process ({error}); stop that process or choose another directory"
+        )
+    })
+}
+
+fn boot_id() -> BootId {
+    let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    // Without a boot ID, every start counts as a new boot, which is the safe assumption.
+    text.trim()
+        .parse()
+        .unwrap_or_else(|_| BootId::from(Uuid::new_v4()))
+}

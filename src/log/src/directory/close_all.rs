@@ -1,0 +1,70 @@
+//! Closes all logs of a node at shutdown.
+
+use std::io;
+use std::sync::Arc;
+
+use crate::error::{LogError, at};
+use crate::fs::Dir;
+use crate::parallel::parallel_map;
+use crate::partition::flush::SYNC_ALL_ABOVE;
+use crate::partition::log::PartitionLog;
+
+/// The number of threads that close logs.
+const THREADS: usize = 8;
+
+type Closing<D> = Result<PartitionLog<D>, LogError>;
+
+/// Syncs the logs. If many need a sync, syncs the whole file system instead.
+fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
+    let unsynced = logs.iter().flatten().filter(|log| log.must_sync());
+    let sync_all_result = if unsynced.count() > SYNC_ALL_ABOVE {
+        dir.sync_all()
+    } else {
+        Ok(false)
+    };
+
+    parallel_map(logs, THREADS, |log| {
+        let mut log = log?;
+        match &sync_all_result {
+            Ok(true) => log.on_synced(),
+            Ok(false) => log.sync_now()?,
+            // Any of the logs may have lost data (R13).
+            Err(error) => {
+                let error = io::Error::new(error.kind(), error.to_string());
+                return Err(at(&log.path)(error));
+            }
+        }
+        Ok(log)
+    })
+}
+
+impl<D: Dir> PartitionLog<D> {
+    /// Flushes the logs, and saves everything that speeds up the next recovery. Calls `on_progress` periodically. The
+    /// results are in the order of the logs.
+    pub fn close_all(
+        dir: &Arc<D>,
+        logs: Vec<Self>,
+        on_progress: impl Fn() + Sync,
+    ) -> Vec<Result<(), LogError>> {
+        let logs = parallel_map(logs, THREADS, |mut log| {
+            on_progress();
+            log.save_before_close()?;
+            Ok(log)
+        });
+
+        let logs = parallel_map(sync_all(dir, logs), THREADS, |log| {
+            on_progress();
+            let mut log = log?;
+            assert_eq!(
+                log.flushed_end, log.log_end,
+                "{}: a log is closed with unflushed records",
+                log.path
+            );
+            log.checkpoint()?;
+            Ok(log)
+        });
+
+        let logs = sync_all(dir, logs).into_iter();
+        logs.map(|log| log.map(drop)).collect()
+    }
+}

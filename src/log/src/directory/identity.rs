@@ -1,0 +1,256 @@
+//! The small files of a data directory: its identity, the start count, the clean-shutdown mark, and
+//! the list of partitions with a log in it.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use quorate_types::{
+    BootId, BrokerEpoch, ClusterId, DirectoryId, NodeId, PartitionId, RaftIndex, TopicId,
+    TopicPartition,
+};
+
+use crate::fs::{Dir, read_file, replace_file};
+use crate::partition::checkpoint::{crc, frame, unframe};
+
+pub(crate) const META: &str = "meta.properties";
+pub(crate) const STARTS: &str = "start-count";
+pub(crate) const CLEAN: &str = "clean-shutdown";
+/// The version of the data directory's format. It covers the logs and the files of the metadata quorum.
+const FORMAT: u32 = 3;
+const CRC_KEY: &str = "crc=";
+
+/// The content of `meta.properties`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Meta {
+    pub(crate) node: NodeId,
+    pub(crate) directory: DirectoryId,
+    pub(crate) cluster: Option<ClusterId>,
+}
+
+impl Meta {
+    pub(crate) fn to_text(self) -> String {
+        let mut text = format!(
+            "version={FORMAT}\nnode.id={}\ndirectory.id={}\n",
+            self.node, self.directory
+        );
+        if let Some(cluster) = self.cluster {
+            text.push_str(&format!("cluster.id={cluster}\n"));
+        }
+        let crc = crc(text.as_bytes());
+        text.push_str(&format!("{CRC_KEY}{crc:08x}\n"));
+        text
+    }
+
+    /// Parses the file. The error names the invalid line.
+    ///
+    /// The last line is the CRC-32C of the lines before it. Without it, an ID with one changed digit would be accepted,
+    /// and the node would run under the wrong identity.
+    pub(crate) fn from_text(text: &str) -> Result<Self, String> {
+        let value = |key: &str| {
+            text.lines()
+                .filter_map(|line| line.split_once('='))
+                .find(|(name, _)| name.trim() == key)
+                .map(|(_, value)| value.trim())
+        };
+        let required = |key: &str| value(key).ok_or_else(|| format!("{key} is missing"));
+        let parse_error = |key: &str| format!("{key} cannot be read");
+
+        let version: u32 = required("version")?
+            .parse()
+            .map_err(|_| parse_error("version"))?;
+        if version < FORMAT {
+            return Err(format!(
+                "format version {version} was written by an older build of Quorate and cannot be upgraded; run that \
+                 build, or start all nodes with empty data directories"
+            ));
+        }
+        if version > FORMAT {
+            return Err(format!(
+                "this version of Quorate does not support format version {version}; upgrade it"
+            ));
+        }
+
+        let crc_error = || {
+            "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
+             whole data directory so that the node joins as a new member"
+                .to_owned()
+        };
+        let body = text.find(CRC_KEY).map_or(text, |at| &text[..at]);
+        if text[body.len()..] != format!("{CRC_KEY}{:08x}\n", crc(body.as_bytes())) {
+            return Err(crc_error());
+        }
+
+        Ok(Self {
+            node: required("node.id")?
+                .parse()
+                .map_err(|_| parse_error("node.id"))?,
+            directory: required("directory.id")?
+                .parse()
+                .map_err(|_| parse_error("directory.id"))?,
+            cluster: match value("cluster.id") {
+                Some(text) => Some(text.parse().map_err(|_| parse_error("cluster.id"))?),
+                None => None,
+            },
+        })
+    }
+}
+
+/// The error for an unusable state file, with advice for the operator.
+fn unusable(name: &str, why: &str) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!(
+            "{name} {why}: restore it, or empty the whole data directory so that the node joins \
+             as a new member"
+        ),
+    )
+}
+
+/// Creates the counters and lists, before the directory gets its identity. A directory with an
+/// identity must have these files.
+pub(crate) fn begin_directory<D: Dir>(dir: &D) -> io::Result<()> {
+    replace_file(dir, ".", STARTS, &frame(&0_u64.to_be_bytes()))?;
+    write_seen(dir, RaftIndex::ZERO)?;
+    write_hosted(dir, &BTreeSet::new())
+}
+
+/// Durably adds `starts` to the start count, and returns the new count. The count must never decrease, because the
+/// quorum rejects every proposal that does not come from the latest start.
+pub(crate) fn count_start<D: Dir>(dir: &D, starts: u64) -> io::Result<u64> {
+    let file = read_file(dir, STARTS)?.ok_or_else(|| unusable(STARTS, "is missing"))?;
+    let previous = unframe(&file)
+        .and_then(|body| body.try_into().ok())
+        .map(u64::from_be_bytes)
+        .ok_or_else(|| unusable(STARTS, "is damaged: its checksum or its length is wrong"))?;
+
+    let count = previous.saturating_add(starts);
+    replace_file(dir, ".", STARTS, &frame(&count.to_be_bytes()))?;
+    Ok(count)
+}
+
+pub(crate) const SEEN: &str = "seen-index";
+
+/// The last metadata log position that this directory has seen. `None` if the file is missing, which is how an operator
+/// allows an older copy to be used after the newer directory is lost.
+pub(crate) fn read_seen<D: Dir>(dir: &D) -> io::Result<Option<RaftIndex>> {
+    let Some(file) = read_file(dir, SEEN)? else {
+        return Ok(None);
+    };
+    let index = unframe(&file)
+        .and_then(|body| body.try_into().ok())
+        .map(u64::from_be_bytes)
+        .ok_or_else(|| unusable(SEEN, "is damaged: its checksum or its length is wrong"))?;
+    Ok(Some(RaftIndex::new(index)))
+}
+
+pub(crate) fn write_seen<D: Dir>(dir: &D, index: RaftIndex) -> io::Result<()> {
+    replace_file(dir, ".", SEEN, &frame(&index.get().to_be_bytes()))
+}
+
+pub(crate) const HOSTED: &str = "hosted";
+const HOSTED_LEN: usize = 20;
+
+/// The partitions whose logs were created here, or `None` if there is no list. A listed partition without a directory
+/// has been lost.
+pub(crate) fn read_hosted<D: Dir>(dir: &D) -> io::Result<Option<BTreeSet<TopicPartition>>> {
+    let Some(file) = read_file(dir, HOSTED)? else {
+        return Ok(None);
+    };
+    let ids = unframe(&file)
+        .and_then(decode_hosted)
+        .ok_or_else(|| unusable(HOSTED, "is damaged: its checksum or its length is wrong"))?;
+    Ok(Some(ids))
+}
+
+/// Parses the list of partitions; `None` if it is malformed.
+pub(crate) fn decode_hosted(body: &[u8]) -> Option<BTreeSet<TopicPartition>> {
+    let (ids, []) = body.as_chunks::<HOSTED_LEN>() else {
+        return None;
+    };
+    Some(ids.iter().filter_map(|id| decode_partition(id)).collect())
+}
+
+/// Parses what [`encode_partition`] has written.
+pub(crate) fn decode_partition(id: &[u8]) -> Option<TopicPartition> {
+    let (topic, partition) = id.split_first_chunk::<16>()?;
+    let number = u32::from_be_bytes(partition.try_into().ok()?);
+    let topic_id = TopicId::from_bytes(*topic);
+    Some(TopicPartition::new(topic_id, PartitionId::new(number)))
+}
+
+pub(crate) fn encode_partition(id: &TopicPartition, out: &mut Vec<u8>) {
+    out.extend_from_slice(id.topic_id.as_bytes());
+    out.extend_from_slice(&id.partition.get().to_be_bytes());
+}
+
+pub(crate) fn write_hosted<D: Dir>(dir: &D, ids: &BTreeSet<TopicPartition>) -> io::Result<()> {
+    let mut body = Vec::with_capacity(ids.len() * HOSTED_LEN);
+    for id in ids {
+        encode_partition(id, &mut body);
+    }
+    replace_file(dir, ".", HOSTED, &frame(&body))
+}
+
+/// The broker epoch in the clean-shutdown mark.
+pub(crate) fn read_clean_mark<D: Dir>(dir: &D) -> io::Result<Option<BrokerEpoch>> {
+    let file = read_file(dir, CLEAN)?;
+    let epoch = file
+        .as_deref()
+        .and_then(unframe)
+        .and_then(|body| body.get(..8)?.try_into().ok());
+    Ok(epoch.map(|bytes| BrokerEpoch::new(u64::from_be_bytes(bytes))))
+}
+
+/// Durably removes the clean-shutdown mark.
+pub(crate) fn remove_clean_mark<D: Dir>(dir: &D) -> io::Result<()> {
+    match dir.remove_file(CLEAN) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+        Ok(()) => dir.sync_dir("."),
+    }
+}
+
+pub(crate) fn write_clean_mark<D: Dir>(dir: &D, epoch: BrokerEpoch) -> io::Result<()> {
+    replace_file(dir, ".", CLEAN, &frame(&epoch.get().to_be_bytes()))
+}
+
+pub(crate) const BOOT: &str = "boot-id";
+
+/// The boot ID that was last recorded.
+pub(crate) fn read_boot<D: Dir>(dir: &D) -> io::Result<Option<BootId>> {
+    let file = read_file(dir, BOOT)?;
+    Ok(file
+        .as_deref()
+        .and_then(unframe)
+        .and_then(BootId::from_slice))
+}
+
+/// Durably records the current boot ID.
+pub(crate) fn write_boot<D: Dir>(dir: &D, boot: BootId) -> io::Result<()> {
+    replace_file(dir, ".", BOOT, &frame(boot.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_identity_is_never_read_from_a_changed_file() {
+        let meta = Meta {
+            node: NodeId::new(3),
+            directory: DirectoryId::from_bytes([7; 16]),
+            cluster: Some(ClusterId::from_bytes([9; 16])),
+        };
+        let text = meta.to_text();
+        assert_eq!(Meta::from_text(&text), Ok(meta));
+        for at in 0..text.len() {
+            for bit in 0..7 {
+                let mut bytes = text.clone().into_bytes();
+                bytes[at] ^= 1 << bit;
+                let changed = String::from_utf8(bytes).unwrap();
+                assert!(Meta::from_text(&changed).is_err(), "{changed}");
+            }
+            assert!(Meta::from_text(&text[..at]).is_err(), "cut at {at}");
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! Opens all logs of a node at startup.
+
+use std::sync::Arc;
+
+use crate::error::{LogError, at};
+use crate::fs::Dir;
+use crate::options::LogOptions;
+use crate::parallel::parallel_map;
+use crate::partition::flush::SYNC_ALL_ABOVE;
+use crate::partition::log::PartitionLog;
+use crate::recovery::open::{RecoveryContext, RecoveryReport};
+
+/// The number of threads that open logs.
+const THREADS: usize = 8;
+
+impl<D: Dir> PartitionLog<D> {
+    /// Opens the logs in these directories on several threads, like [`Self::open`]. If many need a sync, they are
+    /// synced together. Calls `on_opened` after each log. The results are in the order of the paths.
+    ///
+    /// # Errors
+    /// A failed sync of the whole disk.
+    #[allow(clippy::type_complexity)]
+    pub fn open_all(
+        dir: &Arc<D>,
+        paths: Vec<String>,
+        options: LogOptions,
+        cx: RecoveryContext,
+        on_opened: impl Fn() + Sync,
+    ) -> Result<Vec<Result<(Self, RecoveryReport), LogError>>, LogError> {
+        let logs = parallel_map(paths, THREADS, |path| {
+            let log = Self::recover(Arc::clone(dir), &path, options, cx);
+            on_opened();
+            log
+        });
+
+        let unsynced = logs.iter().flatten().filter(|(log, _)| log.must_sync());
+        let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all().map_err(at("."))?;
+
+        Ok(parallel_map(logs, THREADS, |result| {
+            let (mut log, report) = result?;
+            log.sync_recovered(is_synced)?;
+            Ok((log, report))
+        }))
+    }
+}

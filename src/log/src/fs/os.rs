@@ -1,0 +1,316 @@
+//! The [`Dir`] implementation for real file systems, and a wrapper that slows down syncs for tests.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, IoSlice, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
+use crate::directory::space::{DiskFull, DiskSpace};
+use crate::fs::open_files::{OpenFiles, ReopenedFile};
+use crate::fs::{Dir, DirFile, Entry, OpenMode};
+
+/// A directory tree of the operating system.
+#[derive(Clone)]
+pub struct OsDir {
+    root: PathBuf,
+    /// The root, kept open for `syncfs`. The kernel reports a failed write once to each file that was open at the time,
+    /// so a file that is opened later may never see the error.
+    root_file: Option<Arc<File>>,
+    space: Arc<DiskSpace>,
+    files: Arc<OpenFiles>,
+}
+
+impl fmt::Debug for OsDir {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("OsDir").field(&self.root).finish()
+    }
+}
+
+impl OsDir {
+    /// The tree below `path`, which must exist.
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        let root = path.into();
+        let root_file = File::open(&root).ok().map(Arc::new);
+        let space = Arc::new(DiskSpace::new(root_file.clone()));
+        Self {
+            root,
+            root_file,
+            space,
+            files: Arc::new(OpenFiles::within_limit()),
+        }
+    }
+
+    /// The disk space for this tree.
+    pub fn space(&self) -> &Arc<DiskSpace> {
+        &self.space
+    }
+
+    /// The path of the tree's root.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    fn path(&self, path: &str) -> PathBuf {
+        self.root.join(path)
+    }
+}
+
+/// Adds the path to an I/O error.
+fn with_path(path: &Path) -> impl FnOnce(io::Error) -> io::Error + '_ {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+impl Dir for OsDir {
+    type File = OsFile;
+
+    fn open(&self, path: &str, mode: OpenMode) -> io::Result<OsFile> {
+        let full_path = self.path(path);
+        let file = ReopenedFile::open(&self.files, full_path.clone(), mode);
+        file.map(OsFile).map_err(with_path(&full_path))
+    }
+
+    fn create_dir(&self, path: &str) -> io::Result<()> {
+        let full_path = self.path(path);
+        fs::create_dir_all(&full_path).map_err(with_path(&full_path))
+    }
+
+    fn sync_dir(&self, path: &str) -> io::Result<()> {
+        let full_path = self.path(path);
+        File::open(&full_path)
+            .and_then(|dir| dir.sync_all())
+            .map_err(with_path(&full_path))
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let old = self.path(from);
+        fs::rename(&old, self.path(to)).map_err(with_path(&old))
+    }
+
+    fn remove_file(&self, path: &str) -> io::Result<()> {
+        let full_path = self.path(path);
+        fs::remove_file(&full_path).map_err(with_path(&full_path))
+    }
+
+    fn remove_dir_all(&self, path: &str) -> io::Result<()> {
+        let full_path = self.path(path);
+        fs::remove_dir_all(&full_path).map_err(with_path(&full_path))
+    }
+
+    fn list(&self, path: &str) -> io::Result<Vec<Entry>> {
+        let full_path = self.path(path);
+        let mut entries = Vec::new();
+        for result in fs::read_dir(&full_path).map_err(with_path(&full_path))? {
+            let entry = result?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            entries.push(Entry {
+                name,
+                is_dir: entry.file_type()?.is_dir(),
+            });
+        }
+
+        entries.sort();
+        Ok(entries)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn sync_all(&self) -> io::Result<bool> {
+        let Some(root) = &self.root_file else {
+            return Ok(false);
+        };
+        if self.files.has_failed() {
+            return Ok(false);
+        }
+
+        let sync = self.files.begin_sync();
+        nix::unistd::syncfs(root).inspect_err(|_| self.files.on_failure())?;
+        self.files.on_all_synced(sync);
+        Ok(true)
+    }
+
+    fn claim_space(&self, bytes: u64) -> Result<(), DiskFull> {
+        self.space.claim(bytes)
+    }
+}
+
+/// A file of the operating system.
+pub struct OsFile(ReopenedFile);
+
+fn write_all(mut file: &File, parts: &[&[u8]]) -> io::Result<()> {
+    if let [part] = parts {
+        return file.write_all(part);
+    }
+
+    let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        match file.write_vectored(rest) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(count) => IoSlice::advance_slices(&mut rest, count),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+impl DirFile for OsFile {
+    fn append(&self, parts: &[&[u8]]) -> io::Result<()> {
+        self.0.write(|file| write_all(file, parts))
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.0.write(|file| file.write_all_at(bytes, at))
+    }
+
+    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
+        let file = self.0.get()?;
+        let mut total = 0;
+        while total < buf.len() {
+            match file.read_at(&mut buf[total..], at + total as u64) {
+                Ok(0) => break,
+                Ok(count) => total += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(total)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.0.get()?.metadata()?.len())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    fn on_all_synced(&self) {
+        self.0.on_all_synced();
+    }
+
+    fn forget_cached(&self, bytes: u64) {
+        // For `posix_fadvise`, a length of 0 means the whole file.
+        if let (Ok(file), Ok(length @ 1..)) = (self.0.get(), bytes.try_into()) {
+            // This is only a hint, so errors do not matter.
+            let _result = posix_fadvise(&*file, 0, length, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+        }
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.0.write(|file| file.set_len(len))
+    }
+}
+
+/// A directory tree with slower syncs, for tests.
+#[derive(Debug, Clone)]
+pub struct SlowDir<D> {
+    inner: D,
+    delay: Duration,
+}
+
+impl<D> SlowDir<D> {
+    /// Adds `delay` to every sync. Zero changes nothing.
+    pub fn new(inner: D, delay: Duration) -> Self {
+        Self { inner, delay }
+    }
+
+    fn wait(&self) {
+        if !self.delay.is_zero() {
+            std::thread::sleep(self.delay);
+        }
+    }
+}
+
+impl<D: Dir> Dir for SlowDir<D> {
+    type File = SlowFile<D::File>;
+
+    fn open(&self, path: &str, mode: OpenMode) -> io::Result<Self::File> {
+        Ok(SlowFile {
+            inner: self.inner.open(path, mode)?,
+            delay: self.delay,
+        })
+    }
+
+    fn create_dir(&self, path: &str) -> io::Result<()> {
+        self.inner.create_dir(path)
+    }
+
+    fn sync_dir(&self, path: &str) -> io::Result<()> {
+        self.wait();
+        self.inner.sync_dir(path)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        self.inner.rename(from, to)
+    }
+
+    fn remove_file(&self, path: &str) -> io::Result<()> {
+        self.inner.remove_file(path)
+    }
+
+    fn remove_dir_all(&self, path: &str) -> io::Result<()> {
+        self.inner.remove_dir_all(path)
+    }
+
+    fn list(&self, path: &str) -> io::Result<Vec<Entry>> {
+        self.inner.list(path)
+    }
+
+    fn sync_all(&self) -> io::Result<bool> {
+        self.wait();
+        self.inner.sync_all()
+    }
+
+    fn claim_space(&self, bytes: u64) -> Result<(), DiskFull> {
+        self.inner.claim_space(bytes)
+    }
+}
+
+/// A file of a [`SlowDir`].
+#[derive(Debug)]
+pub struct SlowFile<F> {
+    inner: F,
+    delay: Duration,
+}
+
+impl<F: DirFile> DirFile for SlowFile<F> {
+    fn append(&self, parts: &[&[u8]]) -> io::Result<()> {
+        self.inner.append(parts)
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        self.inner.write_at(bytes, at)
+    }
+
+    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
+        self.inner.read_at(buf, at)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        if !self.delay.is_zero() {
+            std::thread::sleep(self.delay);
+        }
+        self.inner.sync_data()
+    }
+
+    fn on_all_synced(&self) {
+        self.inner.on_all_synced();
+    }
+
+    fn forget_cached(&self, bytes: u64) {
+        self.inner.forget_cached(bytes);
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.inner.truncate(len)
+    }
+}

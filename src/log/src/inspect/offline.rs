@@ -1,0 +1,220 @@
+//! Opens a data directory, a partition's directory or a segment for inspection, without writing anything, not even the
+//! lock file. It takes the node's lock in shared mode, so that no node can start on the data in the meantime.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use nix::fcntl::{Flock, FlockArg};
+use quorate_types::TopicPartition;
+
+use crate::directory::LOCK;
+use crate::directory::identity::META;
+use crate::directory::state::{LOGS, parse_name};
+use crate::error::{LogError, at};
+use crate::fs::Dir;
+use crate::fs::os::OsDir;
+use crate::segment::file::SegmentFile;
+
+/// What a path refers to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OfflineTarget {
+    /// A node's data directory.
+    DataDirectory,
+    /// A partition's directory, relative to the root.
+    Partition(String),
+    /// A segment: its partition's directory, relative to the root, and its first offset.
+    Segment(String, quorate_types::Offset),
+}
+
+/// A partition's directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OfflinePartition {
+    /// Relative to the root.
+    pub path: String,
+    /// The topic's name as written in the directory name ([`crate::topic_in_path`]), and the
+    /// partition. `None` if the name is not a partition's.
+    pub id: Option<(String, TopicPartition)>,
+}
+
+/// An opened inspection target. It holds the lock until it is dropped.
+#[derive(Debug)]
+pub struct Offline {
+    root: PathBuf,
+    dir: OsDir,
+    target: OfflineTarget,
+    _lock: Option<Flock<File>>,
+}
+
+fn directory_error(path: &Path, reason: impl Into<String>) -> LogError {
+    LogError::Directory {
+        path: path.display().to_string(),
+        reason: reason.into(),
+    }
+}
+
+fn is_data_directory(path: &Path) -> bool {
+    path.join(META).is_file() || (path.join(LOGS).is_dir() && path.join("metadata").is_dir())
+}
+
+impl Offline {
+    /// Determines what `path` refers to, and locks the data directory that it is or belongs to.
+    ///
+    /// # Errors
+    /// [`LogError::Directory`] if the path does not exist or cannot be read, if a node is running
+    /// on it, or if it is not a data directory, a partition's directory or a segment.
+    pub fn open(path: &Path) -> Result<Self, LogError> {
+        let canonical = fs::canonicalize(path).map_err(|error| {
+            directory_error(
+                path,
+                match error.kind() {
+                    io::ErrorKind::NotFound => "does not exist".to_owned(),
+                    _ => format!("cannot be read: {error}"),
+                },
+            )
+        })?;
+
+        let unreadable =
+            |error: io::Error| directory_error(path, format!("cannot be read: {error}"));
+        let (folder, segment) = if canonical.is_dir() {
+            fs::read_dir(&canonical).map_err(unreadable)?;
+            (path.to_owned(), None)
+        } else {
+            File::open(&canonical).map_err(unreadable)?;
+            let name = canonical.file_name().unwrap_or_default().to_string_lossy();
+            let Some(base) = SegmentFile::Log.offset_in(&name) else {
+                return Err(directory_error(
+                    path,
+                    "is not a segment (20 digits and .log); specify a data directory, a partition directory or \
+                     a segment",
+                ));
+            };
+            let folder = path.parent().filter(|folder| *folder != Path::new(""));
+            (folder.unwrap_or(Path::new(".")).to_owned(), Some(base))
+        };
+
+        if segment.is_none() && is_data_directory(&canonical) {
+            let lock = lock(path)?;
+            return Ok(Self::new(folder, OfflineTarget::DataDirectory, lock));
+        }
+        if segment.is_none() && !is_partition(&canonical).map_err(unreadable)? {
+            return Err(directory_error(
+                path,
+                "is neither a data directory (there is no meta.properties) nor a partition's \
+                 directory (there is no segment): check the path",
+            ));
+        }
+
+        // Lock the enclosing data directory, unless the partition was copied out of it.
+        let canonical = fs::canonicalize(&folder).map_err(unreadable)?;
+        let logs_dir = canonical.parent().filter(|logs| logs.ends_with(LOGS));
+        let data_dir = logs_dir
+            .and_then(Path::parent)
+            .filter(|data_dir| is_data_directory(data_dir));
+        let lock = data_dir.map(lock).transpose()?.flatten();
+
+        let target = match segment {
+            Some(base) => OfflineTarget::Segment(".".to_owned(), base),
+            None => OfflineTarget::Partition(".".to_owned()),
+        };
+        Ok(Self::new(folder, target, lock))
+    }
+
+    fn new(root: PathBuf, target: OfflineTarget, lock: Option<Flock<File>>) -> Self {
+        Self {
+            dir: OsDir::new(&root),
+            root,
+            target,
+            _lock: lock,
+        }
+    }
+
+    /// The root of [`Self::dir`]: the requested directory, or that of the requested segment.
+    pub fn root(&self) -> &Path {
+        &self.root
+    }
+
+    /// The directory tree. Only read from it.
+    pub fn dir(&self) -> &OsDir {
+        &self.dir
+    }
+
+    /// What the path refers to.
+    pub fn target(&self) -> &OfflineTarget {
+        &self.target
+    }
+
+    /// The directories that the node would open as partitions, or the requested one.
+    ///
+    /// # Errors
+    /// A disk error.
+    pub fn partitions(&self) -> Result<Vec<OfflinePartition>, LogError> {
+        let (OfflineTarget::Partition(path) | OfflineTarget::Segment(path, _)) = &self.target
+        else {
+            let entries = match self.dir.list(LOGS) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                result => result.map_err(at(LOGS))?,
+            };
+            let partition_dirs = entries
+                .iter()
+                .filter(|entry| entry.is_dir && parse_name(&entry.name).is_some());
+            return Ok(partition_dirs
+                .map(|entry| OfflinePartition {
+                    path: format!("{LOGS}/{}", entry.name),
+                    id: parse_name(&entry.name),
+                })
+                .collect());
+        };
+
+        let canonical = fs::canonicalize(self.root.join(path)).map_err(at(path))?;
+        let name = canonical.file_name().unwrap_or_default().to_string_lossy();
+        Ok(vec![OfflinePartition {
+            path: path.clone(),
+            id: parse_name(&name),
+        }])
+    }
+}
+
+/// Whether the directory contains a segment or has a partition's name.
+fn is_partition(path: &Path) -> io::Result<bool> {
+    let has_partition_name = path
+        .file_name()
+        .is_some_and(|name| parse_name(&name.to_string_lossy()).is_some());
+    if has_partition_name {
+        return Ok(true);
+    }
+
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name();
+        let base = SegmentFile::Log.offset_in(&name.to_string_lossy());
+        if base.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Takes a shared lock on the node's lock file; `None` if there is no lock file.
+fn lock(data_dir: &Path) -> Result<Option<Flock<File>>, LogError> {
+    let file = match File::open(data_dir.join(LOCK)) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => {
+            return Err(directory_error(
+                data_dir,
+                format!("{LOCK} cannot be read: {error}"),
+            ));
+        }
+    };
+    match Flock::lock(file, FlockArg::LockSharedNonblock) {
+        Ok(lock) => Ok(Some(lock)),
+        Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(directory_error(
+            data_dir,
+            "is in use by a running node: stop the node, or inspect a copy",
+        )),
+        Err((_, error)) => Err(directory_error(
+            data_dir,
+            format!("{LOCK} cannot be locked: {error}"),
+        )),
+    }
+}

@@ -1,0 +1,165 @@
+//! Advances the log start offset. The records below it are deleted permanently: by retention, on request, or because a
+//! follower has fallen behind its leader's log start (R15).
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_record::{LeaderEpochCache, ProducerStates};
+use quorate_types::Offset;
+
+use crate::compaction::clean::{CLEAN_FILE, Compacted};
+use crate::error::{LogError, at};
+use crate::fs::{Dir, remove_if_exists};
+use crate::partition::checkpoint::Positions;
+use crate::partition::log::PartitionLog;
+use crate::segment::file::{remove_segment, remove_segments, remove_snapshots};
+use crate::segment::{LogStart, Segment};
+
+impl<D: Dir> PartitionLog<D> {
+    /// Deletes the records below `start`. Readers see the change immediately. The next flush makes it durable, after
+    /// which the segments entirely below `start` can be removed (R15).
+    ///
+    /// Does nothing if `start` is above the high watermark or the flushed end. Never syncs.
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing more.
+    pub fn delete_before(&mut self, start: LogStart) -> Result<(), LogError> {
+        self.check_usable()?;
+        let max_start = self.high_watermark.min(self.flushed_end);
+        if start.offset <= self.start.offset || start.offset > max_start {
+            return Ok(());
+        }
+
+        self.raise_start(start).map_err(|error| self.fail(error))?;
+        self.assert_positions_ordered();
+        Ok(())
+    }
+
+    fn raise_start(&mut self, start: LogStart) -> Result<(), LogError> {
+        if start.offset == self.log_end && self.active.size() > 0 {
+            // All records of the active segment are deleted. Close it, so that it can be removed like the others.
+            self.roll()?;
+        }
+
+        self.start = start;
+        self.shared.set_start(start);
+        // A pending checkpoint file does not contain this log start, so abandon it.
+        self.next_positions = None;
+        self.write_positions(self.durable_positions())
+    }
+
+    /// The durable log start offset. After a restart, the log never begins below it.
+    pub fn flushed_start(&self) -> Offset {
+        self.shared.flushed_start()
+    }
+
+    /// Whether there are records or a new log start that have not been flushed yet.
+    pub fn must_flush(&self) -> bool {
+        self.flushed_end < self.log_end || self.flushed_start() < self.start.offset
+    }
+
+    /// Records that a flush has made `start` durable, and drops the segments entirely below it from the log.
+    pub(crate) fn on_start_flushed(&mut self, start: Offset) {
+        if start <= self.flushed_start() {
+            return;
+        }
+
+        assert!(
+            start <= self.start.offset,
+            "{}: a flush would drop segments that were not deleted",
+            self.path
+        );
+        self.shared.set_flushed_start(start);
+
+        let mut segments = self.shared.segments.write();
+        let next_index = segments.partition_point(|segment| segment.base <= start);
+        let deleted_count = next_index.saturating_sub(1);
+        if deleted_count > 0 {
+            // Their lists of aborted transactions are dropped with them (TX-6).
+            self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
+            segments.drain(..deleted_count);
+            self.has_deleted = true;
+        }
+    }
+
+    /// The first offset of the batch that covers `offset`; `offset` itself if there is no such
+    /// batch.
+    ///
+    /// # Errors
+    /// A disk error, or a segment with corrupt headers.
+    pub fn base_of_batch_at(&self, offset: Offset) -> Result<Offset, LogError> {
+        Ok(self.reader().base_of_batch_at(offset)?)
+    }
+
+    /// Deletes all records and restarts with an empty log at `start`. Durable on return. For a
+    /// follower outside the ISR that has fallen behind its leader's log start (R15).
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing until it is opened again.
+    pub fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<(), LogError> {
+        self.check_usable()?;
+        self.next_generation();
+
+        self.restart_empty(start).map_err(|error| {
+            self.needs_reopen = true;
+            self.fail(error)
+        })?;
+
+        self.assert_positions_ordered();
+        Ok(())
+    }
+
+    fn restart_empty(&mut self, start: Offset) -> Result<(), LogError> {
+        let empty_at = |start| Positions {
+            high_watermark: start,
+            recovery_point: start,
+            log_start: start,
+        };
+
+        // First write the positions that recovery expects the log to reach. After a crash, recovery then finds a log
+        // that ends below its start, and empties it too. A start below the current one can only be written once the old
+        // segments are gone, because recovery would otherwise consider the records before the first segment lost.
+        let interim_start = start.max(self.start.offset);
+        self.replace_positions(empty_at(interim_start))?;
+        self.checkpointed = empty_at(start);
+
+        // Then reset the state that is derived from the old log, so that the new log cannot inherit it after a crash.
+        self.epochs = LeaderEpochCache::default();
+        self.producers = ProducerStates::default();
+        self.closed_saves.clear();
+        self.unsaved_bytes = 0;
+        remove_snapshots(&*self.dir, &self.path, |offset| offset > Offset::ZERO)?;
+        self.dir.sync_dir(&self.path).map_err(at(&self.path))?;
+
+        let segments = self.shared.segments.read().clone();
+        for segment in segments.iter().rev() {
+            remove_segment(&*self.dir, &self.path, segment.base)?;
+        }
+        // Files of segments that were deleted earlier may still exist, and could be above the new start.
+        remove_segments(&*self.dir, &self.path, |_| true)?;
+        self.has_deleted = false;
+
+        self.active = Arc::new(Segment::open(&*self.dir, &self.path, start)?);
+        self.active_since = None;
+        *self.shared.segments.write() = vec![Arc::clone(&self.active)];
+        self.shared.truncate_tail(Offset::ZERO);
+        self.start = LogStart::at_batch(start);
+        self.shared.set_start(self.start);
+        self.shared.set_flushed_start(start);
+        self.log_end = start;
+        self.flushed_end = start;
+        self.high_watermark = start;
+
+        self.dirty.clear();
+        self.dirty_folder = true;
+        self.sync_now()?;
+        if interim_start != start {
+            self.replace_positions(empty_at(start))?;
+        }
+
+        // Remove this file last. Without it, recovery would mistake the remains of the old log for an uncompacted log.
+        remove_if_exists(&*self.dir, &format!("{}/{CLEAN_FILE}", self.path))?;
+        self.shared.set_compacted(Compacted::default());
+        self.dir.sync_dir(&self.path).map_err(at(&self.path))
+    }
+}

@@ -1,0 +1,92 @@
+//! The transaction state of a log: the last stable offset, and the aborted transactions (TX-6, TX-10).
+
+use std::ops::Range;
+use std::slice;
+use std::sync::atomic::Ordering;
+
+use quorate_record::{AbortedTransaction, Batch};
+use quorate_types::{Offset, Timestamp};
+
+use crate::compaction::settled_end::SettledEnd;
+use crate::error::LogError;
+use crate::fs::Dir;
+use crate::partition::log::PartitionLog;
+use crate::reader::LogReader;
+
+impl<D: Dir> PartitionLog<D> {
+    /// Appends a transaction marker like [`Self::append`], but it may use the disk's reserve (TX-5, R19).
+    ///
+    /// # Errors
+    /// As for [`Self::append`], except [`LogError::DiskFull`].
+    pub fn append_marker(&mut self, marker: &Batch, now: Timestamp) -> Result<(), LogError> {
+        self.check_usable()?;
+        self.check_batches(slice::from_ref(marker), false)?;
+        self.write_claimed(slice::from_ref(marker), now)
+    }
+
+    /// The first offset of the earliest open transaction, or the log end. A transaction whose records have all been
+    /// deleted is ignored, because a leader whose log began after them never writes a marker for it.
+    fn first_open(&self) -> Offset {
+        let mut open = self.producers.open_transactions();
+        let earliest = open.find(|transaction| transaction.end > self.start.offset);
+        earliest.map_or(self.log_end, |transaction| transaction.first_offset)
+    }
+
+    /// The last stable offset (LSO): every transaction with records below it has a marker. It is at most the high watermark.
+    pub fn last_stable(&self) -> Offset {
+        let earliest = self.producers.open_transactions().next();
+        let first = earliest.map_or(self.log_end, |transaction| transaction.first_offset);
+        first.max(self.start.offset).min(self.high_watermark)
+    }
+
+    fn is_durably_committed(&self, end: Offset) -> bool {
+        end <= self.high_watermark.min(self.flushed_end)
+    }
+
+    /// The offset below which every transaction has a marker that survives any truncation or power loss.
+    ///
+    /// Below the tombstone `horizon`, any marker suffices. The in-sync replicas have already compacted that far, and
+    /// the high watermark may be unable to advance until this replica has done so too.
+    pub(crate) fn settled_end(&self, horizon: Offset) -> Offset {
+        if self.is_durably_committed(self.producers.markers_end()) {
+            self.first_open()
+        } else {
+            self.settled.end.max(self.first_open().min(horizon))
+        }
+    }
+
+    /// Records how far the markers are committed, so that compaction can proceed while newer markers are not. Call it
+    /// whenever the high watermark or the flushed end may have advanced.
+    pub fn note_committed_markers(&mut self) {
+        let current_sample = (self.producers.markers_end(), self.first_open());
+        let samples = [Some(current_sample), self.settled.sample]
+            .into_iter()
+            .flatten();
+        let committed_sample = samples
+            .filter(|(markers, _)| self.is_durably_committed(*markers))
+            .max();
+        if let Some((_, end)) = committed_sample {
+            self.settled = SettledEnd { end, sample: None };
+        }
+        self.settled.sample.get_or_insert(current_sample);
+    }
+}
+
+impl<D: Dir> LogReader<D> {
+    /// The aborted transactions that overlap a range of offsets below the last stable offset, in the order of their markers.
+    pub fn aborted(&self, range: Range<Offset>) -> Vec<AbortedTransaction> {
+        let segments = self.shared.segments.read();
+        let next_index = segments.partition_point(|segment| segment.base <= range.start);
+        let mut aborted = Vec::new();
+        for segment in &segments[next_index.saturating_sub(1)..] {
+            aborted.extend(segment.index.read().aborted_in(range.clone()));
+        }
+        aborted
+    }
+
+    /// A counter that increases whenever a segment is replaced or deleted. Batches and the result of [`Self::aborted`]
+    /// are consistent only if it did not change between the two reads.
+    pub fn rewrites(&self) -> u64 {
+        self.shared.rewrites.load(Ordering::Acquire)
+    }
+}

@@ -1,0 +1,286 @@
+//! Truncates a log (R4), together with all state that is derived from it. A truncation is durable when it returns.
+
+use std::sync::Arc;
+
+use quorate_record::{BatchHeader, ProducerStates};
+use quorate_types::{Bug, Offset, is_injected};
+
+use crate::compaction::clean::Compacted;
+use crate::compaction::merge::Merge;
+use crate::error::{LogError, ReadError, at};
+use crate::fs::{Dir, DirFile, read_file};
+use crate::partition::checkpoint::{Positions, unframe};
+use crate::partition::log::PartitionLog;
+use crate::reader::find_batch;
+use crate::recovery::set_aside::{copy_aside, rename_aside, warn_if_not_kept};
+use crate::segment::file::{SegmentFile, remove_derived, remove_segment, remove_snapshots};
+use crate::segment::{LogStart, Segment};
+
+impl From<ReadError> for LogError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Io { path, source } => Self::Io { path, source },
+            ReadError::Corrupt {
+                path,
+                position,
+                source,
+                ..
+            } => Self::Corrupt {
+                path,
+                position,
+                reason: source.to_string(),
+            },
+            ReadError::NotInLog(offset) => Self::Corrupt {
+                path: String::new(),
+                position: 0,
+                reason: format!("offset {offset} is not in the log"),
+            },
+        }
+    }
+}
+
+impl<D: Dir> PartitionLog<D> {
+    /// Truncates the log to `end`, or to the base offset of the batch that contains `end`. The leader epochs, producer
+    /// state, flushed end and high watermark are rolled back with it, and a flush in flight no longer advances the log.
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing more.
+    pub fn truncate_to(&mut self, end: Offset) -> Result<(), LogError> {
+        self.check_usable()?;
+        if end >= self.log_end {
+            return Ok(());
+        }
+
+        self.next_generation();
+        self.cut(end.max(self.start.batch), false)
+            .map_err(|error| self.fail(error))
+    }
+
+    /// Makes a failed log usable again (R13) by truncating it to the last successful sync, or to `end` if that is
+    /// lower.
+    ///
+    /// Any flushed records that this removes may be the only copy, so they are set aside until the log has received
+    /// them again.
+    ///
+    /// # Errors
+    /// A disk error; the log stays failed.
+    pub fn truncate_after_failure(&mut self, end: Offset) -> Result<(), LogError> {
+        if self.needs_reopen {
+            self.check_usable()?;
+        }
+
+        self.failed = None;
+        self.next_generation();
+
+        // A failed write may have left part of a batch, which never belonged to the log. Remove it first, because on a
+        // full disk the truncation needs that space.
+        let active = &self.active;
+        let result = active
+            .file
+            .truncate(active.size())
+            .map_err(at(&active.path));
+
+        let set_aside = end < self.flushed_end;
+        result
+            .and_then(|()| self.cut(self.flushed_end.min(end), set_aside))
+            .map_err(|error| self.fail(error))
+    }
+
+    /// Truncates the files and the state to `to`. With `set_aside`, the removed records are kept in separate files.
+    fn cut(&mut self, to: Offset, set_aside: bool) -> Result<(), LogError> {
+        Merge::finish(&*self.dir, &self.path)?;
+
+        let segments = self.shared.segments.read().clone();
+        let end = to.max(segments[0].base);
+        let last_index = segments
+            .partition_point(|segment| segment.base <= end)
+            .saturating_sub(1);
+        let segment = Arc::clone(&segments[last_index]);
+        let scan_from = segment.index.read().position_of(end);
+
+        let has_gaps = self.shared.has_gaps();
+        let mut retained_headers = Vec::new();
+        // If the whole segment is removed, do not read it, because it may be corrupt.
+        let size = if end == segment.base {
+            0
+        } else {
+            segment.size()
+        };
+        let first_cut = find_batch(&segment, scan_from, size, has_gaps, |header| {
+            let is_retained = header.end_offset() <= end;
+            if is_retained {
+                retained_headers.push(header.clone());
+            }
+            !is_retained
+        });
+        let (position, cut) = match first_cut? {
+            Some((position, header)) if is_injected(Bug::ShortCut) => {
+                (position + header.size as u64, header.end_offset())
+            }
+            Some((position, header)) => (position, header.base_offset.min(end)),
+            None => (size, end),
+        };
+
+        assert!(
+            position <= segment.size(),
+            "{}: a truncation would extend the segment",
+            segment.path
+        );
+
+        // First lower the positions that recovery expects the log to reach. Otherwise a crash during the truncation
+        // would make the log look damaged.
+        let high_watermark = self.high_watermark.min(cut);
+        let recovery_point = self.flushed_end.min(cut);
+        self.lower_start_to(cut)?;
+        let positions = Positions {
+            high_watermark: high_watermark.min(recovery_point),
+            recovery_point,
+            log_start: self.start.offset,
+        };
+        self.replace_positions(positions)?;
+        self.checkpointed = positions;
+
+        self.has_set_aside |= set_aside;
+        if set_aside && position < segment.size() {
+            let result = copy_aside(&*self.dir, &segment.path, position, segment.size());
+            warn_if_not_kept(result, &segment.path);
+        }
+
+        self.remove_later(&segments[last_index + 1..], set_aside)?;
+        segment.set_size(position);
+        segment.read_ends.on_truncated();
+        *segment.seen_at.lock() = None;
+        let interval = self.options.index_interval_bytes;
+        segment
+            .index
+            .write()
+            .replace_from(scan_from, &retained_headers, interval);
+        self.shared.truncate_tail(cut);
+        segment.file.truncate(position).map_err(at(&segment.path))?;
+
+        self.active = segment;
+        let active = Arc::clone(&self.active.file);
+        self.mark_dirty(&active);
+        self.dirty_folder = true;
+        self.log_end = cut;
+        self.flushed_end = recovery_point;
+        self.high_watermark = high_watermark;
+        self.epochs.truncate_to(cut);
+
+        self.closed_saves.clear();
+        remove_snapshots(&*self.dir, &self.path, |offset| offset > cut)?;
+        if !is_injected(Bug::KeepProducers) {
+            self.producers = load_producers(
+                &*self.dir,
+                &self.path,
+                &segments[..=last_index],
+                cut,
+                has_gaps,
+            )?;
+        }
+
+        // The old index refers to batches that are gone. The sync below makes its replacement durable before anything
+        // is appended in their place.
+        self.save_ticket().write()?;
+
+        let last_end = retained_headers.last().map(BatchHeader::end_offset);
+        let known_end = last_end.or((position == 0).then_some(self.active.base));
+        if has_gaps && known_end != Some(cut) {
+            self.skip_to(cut)?;
+        }
+        self.sync_now()?;
+
+        assert!(
+            self.start.offset <= self.log_end,
+            "{}: the log start is above the log end",
+            self.path
+        );
+        self.assert_positions_ordered();
+        Ok(())
+    }
+
+    /// Removes the segments at the end of the log, last one first. With `set_aside`, their files are kept under another name.
+    fn remove_later(&self, later: &[Arc<Segment<D>>], set_aside: bool) -> Result<(), LogError> {
+        for segment in later.iter().rev() {
+            if set_aside {
+                remove_derived(&*self.dir, &self.path, segment.base)?;
+                rename_aside(&*self.dir, &segment.path)?;
+            } else {
+                remove_segment(&*self.dir, &self.path, segment.base)?;
+            }
+
+            // Update the list after each file, so that the truncation can be retried if a later step fails.
+            let last = self.shared.segments.write().pop();
+            assert!(
+                last.is_some_and(|last| Arc::ptr_eq(&last, segment)),
+                "{}: the segments changed during a truncation",
+                self.path
+            );
+        }
+        Ok(())
+    }
+
+    /// Durably lowers the clean end to `end`, because the records that the log receives from there on are not
+    /// compacted.
+    pub(crate) fn lower_clean_end_to(&self, end: Offset) -> Result<(), LogError> {
+        if self.shared.compacted().clean_end > end {
+            self.rewriter().update_compacted(|previous| Compacted {
+                clean_end: end,
+                ..previous
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Lowers the log start to `end` if the truncation removed the batch that contained it. Also lowers the clean end.
+    fn lower_start_to(&mut self, end: Offset) -> Result<(), LogError> {
+        if end < self.start.offset {
+            self.start = LogStart::at_batch(end);
+            self.shared.set_start(self.start);
+            self.shared.set_flushed_start(self.flushed_start().min(end));
+        }
+        self.lower_clean_end_to(end)
+    }
+}
+
+/// Rebuilds the producer state at `end` from the newest intact snapshot at or below it and the
+/// batch headers after that.
+pub(crate) fn load_producers<D: Dir>(
+    dir: &D,
+    folder: &str,
+    segments: &[Arc<Segment<D>>],
+    end: Offset,
+    has_gaps: bool,
+) -> Result<ProducerStates, LogError> {
+    let mut from = Offset::ZERO;
+    let mut states = ProducerStates::default();
+    let entries = dir.list(folder).map_err(at(folder))?;
+    let newest_first = SegmentFile::Snapshot.offsets(&entries).rev();
+    for base in newest_first.filter(|base| *base <= end) {
+        let path = SegmentFile::Snapshot.path(folder, base);
+        let file = read_file(dir, &path).map_err(at(&path))?;
+        let body = file.as_deref().and_then(unframe);
+        if let Some(snapshot) = body.and_then(ProducerStates::decode) {
+            from = base;
+            states = snapshot;
+            break;
+        }
+    }
+
+    // Below the clean end, compaction may have removed the markers of the snapshot's open transactions (TX-10).
+    if states.open_count() > 0 && from <= Compacted::read(dir, folder)?.clean_end {
+        states.close_all();
+    }
+
+    let next_index = segments.partition_point(|segment| segment.base <= from);
+    for segment in &segments[next_index.saturating_sub(1)..] {
+        let start = segment.index.read().position_of(from);
+        find_batch(segment, start, segment.size(), has_gaps, |header| {
+            if header.base_offset >= from && header.base_offset < end {
+                states.update(header);
+            }
+            false
+        })?;
+    }
+    Ok(states)
+}

@@ -1,0 +1,626 @@
+//! Reads a log while its writer appends: the newest batches from memory, the others from disk.
+
+pub(crate) mod read_ends;
+pub(crate) mod slice;
+pub(crate) mod tail;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use quorate_record::{Batch, BatchError, BatchHeader, HEADER_LEN, MARKER_LEN};
+use quorate_types::{Offset, Timestamp};
+
+use crate::compaction::clean::Compacted;
+use crate::error::ReadError;
+use crate::fs::{Dir, DirFile};
+use crate::reader::slice::LogSlice;
+use crate::reader::tail::{Tail, TailBudget};
+use crate::segment::{LogStart, Segment, SegmentSummary};
+
+/// The size limit of a batch's decompressed records during a lookup by time.
+const DECOMPRESSED_MAX: usize = 64 << 20;
+/// Bytes to read at a time while searching for a batch.
+const SCAN_BLOCK: usize = 64 << 10;
+
+/// The state that the writer shares with the readers.
+pub(crate) struct LogShared<D: Dir> {
+    pub(crate) segments: RwLock<Vec<Arc<Segment<D>>>>,
+    tail: Mutex<Tail>,
+    log_start: AtomicU64,
+    /// The base offset of the first batch, which may be below the log start.
+    first_batch: AtomicU64,
+    /// The durable log start offset.
+    flushed_start: AtomicU64,
+    /// The log's compaction state.
+    compacted: Mutex<Compacted>,
+    has_gaps: AtomicBool,
+    /// Held while segments are rewritten: by one repair, or by one pass of compaction.
+    pub(crate) rewriting: Mutex<()>,
+    /// Whether a repair is waiting for `rewriting`. A compaction pass then stops early.
+    pub(crate) repair_waits: AtomicBool,
+    /// The number of times that segments have been replaced or deleted.
+    pub(crate) rewrites: AtomicU64,
+    /// The number of times that compaction has been canceled. A pass stops early when this number changes.
+    pub(crate) cancellations: AtomicU64,
+}
+
+impl<D: Dir> LogShared<D> {
+    pub(crate) fn new(segments: Vec<Arc<Segment<D>>>, start: LogStart, tail_limit: usize) -> Self {
+        Self {
+            segments: RwLock::new(segments),
+            tail: Mutex::new(Tail::new(tail_limit)),
+            log_start: AtomicU64::new(start.offset.get()),
+            first_batch: AtomicU64::new(start.batch.get()),
+            flushed_start: AtomicU64::new(start.offset.get()),
+            compacted: Mutex::default(),
+            has_gaps: AtomicBool::new(false),
+            rewriting: Mutex::default(),
+            repair_waits: AtomicBool::new(false),
+            rewrites: AtomicU64::new(0),
+            cancellations: AtomicU64::new(0),
+        }
+    }
+
+    /// Whether offsets may be missing ([`crate::partition::gaps`]).
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.has_gaps.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn allow_gaps(&self) {
+        self.has_gaps.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn compacted(&self) -> Compacted {
+        *self.compacted.lock()
+    }
+
+    pub(crate) fn set_compacted(&self, compacted: Compacted) {
+        *self.compacted.lock() = compacted;
+    }
+
+    pub(crate) fn cache_tail(&self, batches: &[Batch]) {
+        let mut tail = self.tail.lock();
+        batches.iter().for_each(|batch| tail.push(batch));
+    }
+
+    pub(crate) fn share_tail(&self, budget: Arc<TailBudget>) {
+        self.tail.lock().join_budget(budget);
+    }
+
+    pub(crate) fn set_start(&self, start: LogStart) {
+        self.log_start.store(start.offset.get(), Ordering::Release);
+        self.first_batch.store(start.batch.get(), Ordering::Release);
+    }
+
+    fn log_start(&self) -> Offset {
+        Offset::new(self.log_start.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn first_batch(&self) -> Offset {
+        Offset::new(self.first_batch.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn flushed_start(&self) -> Offset {
+        Offset::new(self.flushed_start.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_flushed_start(&self, start: Offset) {
+        self.flushed_start.store(start.get(), Ordering::Release);
+    }
+
+    /// The base offset of the first batch. `None` while the log start is not durable, because a power loss could bring
+    /// back deleted records.
+    pub(crate) fn durable_first_batch(&self) -> Option<Offset> {
+        let first = self.first_batch();
+        (self.flushed_start() >= self.log_start()).then_some(first)
+    }
+
+    pub(crate) fn forget_tail_before(&self, end: Offset) {
+        self.tail.lock().forget_before(end);
+    }
+
+    pub(crate) fn truncate_tail(&self, end: Offset) {
+        self.tail.lock().truncate_to(end);
+    }
+}
+
+/// Reads a log from any thread. Cheap to clone.
+pub struct LogReader<D: Dir> {
+    pub(crate) shared: Arc<LogShared<D>>,
+}
+
+impl<D: Dir> Clone for LogReader<D> {
+    fn clone(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+        }
+    }
+}
+
+impl<D: Dir> LogReader<D> {
+    pub(crate) fn new(shared: Arc<LogShared<D>>) -> Self {
+        Self { shared }
+    }
+
+    /// Closes the files of a log that is being deleted, and frees its cached batches, for all readers of the log. Later reads
+    /// fail with [`ReadError::NotInLog`]. A read in progress keeps its segment open until it ends.
+    ///
+    /// The writer must be gone, and its tickets canceled ([`ticket_canceller`](crate::PartitionLog::ticket_canceller)).
+    pub fn close_files(&self) {
+        self.shared.truncate_tail(Offset::ZERO);
+
+        let mut segments = self.shared.segments.write();
+        // Their lists of aborted transactions are dropped with them (TX-6).
+        self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
+        segments.clear();
+    }
+
+    /// The size of all segments, in bytes.
+    pub fn size(&self) -> u64 {
+        let segments = self.shared.segments.read();
+        segments.iter().map(|segment| segment.size()).sum()
+    }
+
+    /// The log's compaction state. The clean end includes that of the logs that this one was copied from.
+    pub fn compacted(&self) -> Compacted {
+        let mut compacted = self.shared.compacted();
+        compacted.clean_end = compacted.clean_end.max(compacted.source_clean_end);
+        compacted
+    }
+
+    /// Summaries of the segments, from the oldest to the active one. `now` is the wall-clock time.
+    pub fn segments(&self, now: Timestamp) -> Vec<SegmentSummary> {
+        let segments = self.shared.segments.read();
+        let last = segments.len().saturating_sub(1);
+        let numbered = segments.iter().enumerate();
+        numbered
+            .map(|(index, segment)| segment.summary(now, index < last))
+            .collect()
+    }
+
+    /// Reads whole batches, starting with the one that contains `from`. No batch ends above
+    /// `up_to`. Returns at most `max_bytes`, but at least one batch if there is one. Reads from
+    /// disk, and blocks, if the batches are no longer in memory. Checks the CRC of everything read
+    /// from disk.
+    ///
+    /// # Errors
+    /// [`ReadError`] with the file and the position.
+    pub fn read(
+        &self,
+        from: Offset,
+        up_to: Offset,
+        max_bytes: usize,
+    ) -> Result<LogSlice, ReadError> {
+        match self.read_cached(from, up_to, max_bytes) {
+            Some(slice) => Ok(slice),
+            None => self.read_disk(from, up_to, max_bytes),
+        }
+    }
+
+    /// Like [`Self::read`], but only from memory; `None` if the disk is needed.
+    pub fn read_cached(&self, from: Offset, up_to: Offset, max_bytes: usize) -> Option<LogSlice> {
+        self.shared.tail.lock().read(from, up_to, max_bytes)
+    }
+
+    fn segment_of(&self, offset: Offset) -> Result<Arc<Segment<D>>, ReadError> {
+        let segments = self.shared.segments.read();
+        let next = segments.partition_point(|segment| segment.base <= offset);
+        match next.checked_sub(1) {
+            Some(index) if offset >= self.shared.first_batch() => Ok(Arc::clone(&segments[index])),
+            _ => Err(ReadError::NotInLog(offset)),
+        }
+    }
+
+    /// The base offset of the next segment, or `Some(None)` if this is the last one. `None` if this segment was removed
+    /// or replaced.
+    fn next_base(&self, segment: &Arc<Segment<D>>) -> Option<Option<Offset>> {
+        let segments = self.shared.segments.read();
+        let next = segments.partition_point(|other| other.base <= segment.base);
+        let current = segments.get(next.checked_sub(1)?)?;
+        Arc::ptr_eq(current, segment).then(|| segments.get(next).map(|following| following.base))
+    }
+
+    fn read_disk(
+        &self,
+        from: Offset,
+        up_to: Offset,
+        max_bytes: usize,
+    ) -> Result<LogSlice, ReadError> {
+        let mut to = from;
+        while to < up_to {
+            let segment = self.segment_of(to)?;
+            let result = self.read_segment(&segment, to, up_to, max_bytes);
+            let failure = match result {
+                Ok(Some(slice)) => {
+                    return Ok(LogSlice {
+                        from: slice.from.min(from),
+                        ..slice
+                    });
+                }
+                Ok(None) => None,
+                Err(error) => Some(error),
+            };
+
+            // Look up the next segment only after the read, because a concurrent truncation may have removed it. If
+            // this segment was replaced or removed, retry.
+            let Some(following) = self.next_base(&segment) else {
+                continue;
+            };
+            if let Some(error) = failure {
+                return Err(error);
+            }
+
+            let Some(next) = following else {
+                break;
+            };
+            if next > to && !self.shared.has_gaps() {
+                return Err(ReadError::Corrupt {
+                    path: segment.path.clone(),
+                    position: segment.size(),
+                    offset: from,
+                    source: BatchError::OutOfPlace {
+                        expected: to,
+                        got: next,
+                    },
+                });
+            }
+            to = next.min(up_to);
+        }
+
+        let bytes = Bytes::new();
+        Ok(LogSlice { from, to, bytes })
+    }
+
+    /// Reads from one segment; `None` if it has no batch that ends above `from`.
+    pub(crate) fn read_segment(
+        &self,
+        segment: &Segment<D>,
+        from: Offset,
+        up_to: Offset,
+        max_bytes: usize,
+    ) -> Result<Option<LogSlice>, ReadError> {
+        let read_start = segment.read_ends.begin(from);
+        let size = segment.size();
+        let position_from_index = || segment.index.read().position_of(from);
+        let start = read_start.position.unwrap_or_else(position_from_index);
+
+        let has_gaps = self.shared.has_gaps();
+        let first = find_batch(segment, start, size, has_gaps, |header| {
+            header.end_offset() > from
+        })?;
+        let Some((position, header)) = first else {
+            return Ok(None);
+        };
+
+        let read_len = header.size.max(max_bytes).min((size - position) as usize);
+        let mut bytes = Bytes::from(read_block(segment, position, read_len)?);
+        let mut end = 0;
+        let mut rest = bytes.clone();
+        let mut to = from;
+        // Data above `up_to` may be in the middle of being truncated and rewritten, so do not check it.
+        while rest.len() >= HEADER_LEN && to < up_to {
+            let corrupt = |source| ReadError::Corrupt {
+                path: segment.path.clone(),
+                position: position + end as u64,
+                offset: from,
+                source,
+            };
+            let size = BatchHeader::size_of(&rest).map_err(corrupt)?;
+            if size > rest.len() {
+                break;
+            }
+            let header = BatchHeader::read(&rest).map_err(corrupt)?;
+
+            // The first batch may begin below `from`. Every other one must follow its predecessor, because a corrupt
+            // base offset would mislead the reader.
+            let is_first = end == 0 && header.base_offset <= from;
+            if !is_first && !header.follows(to, has_gaps) {
+                return Err(corrupt(BatchError::OutOfPlace {
+                    expected: to,
+                    got: header.base_offset,
+                }));
+            }
+
+            if header.end_offset() > up_to {
+                if header.base_offset < up_to {
+                    // Check the CRC, because corruption may have changed the batch's end offset.
+                    Batch::parse(rest.split_to(size)).map_err(corrupt)?;
+                }
+                to = to.max(header.base_offset.min(up_to));
+                break;
+            }
+
+            Batch::parse(rest.split_to(size)).map_err(corrupt)?;
+            to = header.end_offset();
+            end += size;
+        }
+
+        segment
+            .read_ends
+            .end(&read_start, to, position + end as u64);
+        if end < read_len / 2 {
+            // Copy the batches, so that they do not keep the larger buffer alive.
+            bytes = Bytes::copy_from_slice(&bytes[..end]);
+        }
+        bytes.truncate(end);
+        Ok(Some(LogSlice {
+            from: from.min(header.base_offset),
+            to,
+            bytes,
+        }))
+    }
+
+    /// The first offset of the batch that covers `offset`; `offset` itself if there is no such batch. Reads from disk
+    /// unless a segment begins there.
+    ///
+    /// # Errors
+    /// [`ReadError`] with the file and the position.
+    pub fn base_of_batch_at(&self, offset: Offset) -> Result<Offset, ReadError> {
+        self.search(|segments| base_of_batch_at(segments, offset, self.shared.has_gaps()))
+    }
+
+    /// Whether none of these segments was removed or replaced.
+    pub(crate) fn has_all(&self, snapshot: &[Arc<Segment<D>>]) -> bool {
+        let segments = self.shared.segments.read();
+        let is_present =
+            |segment: &Arc<Segment<D>>| segments.iter().any(|other| Arc::ptr_eq(segment, other));
+        snapshot.iter().all(is_present)
+    }
+
+    /// Runs `search` on the segments, and retries if it fails because some were removed or replaced in the meantime.
+    fn search<T>(
+        &self,
+        search: impl Fn(&[Arc<Segment<D>>]) -> Result<T, ReadError>,
+    ) -> Result<T, ReadError> {
+        loop {
+            let segments = self.shared.segments.read().clone();
+            if segments.is_empty() {
+                // The files were closed.
+                return Err(ReadError::NotInLog(self.shared.log_start()));
+            }
+
+            let result = search(&segments);
+            if result.is_ok() || self.has_all(&segments) {
+                return result;
+            }
+        }
+    }
+
+    /// The offset and timestamp of the first record below `up_to` whose timestamp is at least `timestamp`.
+    ///
+    /// # Errors
+    /// [`ReadError`] with the file and the position.
+    pub fn offset_for_timestamp(
+        &self,
+        timestamp: Timestamp,
+        up_to: Offset,
+    ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
+        self.search(|segments| {
+            for segment in segments {
+                if let Some((offset, timestamp)) = self.first_in_segment(segment, timestamp)? {
+                    return Ok((offset < up_to).then_some((offset, timestamp)));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    /// The offset and timestamp of the first record in a segment whose timestamp is at least `timestamp`.
+    fn first_in_segment(
+        &self,
+        segment: &Segment<D>,
+        timestamp: Timestamp,
+    ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
+        let Some(mut position) = segment.index.read().position_of_time(timestamp) else {
+            return Ok(None);
+        };
+
+        let size = segment.size();
+        let has_gaps = self.shared.has_gaps();
+        while let Some((batch_position, header)) =
+            find_batch(segment, position, size, has_gaps, |header| {
+                header.newest() >= timestamp
+            })?
+        {
+            let bytes = Bytes::from(read_block(segment, batch_position, header.size)?);
+            let batch = Batch::parse(bytes).map_err(|source| ReadError::Corrupt {
+                path: segment.path.clone(),
+                position: batch_position,
+                offset: header.base_offset,
+                source,
+            })?;
+
+            let record = first_since(&batch, timestamp, self.shared.log_start());
+            if record.is_some() {
+                return Ok(record);
+            }
+            position = batch_position + header.size as u64;
+        }
+        Ok(None)
+    }
+}
+
+impl<D: Dir> LogReader<D> {
+    /// The offset and timestamp of the first record below `up_to` that has the highest timestamp.
+    ///
+    /// # Errors
+    /// [`ReadError`] with the file and the position.
+    pub fn offset_of_max_timestamp(
+        &self,
+        up_to: Offset,
+    ) -> Result<Option<(Offset, Timestamp)>, ReadError> {
+        let max_timestamp = self.search(|segments| {
+            let mut max_timestamp = None;
+            for (index, segment) in segments.iter().enumerate() {
+                let next = segments.get(index + 1);
+                if next.is_some_and(|next| next.base <= up_to) {
+                    max_timestamp = max_timestamp.max(segment.index.read().max_timestamp());
+                    continue;
+                }
+
+                let last = segment.index.read().last_before(up_to).copied();
+                let Some(entry) = last else { break };
+                max_timestamp = max_timestamp.max(Some(entry.max_timestamp_before));
+                // The index is sparse: look at the batches after its last entry, too.
+                find_batch(
+                    segment,
+                    entry.position(),
+                    segment.size(),
+                    self.shared.has_gaps(),
+                    |header| {
+                        let is_below = header.end_offset() <= up_to;
+                        if is_below {
+                            max_timestamp = max_timestamp.max(Some(header.newest()));
+                        }
+                        !is_below
+                    },
+                )?;
+                break;
+            }
+            Ok(max_timestamp)
+        })?;
+
+        match max_timestamp {
+            Some(timestamp) => self.offset_for_timestamp(timestamp, up_to),
+            None => Ok(None),
+        }
+    }
+}
+
+/// The first record from `log_start` on whose timestamp is at least `timestamp`.
+///
+/// A producer may have written a batch that cannot be decoded. Its first offset is then returned, so that one bad batch
+/// does not break lookups by time.
+fn first_since(
+    batch: &Batch,
+    timestamp: Timestamp,
+    log_start: Offset,
+) -> Option<(Offset, Timestamp)> {
+    if batch.end_offset() <= log_start {
+        return None;
+    }
+
+    let first = batch.base_offset().max(log_start);
+    let undecodable = Some((first, batch.header().newest()));
+    let Ok(mut scan) = batch.scan(DECOMPRESSED_MAX) else {
+        return undecodable;
+    };
+    loop {
+        match scan.next_record() {
+            Ok(Some(record)) if record.timestamp >= timestamp && record.offset >= log_start => {
+                return Some((record.offset, record.timestamp));
+            }
+            Ok(Some(_)) => {}
+            Ok(None) => return None,
+            Err(_) => return undecodable,
+        }
+    }
+}
+
+fn read_block<D: Dir>(
+    segment: &Segment<D>,
+    position: u64,
+    len: usize,
+) -> Result<Vec<u8>, ReadError> {
+    let mut block = vec![0; len];
+    let count = segment
+        .file
+        .read_at(&mut block, position)
+        .map_err(|source| ReadError::Io {
+            path: segment.path.clone(),
+            source,
+        })?;
+    block.truncate(count);
+    Ok(block)
+}
+
+/// The first offset of the batch that covers `offset`; `offset` itself if there is no such batch.
+pub(crate) fn base_of_batch_at<D: Dir>(
+    segments: &[Arc<Segment<D>>],
+    offset: Offset,
+    has_gaps: bool,
+) -> Result<Offset, ReadError> {
+    let next_index = segments.partition_point(|segment| segment.base <= offset);
+    let segment = match segments[..next_index].last() {
+        Some(segment) if segment.base < offset => segment,
+        _ => return Ok(offset),
+    };
+
+    let from = segment.index.read().position_of(offset);
+    let batch = find_batch(segment, from, segment.size(), has_gaps, |header| {
+        header.end_offset() > offset
+    })?;
+    Ok(batch.map_or(offset, |(_, header)| header.base_offset.min(offset)))
+}
+
+/// Finds the first batch from `position` on whose header `matches`, reading only headers. `size` must be a batch
+/// boundary.
+///
+/// A batch that claims to extend beyond `size` is reported as corrupt, because the search would miss everything after
+/// it. So is a batch with fewer records than offsets, unless the log `has_gaps`.
+pub(crate) fn find_batch<D: Dir>(
+    segment: &Segment<D>,
+    mut position: u64,
+    size: u64,
+    has_gaps: bool,
+    mut matches: impl FnMut(&BatchHeader) -> bool,
+) -> Result<Option<(u64, BatchHeader)>, ReadError> {
+    let mut block = Vec::new();
+    let mut block_position = position;
+    let mut last_size = 0;
+    while position < size {
+        let in_block = (position - block_position) as usize;
+        if block.len() < in_block + MARKER_LEN.min((size - position) as usize) {
+            block_position = position;
+            let read_len = if last_size > SCAN_BLOCK {
+                MARKER_LEN
+            } else {
+                SCAN_BLOCK
+            };
+            block = read_block(segment, position, read_len.min((size - position) as usize))?;
+        }
+
+        let bytes = &block[(position - block_position) as usize..];
+        let header = BatchHeader::read(bytes).map_err(|source| ReadError::Corrupt {
+            path: segment.path.clone(),
+            position,
+            offset: segment.base,
+            source,
+        })?;
+
+        let have = size - position;
+        if header.size as u64 > have {
+            return Err(ReadError::Corrupt {
+                path: segment.path.clone(),
+                position,
+                offset: header.base_offset,
+                source: BatchError::Truncated {
+                    have: have as usize,
+                    need: header.size,
+                },
+            });
+        }
+        if !has_gaps && !header.is_dense() {
+            return Err(ReadError::Corrupt {
+                path: segment.path.clone(),
+                position,
+                offset: header.base_offset,
+                source: BatchError::RecordCount {
+                    count: header.record_count as i32,
+                    last_delta: header.last_offset_delta as i32,
+                },
+            });
+        }
+
+        if matches(&header) {
+            return Ok(Some((position, header)));
+        }
+        last_size = header.size;
+        position += header.size as u64;
+    }
+    Ok(None)
+}

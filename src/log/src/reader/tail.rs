@@ -1,0 +1,259 @@
+//! The newest batches of a log, kept in memory for followers and for consumers that keep up. The
+//! memory is limited per log and for all logs of a node together.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::{Bytes, BytesMut};
+use quorate_record::Batch;
+use quorate_types::Offset;
+
+use crate::reader::slice::LogSlice;
+
+/// The number of newest batches that are searched linearly before falling back to a binary search.
+const LINEAR_SEARCH_LEN: usize = 8;
+
+/// The memory budget for the newest batches of all logs of a node. Each log gets an equal share.
+///
+/// A log that filled its share when there were fewer logs may hold too much. It releases the excess at its next append,
+/// and until then the other logs get less.
+#[derive(Debug)]
+pub struct TailBudget {
+    limit: usize,
+    used: AtomicUsize,
+    logs: AtomicUsize,
+}
+
+impl TailBudget {
+    /// A budget of `limit` bytes.
+    pub fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self {
+            limit,
+            used: AtomicUsize::new(0),
+            logs: AtomicUsize::new(0),
+        })
+    }
+
+    /// The number of bytes in use.
+    pub fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// The maximum number of bytes.
+    pub fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// The share of each log, in bytes.
+    fn share(&self) -> usize {
+        self.limit / self.logs.load(Ordering::Relaxed).max(1)
+    }
+}
+
+/// A cache of the newest batches of a log. Unless it is empty, it ends with the log's last batch.
+#[derive(Debug)]
+pub(crate) struct Tail {
+    /// The base offset, end offset and bytes of each batch.
+    batches: VecDeque<(Offset, Offset, Bytes)>,
+    /// The size of all batches.
+    bytes: usize,
+    /// The limit of this log alone, in bytes.
+    limit: usize,
+    budget: Option<Arc<TailBudget>>,
+}
+
+impl Tail {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self {
+            batches: VecDeque::new(),
+            bytes: 0,
+            limit,
+            budget: None,
+        }
+    }
+
+    /// Makes this tail count toward a shared budget.
+    pub(crate) fn join_budget(&mut self, budget: Arc<TailBudget>) {
+        self.leave_budget();
+        budget.used.fetch_add(self.bytes, Ordering::Relaxed);
+        budget.logs.fetch_add(1, Ordering::Relaxed);
+        self.budget = Some(budget);
+        self.trim();
+    }
+
+    fn leave_budget(&mut self) {
+        if let Some(budget) = self.budget.take() {
+            budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+            budget.logs.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    fn count_added(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if let Some(budget) = &self.budget {
+            budget.used.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+
+    fn count_removed(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        if let Some(budget) = &self.budget {
+            budget.used.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+
+    fn is_over_limit(&self) -> bool {
+        self.bytes > self.limit
+            || self
+                .budget
+                .as_ref()
+                .is_some_and(|budget| self.bytes > budget.share() || budget.used() > budget.limit)
+    }
+
+    /// Drops the oldest batches until the tail is within its limits.
+    fn trim(&mut self) {
+        while self.is_over_limit()
+            && let Some((_, _, oldest)) = self.batches.pop_front()
+        {
+            self.count_removed(oldest.len());
+        }
+    }
+
+    pub(crate) fn push(&mut self, batch: &Batch) {
+        assert!(
+            self.batches
+                .back()
+                .is_none_or(|(_, end, _)| *end <= batch.base_offset()),
+            "the tail cache still holds truncated batches"
+        );
+
+        self.count_added(batch.size());
+        self.batches.push_back((
+            batch.base_offset(),
+            batch.end_offset(),
+            batch.bytes().clone(),
+        ));
+        self.trim();
+    }
+
+    pub(crate) fn truncate_to(&mut self, end: Offset) {
+        while self
+            .batches
+            .back()
+            .is_some_and(|(_, batch_end, _)| *batch_end > end)
+        {
+            if let Some((_, _, newest)) = self.batches.pop_back() {
+                self.count_removed(newest.len());
+            }
+        }
+    }
+
+    /// Drops the batches below `end`, because their segment has been rewritten.
+    pub(crate) fn forget_before(&mut self, end: Offset) {
+        while self.batches.front().is_some_and(|(_, to, _)| *to <= end) {
+            if let Some((_, _, oldest)) = self.batches.pop_front() {
+                self.count_removed(oldest.len());
+            }
+        }
+    }
+
+    /// The index of the first batch that ends above `from`. Most readers want the newest batches.
+    fn first_after(&self, from: Offset) -> usize {
+        let newest = self.batches.iter().rev().take(LINEAR_SEARCH_LEN);
+        let count = newest.take_while(|(_, end, _)| *end > from).count();
+        match count {
+            LINEAR_SEARCH_LEN => self.batches.partition_point(|(_, end, _)| *end <= from),
+            count => self.batches.len() - count,
+        }
+    }
+
+    /// Reads whole batches, starting with the one that contains `from`. Returns `None` if that batch is no longer
+    /// cached, or if there is none below `up_to`. See [`crate::LogReader::read`] for the limits.
+    pub(crate) fn read(&self, from: Offset, up_to: Offset, max_bytes: usize) -> Option<LogSlice> {
+        let (first, _, _) = self.batches.front()?;
+        if from < *first {
+            return None;
+        }
+
+        let start = self.first_after(from);
+        let mut total = 0;
+        let fitting = self.batches.range(start..).take_while(|(_, end, bytes)| {
+            let fits = *end <= up_to && (total == 0 || total + bytes.len() <= max_bytes);
+            total += bytes.len();
+            fits
+        });
+        let batches: Vec<_> = fitting.collect();
+        let ((base, ..), (_, to, _)) = (batches.first()?, batches.last()?);
+
+        let bytes = match batches[..] {
+            [(_, _, bytes)] => bytes.clone(),
+            ref many => {
+                let size = many.iter().map(|(_, _, bytes)| bytes.len()).sum();
+                let mut out = BytesMut::with_capacity(size);
+                many.iter()
+                    .for_each(|(_, _, bytes)| out.extend_from_slice(bytes));
+                out.freeze()
+            }
+        };
+
+        Some(LogSlice {
+            from: from.min(*base),
+            to: *to,
+            bytes,
+        })
+    }
+}
+
+impl Drop for Tail {
+    fn drop(&mut self) {
+        self.leave_budget();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_record::{BatchBuilder, Compression};
+    use quorate_types::{LeaderEpoch, Timestamp};
+
+    use super::*;
+
+    fn batch(base: u64) -> Batch {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(Timestamp::from_millis(1), None, Some(&[7; 100]), &[]);
+        builder
+            .build()
+            .stamped(Offset::new(base), LeaderEpoch::new(1))
+    }
+
+    #[test]
+    fn tails_stay_within_their_shared_budget() {
+        let size = batch(0).size();
+        let budget = TailBudget::new(4 * size);
+        let mut tails: Vec<Tail> = (0..2).map(|_| Tail::new(100 * size)).collect();
+        let fill = |tail: &mut Tail, from: u64| {
+            for offset in from..from + 10 {
+                tail.push(&batch(offset));
+            }
+        };
+        tails[0].join_budget(Arc::clone(&budget));
+        fill(&mut tails[0], 0);
+        assert_eq!(budget.used(), 4 * size, "one log alone has everything");
+        tails[1].join_budget(Arc::clone(&budget));
+        fill(&mut tails[1], 0);
+        assert_eq!(tails[1].bytes, 0, "the first still holds it all");
+        assert_eq!(
+            tails[1].read(Offset::new(9), Offset::new(10), 1),
+            None,
+            "from the disk, then"
+        );
+        fill(&mut tails[0], 10);
+        fill(&mut tails[1], 10);
+        assert_eq!(tails[0].bytes, 2 * size);
+        assert_eq!(tails[1].bytes, 2 * size);
+        tails[1].truncate_to(Offset::new(19));
+        assert_eq!(budget.used(), 3 * size);
+        drop(tails);
+        assert_eq!(budget.used(), 0);
+    }
+}

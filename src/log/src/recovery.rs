@@ -1,0 +1,627 @@
+//! Recovers the segments of a log that is being opened (R9, R13).
+//!
+//! Recovery trusts the stored indexes below the recovery point, and checks every batch above it. It truncates the log
+//! at the first invalid batch, and sets aside any removed data that may have been acknowledged.
+
+pub(crate) mod damage;
+pub(crate) mod open;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+pub(crate) mod set_aside;
+#[cfg(test)]
+mod tests;
+
+use std::iter::Peekable;
+use std::sync::Arc;
+use std::vec::IntoIter;
+
+use quorate_record::{BatchError, BatchHeader, LeaderEpochCache, ProducerStates};
+use quorate_types::{LeaderEpoch, Offset};
+use tracing::warn;
+
+use crate::compaction::merge::Merge;
+use crate::error::{LogError, at};
+use crate::fs::{Dir, DirFile, OpenMode, read_blocks, read_file, remove_if_exists, replace_file};
+use crate::options::LogOptions;
+use crate::partition::checkpoint::{POSITIONS_LEN, Positions};
+use crate::partition::gaps::GAPS_FILE;
+use crate::partition::log::{CHECKPOINT_FILE, open_checkpoint_file};
+use crate::partition::truncate::load_producers;
+use crate::reader::{base_of_batch_at, find_batch};
+use crate::recovery::damage::{DamageMark, damage_mark, mark_damaged};
+use crate::recovery::set_aside::{copy_aside, rename_aside, warn_if_not_kept};
+use crate::segment::file::{NEW, SegmentFile, remove_derived, remove_segment, remove_snapshots};
+use crate::segment::index::{Index, StoredIndex};
+use crate::segment::walk::{SegmentWalk, read_batch};
+use crate::segment::{LogStart, Segment};
+
+/// The content of the checkpoint file and the damage mark. A field is `None` if its file is missing or unreadable.
+pub(crate) struct StoredState {
+    pub(crate) positions: Option<Positions>,
+    /// The size of the checkpoint file, in bytes.
+    pub(crate) positions_len: usize,
+    pub(crate) damage: Option<DamageMark>,
+}
+
+impl StoredState {
+    pub(crate) fn read<D: Dir>(dir: &D, path: &str) -> Result<Self, LogError> {
+        let read = |name: &str| {
+            let file = format!("{path}/{name}");
+            read_file(dir, &file).map_err(at(&file))
+        };
+        let positions = read(CHECKPOINT_FILE)?;
+        Ok(Self {
+            positions: positions.as_deref().and_then(Positions::last_of),
+            positions_len: positions.map_or(0, |file| file.len()),
+            damage: damage_mark(dir, path)?,
+        })
+    }
+
+    /// The offset from which every batch must be checked.
+    pub(crate) fn recover_from(&self) -> Offset {
+        match self.damage {
+            Some(_) => Offset::ZERO,
+            None => self.positions.unwrap_or_default().recovery_point,
+        }
+    }
+}
+
+/// The result of comparing a segment with its stored index.
+struct TrustedPart {
+    /// The part of the index that can be used without reading the segment.
+    trusted: StoredIndex,
+    /// The expected checksums for the batches after the trusted part, by position ([`StoredIndex::checksums`]).
+    checksums: Vec<(u64, u32)>,
+    /// Whether the index contradicts this segment or the next one, which means that data is missing.
+    is_wrong: bool,
+    /// Whether the index covers the whole segment.
+    is_whole: bool,
+}
+
+/// The state of a scan through a segment.
+struct SegmentScan {
+    index: Index,
+    size: u64,
+    end: Offset,
+    /// The number of bytes after the trusted part.
+    read: u64,
+    /// The position of the first batch that may not be on disk yet.
+    unsynced_from: Option<u64>,
+    /// Why the scan stopped before the end of the file, and whether the rest looks like a single, incompletely written
+    /// batch.
+    cut: Option<(BatchError, bool)>,
+    /// The expected checksums for the batches that have not been scanned yet.
+    checksums: Peekable<IntoIter<(u64, u32)>>,
+    /// The end offset and size at which the checksum last matched.
+    checked: (Offset, u64),
+    has_gaps: bool,
+}
+
+impl SegmentScan {
+    fn is_followed_by(&self, header: &BatchHeader, epoch: LeaderEpoch) -> bool {
+        header.follows(self.end, self.has_gaps)
+            && (self.has_gaps || header.is_dense())
+            && header.leader_epoch >= epoch
+    }
+
+    fn add(&mut self, header: &BatchHeader, epochs: &mut LeaderEpochCache, interval: u32) {
+        let end = header.end_offset();
+        epochs.note_records(header.leader_epoch, header.base_offset, end);
+        self.index.add_batch(header, self.size, interval);
+        self.size += header.size as u64;
+        self.end = end;
+
+        while let Some((position, heads)) = self.checksums.next_if(|next| next.0 <= self.size) {
+            if (position, heads) != (self.size, self.index.heads()) {
+                self.cut_unchecked(epochs);
+                return;
+            }
+            self.checked = (self.end, self.size);
+        }
+    }
+
+    /// Ends the segment where its batches last matched the stored index.
+    fn cut_unchecked(&mut self, epochs: &mut LeaderEpochCache) {
+        let (end, size) = self.checked;
+        let last = self.index.truncate_to(size);
+        let cut_point = last.filter(|(_, position)| *position < size);
+        (self.end, self.size) = cut_point.unwrap_or((end, size));
+
+        self.unsynced_from = self.unsynced_from.filter(|from| *from < self.size);
+        epochs.truncate_to(self.end);
+        let error = BatchError::Records("an offset or an epoch differs from the index");
+        self.cut = Some((error, false));
+    }
+}
+
+/// The state that recovery derives from the batches.
+pub(crate) struct Derived {
+    pub(crate) producers: ProducerStates,
+    pub(crate) start: LogStart,
+}
+
+/// The segments recovered so far, and the state derived from them.
+pub(crate) struct Recovery<'a, D: Dir> {
+    pub(crate) dir: &'a Arc<D>,
+    pub(crate) path: &'a str,
+    options: LogOptions,
+    pub(crate) same_boot: bool,
+    recovery_point: Offset,
+    /// The log must reach at least this offset.
+    expected: Offset,
+    /// The positions from the checkpoint, including the log start.
+    positions: Option<Positions>,
+    /// The size of the checkpoint file in bytes.
+    positions_len: usize,
+    pub(crate) epochs: LeaderEpochCache,
+    pub(crate) segments: Vec<Arc<Segment<D>>>,
+    /// Closed segments without a complete index, with their ends.
+    pub(crate) unsaved: Vec<(Arc<Segment<D>>, Offset)>,
+    /// Bytes of the last segment that its stored index does not cover.
+    pub(crate) unsaved_bytes: u64,
+    /// Whether file contents or directory entries may exist only in the page cache.
+    pub(crate) unsynced: bool,
+    /// The files that [`Self::rewrite_unsynced`] has written again.
+    pub(crate) rewritten: Vec<Arc<D::File>>,
+    pub(crate) has_gaps: bool,
+    /// The leader epoch of the last batch. Later batches must not have an older one.
+    epoch: LeaderEpoch,
+    pub(crate) truncated_bytes: u64,
+    /// The first defect that a process crash alone cannot explain.
+    corrupt: Option<String>,
+}
+
+impl<'a, D: Dir> Recovery<'a, D> {
+    pub(crate) fn new(
+        dir: &'a Arc<D>,
+        path: &'a str,
+        options: LogOptions,
+        same_boot: bool,
+        stored_state: &StoredState,
+    ) -> Self {
+        let positions = stored_state.positions.unwrap_or_default();
+        Self {
+            dir,
+            path,
+            options,
+            same_boot,
+            recovery_point: positions.recovery_point,
+            expected: positions.high_watermark.max(positions.recovery_point),
+            positions: stored_state.positions,
+            positions_len: stored_state.positions_len,
+            epochs: LeaderEpochCache::default(),
+            segments: Vec::new(),
+            unsaved: Vec::new(),
+            unsaved_bytes: 0,
+            unsynced: false,
+            rewritten: Vec::new(),
+            has_gaps: false,
+            epoch: LeaderEpoch::ZERO,
+            truncated_bytes: 0,
+            corrupt: None,
+        }
+    }
+
+    /// Loads all segments, and checks every batch from `recover_from` on. Returns the log end and the state that is
+    /// derived from the batches.
+    pub(crate) fn run(&mut self, recover_from: Offset) -> Result<(Offset, Derived), LogError> {
+        let mut log_end = self.load_segments(recover_from)?;
+        let derived = match self.derive(log_end) {
+            Err(error @ LogError::Corrupt { .. }) => {
+                // The scan trusted a closed segment that turned out to be corrupt, so check all segments.
+                warn!(%error, "a closed segment is corrupt: checking all segments");
+                self.segments.clear();
+                self.unsaved.clear();
+                self.epochs = LeaderEpochCache::default();
+                log_end = self.load_segments(Offset::ZERO)?;
+                self.derive(log_end)?
+            }
+            derived => derived?,
+        };
+
+        Ok((log_end, derived))
+    }
+
+    fn stored_start(&self) -> Option<Offset> {
+        self.positions.map(|positions| positions.log_start)
+    }
+
+    /// Makes the positions durable by writing them again. A sync of the existing record may have failed, and another
+    /// sync would only write pages that have changed since (R13).
+    fn rewrite_positions(&self, positions: Positions) -> Result<(), LogError> {
+        let bytes = positions.encode();
+        if !self.positions_len.is_multiple_of(POSITIONS_LEN) {
+            return replace_file(&**self.dir, self.path, CHECKPOINT_FILE, &bytes)
+                .map_err(at(self.path));
+        }
+
+        let file = open_checkpoint_file(&**self.dir, self.path)?;
+        file.append(&[&bytes])
+            .and_then(|()| file.sync_data())
+            .map_err(at(self.path))
+    }
+
+    fn derive(&self, log_end: Offset) -> Result<Derived, LogError> {
+        let dir = &**self.dir;
+        let segments = &self.segments;
+        let has_gaps = self.has_gaps;
+
+        let first = segments.first().map(|segment| segment.base);
+        let offset = self.stored_start().or(first).unwrap_or_default();
+        let batch = base_of_batch_at(segments, offset, has_gaps)?;
+
+        Ok(Derived {
+            producers: load_producers(dir, self.path, segments, log_end, has_gaps)?,
+            start: LogStart { offset, batch },
+        })
+    }
+
+    /// Decides whether the replica is damaged (R9). A mark from an earlier run remains in force.
+    pub(crate) fn damage(&self, log_end: Offset, mark: Option<DamageMark>) -> Option<DamageMark> {
+        let expected = self.expected;
+        let new_damage = if log_end < expected {
+            Some(format!(
+                "the log ends at {log_end}, but records up to {expected} had been flushed or committed"
+            ))
+        } else if self.same_boot {
+            self.corrupt.clone()
+        } else {
+            None
+        };
+
+        let unmarked_end = (expected > log_end).then_some(expected);
+        let marked_end = mark.as_ref().and_then(|mark| mark.previous_end);
+        let why = mark.map(|mark| mark.why).or(new_damage)?;
+
+        let previous_end = unmarked_end.max(marked_end);
+        Some(DamageMark { why, previous_end })
+    }
+
+    /// Loads all segments in order, checks those from `recover_from` on, and truncates the log at the first defect.
+    /// Returns the log end. Afterward, there is at least one segment.
+    fn load_segments(&mut self, recover_from: Offset) -> Result<Offset, LogError> {
+        let log_start = self.stored_start().unwrap_or_default();
+        Merge::finish(&**self.dir, self.path)?;
+
+        let entries = self.dir.list(self.path).map_err(at(self.path))?;
+        let mut bases: Vec<Offset> = SegmentFile::Log.offsets(&entries).collect();
+        self.has_gaps = entries.iter().any(|entry| entry.name == GAPS_FILE);
+        // Remove the files of a compaction pass or repair that did not finish.
+        for entry in entries.iter().filter(|entry| entry.name.ends_with(NEW)) {
+            remove_if_exists(&**self.dir, &format!("{}/{}", self.path, entry.name))?;
+        }
+
+        if let Some(positions) = self.positions {
+            // The previous process may not have synced the log start, or that sync may have failed.
+            let first = bases.first();
+            if self.same_boot && first.is_some_and(|base| *base < positions.log_start) {
+                self.rewrite_positions(positions)?;
+            }
+            // Segments entirely below the log start were removed, but a power loss may have undone
+            // that.
+            let next_index = bases.partition_point(|base| *base <= positions.log_start);
+            let stale_count = next_index.saturating_sub(1);
+            for base in bases.drain(..stale_count) {
+                remove_segment(&**self.dir, self.path, base)?;
+            }
+        }
+
+        // If the first segment begins above the log start, segments are missing, and the log is truncated there.
+        let covers_start = |base: &Offset| self.stored_start().is_none_or(|start| *base <= start);
+        let lowest = bases.first().copied().filter(covers_start);
+        let first = lowest.unwrap_or(log_start);
+        let mut end = first;
+        self.epoch = LeaderEpoch::ZERO;
+        let mut remaining = &bases[..];
+        if remaining.first().is_some_and(|base| *base != end) {
+            self.drop_segments(remaining, end, false)?;
+            remaining = &[];
+        }
+
+        while let Some((base, later)) = remaining.split_first() {
+            let continues;
+            (end, continues) = self.load_segment(*base, later, recover_from)?;
+            remaining = if continues { later } else { &[] };
+        }
+
+        if end < log_start {
+            // The remaining segments do not belong to the log. Either the log was about to start over above them (R15),
+            // or the records above them were never written.
+            self.remove_all()?;
+            end = log_start;
+        }
+        if self.segments.is_empty() {
+            let base = first.max(end.min(log_start));
+            let segment = Segment::open(&**self.dir, self.path, base)?;
+            self.segments.push(Arc::new(segment));
+            self.unsynced = true;
+        }
+        Ok(end)
+    }
+
+    /// Loads one segment, reading only what its index does not cover ([`Self::trusted_part`]). Returns the segment's end
+    /// offset, and whether the `later` segments continue the log from there. If they do not, they have been removed.
+    fn load_segment(
+        &mut self,
+        base: Offset,
+        later: &[Offset],
+        recover_from: Offset,
+    ) -> Result<(Offset, bool), LogError> {
+        let segment = Segment::open(&**self.dir, self.path, base)?;
+        let path = &segment.path;
+        let length = segment.file.len().map_err(at(path))?;
+        segment.set_size(length);
+
+        let next_base = later.first().copied();
+        let trusted_part = self.trusted_part(base, next_base, length, recover_from)?;
+        let TrustedPart {
+            is_wrong, is_whole, ..
+        } = trusted_part;
+        let mut scan = self.scan(&segment, trusted_part)?;
+        let is_cut = scan.cut.is_some();
+        self.unsynced |= is_cut || is_wrong || scan.unsynced_from.is_some();
+
+        if let Some(next) = next_base
+            && self.has_gaps
+            && !is_cut
+            && !is_wrong
+            && (is_whole || self.same_boot || next <= self.recovery_point)
+        {
+            // The missing offsets are a gap, not lost batches: the index covers the whole segment, or no data can have
+            // been lost (S20).
+            scan.end = scan.end.max(next);
+        }
+
+        if let Some((why, false)) = &scan.cut {
+            self.note_corrupt(format!("{path}, position {}: {why}", scan.size));
+        }
+
+        let continues = !is_cut && next_base.is_none_or(|next| next == scan.end);
+        if !continues {
+            // Do this before changing this segment and its index. Afterward, the missing records would look like a gap.
+            self.drop_segments(later, scan.end, is_cut)?;
+        }
+
+        if let Some((why, is_incomplete)) = scan.cut {
+            warn!(
+                file = path, position = scan.size, %why,
+                "log truncated: invalid batch"
+            );
+            self.truncated_bytes += length - scan.size;
+            if !is_incomplete && self.may_be_acknowledged(scan.end) {
+                let result = copy_aside(&**self.dir, path, scan.size, length);
+                warn_if_not_kept(result, path);
+            }
+            segment.file.truncate(scan.size).map_err(at(path))?;
+        }
+
+        if is_cut || is_wrong {
+            // Remove the index, because it might seem to match other batches that are appended later. Do so only after
+            // the truncation, because the index is the only evidence of a corrupt offset.
+            remove_derived(&**self.dir, self.path, base)?;
+        }
+        if let (true, Some(from)) = (self.same_boot, scan.unsynced_from) {
+            self.rewrite_unsynced(path, from, scan.size)?;
+        }
+
+        segment.set_size(scan.size);
+        *segment.index.write() = scan.index;
+        let segment = Arc::new(segment);
+        self.unsaved_bytes = scan.read;
+        if next_base.is_some() && scan.read > 0 {
+            self.unsaved.push((Arc::clone(&segment), scan.end));
+        }
+        self.segments.push(segment);
+        Ok((scan.end, continues))
+    }
+
+    /// Removes the segments that do not continue the log at `end`, because they follow missing offsets or a segment
+    /// that `is_cut`.
+    ///
+    /// The damage is marked first, and the segments are removed starting with the last one. If the process dies partway
+    /// through, the next recovery therefore finds the same defect.
+    fn drop_segments(
+        &mut self,
+        bases: &[Offset],
+        end: Offset,
+        is_cut: bool,
+    ) -> Result<(), LogError> {
+        for base in bases {
+            let path = SegmentFile::Log.path(self.path, *base);
+            let file = self.dir.open(&path, OpenMode::Read).map_err(at(&path))?;
+            let size = file.len().map_err(at(&path))?;
+            if size > 0 || !is_cut {
+                self.note_corrupt(format!("{path} does not continue the log at offset {end}"));
+            }
+            self.truncated_bytes += size;
+        }
+        self.mark_if_corrupt()?;
+
+        if bases.is_empty() {
+            return Ok(());
+        }
+
+        self.unsynced = true;
+        for base in bases.iter().rev() {
+            // A leftover index could later be mistaken for that of a new segment.
+            remove_derived(&**self.dir, self.path, *base)?;
+            let path = SegmentFile::Log.path(self.path, *base);
+            if self.may_be_acknowledged(end) {
+                warn_if_not_kept(rename_aside(&**self.dir, &path), &path);
+            }
+            remove_if_exists(&**self.dir, &path)?;
+        }
+        self.dir.sync_dir(self.path).map_err(at(self.path))
+    }
+
+    /// Removes the loaded segments, with the epochs and producers that were derived from them.
+    fn remove_all(&mut self) -> Result<(), LogError> {
+        for segment in std::mem::take(&mut self.segments) {
+            remove_segment(&**self.dir, self.path, segment.base)?;
+        }
+        self.unsaved.clear();
+        self.epochs = LeaderEpochCache::default();
+        remove_snapshots(&**self.dir, self.path, |_| true)
+    }
+
+    /// Rewrites data that may exist only in the page cache. If a sync failed in the previous run, the kernel considers
+    /// those pages clean, and no later sync would write them (R13). The caller syncs the log later.
+    fn rewrite_unsynced(&mut self, path: &str, from: u64, to: u64) -> Result<(), LogError> {
+        let file = self.dir.open(path, OpenMode::Overwrite).map_err(at(path))?;
+        read_blocks(&file, path, from..to, |block, position| {
+            file.write_at(block, position).map_err(at(path))
+        })?;
+        self.rewritten.push(Arc::new(file));
+        Ok(())
+    }
+
+    /// Marks the damage before the log is truncated, because the truncation removes the evidence.
+    fn mark_if_corrupt(&self) -> Result<(), LogError> {
+        match &self.corrupt {
+            Some(why) if self.same_boot => {
+                mark_damaged(&**self.dir, self.path, why, Some(self.expected))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether data that is truncated at `end` may have been acknowledged. That is the case if it had been flushed or
+    /// committed, or if the page cache has survived.
+    fn may_be_acknowledged(&self, end: Offset) -> bool {
+        self.same_boot || end < self.expected
+    }
+
+    fn note_corrupt(&mut self, reason: String) {
+        self.corrupt.get_or_insert(reason);
+    }
+
+    /// Determines the part of a segment that need not be read: everything below the recovery point, provided that the
+    /// stored index is consistent with the file's length and with the next segment (S20).
+    fn trusted_part(
+        &self,
+        base: Offset,
+        next_base: Option<Offset>,
+        length: u64,
+        recover_from: Offset,
+    ) -> Result<TrustedPart, LogError> {
+        let path = SegmentFile::Index.path(self.path, base);
+        let file = read_file(&**self.dir, &path).map_err(at(&path))?;
+        let decoded = file.as_deref().and_then(StoredIndex::decode);
+
+        let agrees = |stored_index: &StoredIndex| {
+            let is_whole = stored_index.size == length;
+            let ends_there = next_base.is_none_or(|next| {
+                stored_index.end <= next && (stored_index.end == next) == is_whole
+            });
+            let mut epochs = stored_index.epochs.iter();
+            stored_index.size <= length
+                && ends_there
+                && epochs.all(|(epoch, _)| *epoch >= self.epoch)
+        };
+
+        let is_wrong = decoded.as_ref().is_some_and(|index| !agrees(index));
+        let valid = if is_wrong { None } else { decoded };
+        let is_whole = valid.as_ref().is_some_and(|index| index.size == length);
+        let stored_index = valid.unwrap_or_else(|| StoredIndex::empty(base));
+
+        let mut checksums = if stored_index.end <= recover_from {
+            Vec::new()
+        } else {
+            stored_index.checksums()
+        };
+        let trusted = stored_index.up_to(recover_from, base);
+        checksums.retain(|(position, _)| *position > trusted.size);
+
+        Ok(TrustedPart {
+            trusted,
+            checksums,
+            is_wrong,
+            is_whole,
+        })
+    }
+
+    /// Checks every batch after the trusted part of a segment for a valid CRC, consecutive offsets, leader epochs that
+    /// never decrease, and the checksums in the index.
+    ///
+    /// For deleted batches, it reads only the headers. If there is a trusted part, it does the same for all batches
+    /// below the recovery point.
+    fn scan(
+        &mut self,
+        segment: &Segment<D>,
+        trusted_part: TrustedPart,
+    ) -> Result<SegmentScan, LogError> {
+        let trusted = trusted_part.trusted;
+        let file = &*segment.file;
+        let path = &segment.path;
+        let length = segment.size();
+        let interval = self.options.index_interval_bytes;
+        let mut epoch = self.epoch;
+
+        for (index, (next, first)) in trusted.epochs.iter().enumerate() {
+            let end = trusted.epochs.get(index + 1).map(|(_, first)| *first);
+            self.epochs
+                .note_records(*next, *first, end.unwrap_or(trusted.end));
+            epoch = *next;
+        }
+
+        let mut scan = SegmentScan {
+            index: trusted.index,
+            size: trusted.size,
+            end: trusted.end,
+            read: length - trusted.size,
+            unsynced_from: None,
+            cut: None,
+            checksums: trusted_part.checksums.into_iter().peekable(),
+            checked: (trusted.end, trusted.size),
+            has_gaps: self.has_gaps,
+        };
+
+        // The records of deleted batches are never read, so corruption in them must not cause later batches to be
+        // truncated.
+        let headers_until = if scan.size > 0 {
+            self.recovery_point
+        } else {
+            self.stored_start().unwrap_or_default()
+        };
+        // Ignore errors here. The loop below reads the first invalid header again and handles it.
+        let _result = find_batch(segment, scan.size, length, self.has_gaps, |header| {
+            let needs_header = header.end_offset() <= headers_until;
+            let is_accepted = needs_header && scan.is_followed_by(header, epoch);
+            if is_accepted {
+                epoch = header.leader_epoch;
+                scan.add(header, &mut self.epochs, interval);
+            }
+            !is_accepted || scan.cut.is_some()
+        });
+
+        while scan.size < length && scan.cut.is_none() {
+            match read_batch(file, path, scan.size, length)? {
+                Ok(batch) => {
+                    let header = batch.header();
+                    if !scan.is_followed_by(header, epoch) || !batch.is_stamped() {
+                        let error = BatchError::Records("wrong offset or epoch");
+                        scan.cut = Some((error, false));
+                        break;
+                    }
+                    epoch = header.leader_epoch;
+                    if header.end_offset() > self.recovery_point {
+                        scan.unsynced_from.get_or_insert(scan.size);
+                    }
+                    scan.add(header, &mut self.epochs, interval);
+                }
+                Err(error) => {
+                    // A corrupt length can look like an incomplete last batch. But then intact
+                    // batches follow it.
+                    let is_incomplete = matches!(error, BatchError::Truncated { .. })
+                        && !SegmentWalk::open(&**self.dir, self.path, segment.base)?
+                            .has_batch_after(scan.size, scan.end, epoch)?;
+                    scan.cut = Some((error, is_incomplete));
+                    break;
+                }
+            }
+        }
+
+        self.epoch = epoch;
+        Ok(scan)
+    }
+}

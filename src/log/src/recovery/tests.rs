@@ -1,0 +1,4 @@
+//! Tests of the `recovery` module.
+
+mod crashes;
+mod repair;

@@ -1,0 +1,118 @@
+//! The files that are named after an offset: segments, indexes and producer snapshots. Also the functions that write
+//! and remove them.
+
+use quorate_types::Offset;
+
+use crate::error::{LogError, at};
+use crate::fs::{Dir, Entry, remove_if_exists, replace_file_unsynced};
+use crate::segment::index::StoredIndex;
+
+/// The suffix of a segment's file name while compaction or a repair is writing it.
+pub(crate) const NEW: &str = ".new";
+
+/// A kind of file. To add one that is derived from each segment, list it in [`Self::DERIVED`] and write it in
+/// [`write_derived`]. Whatever changes or removes segments then handles it. Left to write are its readers, and how a start
+/// makes the file for segments that lack it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SegmentFile {
+    /// The segment itself: its batches.
+    Log,
+    /// The segment's sparse index, leader epochs and checksums (S21).
+    Index,
+    /// The producer state at this offset (R11). It is kept when the segments below it are deleted, because it is then
+    /// the only record of their producers. A truncation to a lower offset removes it.
+    Snapshot,
+}
+
+impl SegmentFile {
+    /// The files that recovery can rebuild from the batches of their segment.
+    pub(crate) const DERIVED: [Self; 1] = [Self::Index];
+
+    pub(crate) fn name(self, offset: Offset) -> String {
+        let extension = match self {
+            Self::Log => "log",
+            Self::Index => "index",
+            Self::Snapshot => "snapshot",
+        };
+        format!("{:020}.{extension}", offset.get())
+    }
+
+    pub(crate) fn path(self, folder: &str, offset: Offset) -> String {
+        format!("{folder}/{}", self.name(offset))
+    }
+
+    /// The kind and the offset of the file with this name.
+    pub(crate) fn parse(name: &str) -> Option<(Self, Offset)> {
+        let offset = Offset::new(name.split_once('.')?.0.parse().ok()?);
+        let mut kinds = Self::DERIVED.into_iter().chain([Self::Log, Self::Snapshot]);
+        Some((kinds.find(|kind| kind.name(offset) == name)?, offset))
+    }
+
+    /// The offset in the name of a file of this kind.
+    pub(crate) fn offset_in(self, name: &str) -> Option<Offset> {
+        let (kind, offset) = Self::parse(name)?;
+        (kind == self).then_some(offset)
+    }
+
+    /// The offsets of all files of this kind in a directory listing, in ascending order.
+    pub(crate) fn offsets(self, entries: &[Entry]) -> impl DoubleEndedIterator<Item = Offset> {
+        let offset = move |entry: &Entry| self.offset_in(&entry.name);
+        entries.iter().filter_map(offset)
+    }
+}
+
+/// Writes the derived files of the segment at `base`, without a sync.
+pub(crate) fn write_derived<D: Dir>(
+    dir: &D,
+    folder: &str,
+    base: Offset,
+    stored_index: &StoredIndex,
+) -> Result<(), LogError> {
+    let index = SegmentFile::Index.name(base);
+    replace_file_unsynced(dir, folder, &index, &stored_index.encode()).map_err(at(folder))
+}
+
+/// Removes the derived files of the segment at `base`.
+pub(crate) fn remove_derived<D: Dir>(dir: &D, folder: &str, base: Offset) -> Result<(), LogError> {
+    let mut derived = SegmentFile::DERIVED.into_iter();
+    derived.try_for_each(|file| remove_if_exists(dir, &file.path(folder, base)))
+}
+
+/// Removes the segment at `base`. Its derived files are removed first, so that they cannot be mistaken for those of a
+/// later segment.
+pub(crate) fn remove_segment<D: Dir>(dir: &D, folder: &str, base: Offset) -> Result<(), LogError> {
+    remove_derived(dir, folder, base)?;
+    let path = SegmentFile::Log.path(folder, base);
+    dir.remove_file(&path).map_err(at(&path))
+}
+
+/// Removes the segments whose base offsets match, including leftover derived files of segments that no longer exist.
+pub(crate) fn remove_segments<D: Dir>(
+    dir: &D,
+    folder: &str,
+    should_remove: impl Fn(Offset) -> bool,
+) -> Result<(), LogError> {
+    for entry in dir.list(folder).map_err(at(folder))? {
+        if let Some((kind, base)) = SegmentFile::parse(&entry.name)
+            && kind != SegmentFile::Snapshot
+            && should_remove(base)
+        {
+            remove_derived(dir, folder, base)?;
+            remove_if_exists(dir, &kind.path(folder, base))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the snapshots whose offsets match.
+pub(crate) fn remove_snapshots<D: Dir>(
+    dir: &D,
+    folder: &str,
+    should_remove: impl Fn(Offset) -> bool,
+) -> Result<(), LogError> {
+    let entries = dir.list(folder).map_err(at(folder))?;
+    let snapshots = SegmentFile::Snapshot.offsets(&entries);
+    let mut offsets = snapshots.filter(|offset| should_remove(*offset));
+    offsets
+        .try_for_each(|offset| remove_if_exists(dir, &SegmentFile::Snapshot.path(folder, offset)))
+}
