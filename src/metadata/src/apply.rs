@@ -1,0 +1,311 @@
+//! Applies envelopes to the image (M5, M6).
+//!
+//! An envelope changes nothing if it is a duplicate or was proposed for another term. Otherwise its commands are applied
+//! atomically. The `apply_*` modules implement the individual commands as methods of `PendingImage`.
+
+mod brokers;
+mod disks;
+mod election;
+mod features;
+mod group_storage;
+mod groups;
+mod marks;
+mod partitions;
+mod placement;
+mod replicas;
+mod security;
+#[cfg(test)]
+pub(crate) mod tests;
+mod topic_storage;
+mod topics;
+mod transactions;
+
+use std::collections::BTreeSet;
+
+use quorate_types::{Bug, ErrorCode, Timestamp, TopicPartition, is_injected};
+use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
+
+use crate::codec::{self, CodecError};
+use crate::command::{Command, Envelope, LogId, Outcome};
+use crate::event::cause::{Cause, Reason};
+use crate::event::history::HistoryEntry;
+use crate::event::{ClusterEvent, EventKind, EventSubject};
+use crate::image::MetadataImage;
+use crate::image::origins::{OriginWindow, SequenceStatus, store_window};
+
+/// The result of applying an envelope.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Applied {
+    /// The outcome of each command. If one command is refused, every command gets that refusal as its outcome.
+    pub outcomes: Vec<Outcome>,
+    /// The events that the commands caused, in order. Empty for a duplicate or refused envelope.
+    pub events: Vec<ClusterEvent>,
+}
+
+/// The working state while the commands of one envelope are applied.
+pub(crate) struct PendingImage<'a> {
+    /// A copy of the image. It replaces the image only if no command is refused.
+    pub(crate) image: &'a mut MetadataImage,
+    /// The position of the envelope in the metadata log.
+    pub(crate) at: LogId,
+    /// The envelope's timestamp.
+    pub(crate) time: Timestamp,
+    events: Vec<ClusterEvent>,
+    /// The cause of the last event. Its formatted text is reused, because fencing one broker may cause 10,000 elections.
+    last_cause: Option<Cause>,
+    /// The cause to record for changes that a client requested. [`Command::RequestedBy`] adds the client's name.
+    pub(crate) request: Reason,
+    /// The moving partitions that the current command has changed. Their moves may now be complete (OPS-6).
+    pub(crate) touched_moves: BTreeSet<TopicPartition>,
+}
+
+impl<'a> PendingImage<'a> {
+    fn new(image: &'a mut MetadataImage, at: LogId, time: Timestamp) -> Self {
+        Self {
+            image,
+            at,
+            time,
+            events: Vec::new(),
+            last_cause: None,
+            request: Reason::Asked,
+            touched_moves: BTreeSet::new(),
+        }
+    }
+
+    /// Reports an event, and adds it to the history of its partition, topic or broker.
+    pub(crate) fn emit(
+        &mut self,
+        subject: impl Into<EventSubject>,
+        kind: EventKind,
+        reason: impl Into<Cause>,
+    ) {
+        let entry = HistoryEntry {
+            index: self.at.index,
+            time: self.time,
+            kind,
+            cause: reason.into(),
+        };
+        let subject = subject.into();
+        let text = match self.events.last() {
+            Some(last) if self.last_cause.as_ref() == Some(&entry.cause) => last.cause.clone(),
+            _ => entry.cause.to_string(),
+        };
+
+        self.last_cause = Some(entry.cause.clone());
+        self.events.push(entry.about(subject.clone(), text));
+        self.image.history.record(subject, entry);
+    }
+
+    fn run(&mut self, command: &Command) -> Outcome {
+        match command {
+            Command::BootstrapCluster { cluster_id, level } => self.bootstrap(*cluster_id, *level),
+            Command::RegisterBroker(register) => self.register(register),
+            Command::UnfenceBroker { node, epoch } => self.unfence(*node, *epoch),
+            Command::NoteSeen { node, epoch, seen } => self.note_seen(*node, *epoch, *seen),
+            Command::FenceBroker { node, epoch, cause } => self.fence(*node, *epoch, cause),
+            Command::BeginControlledShutdown { node, epoch } => self.begin_shutdown(*node, *epoch),
+            Command::CreateTopic(create) => self.create_topic(create),
+            Command::AlterTopic(alter) => self.alter_topic(alter),
+            Command::AddPartitions(add) => self.add_partitions(add),
+            Command::DeleteTopic { topic_id } => self.delete_topic(*topic_id),
+            Command::AlterPartition(alter) => self.alter_partition(alter),
+            Command::AlterPartitions { changes } => self.alter_partitions(changes),
+            Command::ReportReplicaDamaged {
+                partition,
+                node,
+                broker_epoch,
+                found,
+                had,
+            } => self.report_damaged(*partition, *node, *broker_epoch, found, *had),
+            Command::ReportDataLoss(report) => self.report_data_loss(report),
+            Command::ResignLeadership {
+                partition,
+                leader,
+                leader_epoch,
+            } => self.resign(*partition, *leader, *leader_epoch),
+            Command::ElectPreferredLeaders { partitions } => self.elect_preferred(partitions),
+            Command::SetFeature { level } => self.set_feature(*level),
+            Command::AlterGroups { changes } => self.alter_groups(changes),
+            Command::CommitOffsets { commits } => self.commit_offsets(commits),
+            Command::AllocateProducerIds { count } => self.allocate_producer_ids(*count),
+            Command::BumpProducerEpoch { id, epoch } => self.bump_producer_epoch(*id, *epoch),
+            Command::ReportDisk {
+                node,
+                epoch,
+                report,
+                why,
+            } => self.report_disk(*node, *epoch, *report, why),
+            Command::AlterSecurity { changes } => self.alter_security(changes),
+            Command::RequestedBy { who } => self.note_requester(who),
+            Command::CountUptime => self.count_uptime(),
+            Command::AlterTransactions { changes } => self.alter_transactions(changes),
+            Command::NoteSettled { node, settled } => self.note_settled(*node, *settled),
+            Command::AlterReplicas { changes } => self.alter_replicas(changes),
+            Command::BeginCopy {
+                partition,
+                node,
+                broker_epoch,
+                leader_epoch,
+            } => self.begin_copy(*partition, *node, *broker_epoch, *leader_epoch),
+            Command::ElectCopy { partition, node } => self.elect_copy(*partition, *node),
+            Command::MarkBroker { node, mark } => self.mark_broker(*node, *mark),
+            Command::ForgetBroker { node, epoch } => self.forget_broker(*node, *epoch),
+            Command::AlterCluster { set, unset } => self.alter_cluster(set, unset),
+        }
+    }
+}
+
+impl MetadataImage {
+    /// Decodes and applies an entry of the metadata log. The result depends only on the image and the arguments.
+    ///
+    /// # Errors
+    /// [`CodecError`]. The node must stop, because it cannot apply the entry.
+    ///
+    /// # Panics
+    /// If `at` is not after the last applied entry.
+    pub fn apply_entry(&mut self, entry: &[u8], at: LogId) -> Result<Applied, CodecError> {
+        let envelope = Envelope::decode(entry)?;
+        Ok(self.apply_and_hash(&envelope, Some(entry), at))
+    }
+
+    /// Applies an envelope as [`Self::apply_entry`] would apply its encoded form.
+    ///
+    /// # Panics
+    /// If `at` is not after the last applied entry.
+    pub fn apply(&mut self, envelope: &Envelope, at: LogId) -> Applied {
+        self.apply_and_hash(envelope, None, at)
+    }
+
+    /// Returns the outcome that a command would have on this image, without changing the image.
+    pub fn preview(&self, command: &Command) -> Outcome {
+        let mut image = self.clone();
+        PendingImage::new(&mut image, self.applied, Timestamp::default()).run(command)
+    }
+
+    /// Applies an envelope and updates the rolling hash (M8). `entry` is the encoded envelope, if the caller has it.
+    fn apply_and_hash(&mut self, envelope: &Envelope, entry: Option<&[u8]>, at: LogId) -> Applied {
+        let applied = self.apply_once(envelope, at);
+        self.advance(at);
+
+        // The hash covers the code of a refusal but not its message, which may differ between
+        // versions.
+        let without_message = |outcome: &Outcome| match outcome {
+            Outcome::Refused(refusal) => Outcome::refused(refusal.code, ""),
+            outcome => outcome.clone(),
+        };
+        let outcomes: Vec<Outcome> = applied.outcomes.iter().map(without_message).collect();
+
+        let mut hash = Xxh3::with_seed(self.hash);
+        hash.update(&codec::encode(&(at, &outcomes)));
+        match entry {
+            Some(encoded) => hash.update(encoded),
+            None => hash.update(&envelope.encode()),
+        }
+        self.hash = hash.digest();
+        applied
+    }
+
+    /// Applies an entry without commands, which Raft writes for its own purposes.
+    ///
+    /// # Panics
+    /// If `at` is not after the last applied entry.
+    pub fn apply_blank(&mut self, at: LogId) {
+        self.advance(at);
+        self.hash = xxh3_64_with_seed(&codec::encode(&at), self.hash);
+    }
+
+    fn advance(&mut self, at: LogId) {
+        assert!(
+            at.index > self.applied.index,
+            "entries are applied once, in order"
+        );
+        self.applied = at;
+    }
+
+    /// Applies an envelope unless it was proposed for another term or has already been applied (M5).
+    fn apply_once(&mut self, envelope: &Envelope, at: LogId) -> Applied {
+        let refuse = |code, message: String| Applied {
+            outcomes: vec![Outcome::refused(code, message); envelope.commands.len()],
+            events: Vec::new(),
+        };
+        if let Some(required) = envelope.required_term
+            && required != at.term
+            && !is_injected(Bug::AnyTerm)
+        {
+            let message = format!(
+                "the change was proposed for term {required}, but the current term is {}",
+                at.term
+            );
+            return refuse(ErrorCode::NotController, message);
+        }
+
+        let mut window = match self.window(envelope) {
+            Ok(window) => window,
+            Err(message) => return refuse(ErrorCode::StaleProposal, message),
+        };
+
+        match window.look_up(envelope.sequence) {
+            SequenceStatus::New => {}
+            SequenceStatus::Repeat(outcomes) => {
+                return Applied {
+                    outcomes,
+                    events: Vec::new(),
+                };
+            }
+            SequenceStatus::Forgotten => {
+                return refuse(
+                    ErrorCode::StaleProposal,
+                    "the proposal is too old to be checked for duplicates".to_owned(),
+                );
+            }
+        }
+
+        let applied = self.apply_commands(envelope, at);
+        window.record(at.index, envelope.sequence, applied.outcomes.clone());
+        store_window(&mut self.origins, &envelope.origin, window);
+        applied
+    }
+
+    /// The recent proposals of the envelope's origin. A restarted process starts with an empty window.
+    ///
+    /// # Errors
+    /// A message if a newer process of the same directory has proposed since.
+    fn window(&self, envelope: &Envelope) -> Result<OriginWindow, String> {
+        let origin = envelope.origin;
+        let incarnation = origin.incarnation;
+        match self.origins.get(&(origin.node, origin.directory)) {
+            Some(window) if window.incarnation == incarnation => Ok(window.clone()),
+            Some(window) if window.incarnation.start >= incarnation.start => Err(format!(
+                "node {} has restarted and is now running as incarnation {}",
+                origin.node, window.incarnation
+            )),
+            _ => Ok(OriginWindow::new(incarnation)),
+        }
+    }
+
+    /// Applies all commands of an envelope, or none if one of them is refused.
+    fn apply_commands(&mut self, envelope: &Envelope, at: LogId) -> Applied {
+        let mut image = self.clone();
+        let mut pending = PendingImage::new(&mut image, at, envelope.time);
+        let mut outcomes = Vec::with_capacity(envelope.commands.len());
+        for command in &envelope.commands {
+            outcomes.push(pending.run(command));
+            pending.finish_moves();
+        }
+        let events = pending.events;
+
+        let first_refusal = outcomes
+            .iter()
+            .find(|outcome| matches!(outcome, Outcome::Refused(_)));
+        if let Some(refusal) = first_refusal {
+            let outcomes = vec![refusal.clone(); envelope.commands.len()];
+            return Applied {
+                outcomes,
+                events: Vec::new(),
+            };
+        }
+
+        *self = image;
+        Applied { outcomes, events }
+    }
+}

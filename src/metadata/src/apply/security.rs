@@ -1,0 +1,41 @@
+//! Changes users, ACLs, quotas and the security mode (SEC-27), and records who requested a change (SEC-28).
+
+use quorate_auth::SecurityChange;
+
+use crate::apply::PendingImage;
+use crate::command::Outcome;
+use crate::command::group::RefusedItem;
+use crate::event::cause::{Reason, truncated};
+use crate::event::{EventKind, EventSubject};
+
+impl PendingImage<'_> {
+    pub(crate) fn note_requester(&mut self, client: &str) -> Outcome {
+        self.request = Reason::AskedBy(truncated(client));
+        Outcome::Done
+    }
+
+    pub(crate) fn alter_security(&mut self, changes: &[SecurityChange]) -> Outcome {
+        let mut refused = Vec::new();
+        // The initial settings of a new cluster are not reported as events.
+        let is_bootstrap = self.image.brokers.is_empty();
+
+        for (group, change) in (0..).zip(changes) {
+            let security = std::sync::Arc::make_mut(&mut self.image.security);
+            match security.apply(change, self.at.index) {
+                Err(error) => refused.push(RefusedItem {
+                    group,
+                    item: 0,
+                    code: error.code,
+                }),
+                Ok(()) if is_bootstrap || matches!(change, SecurityChange::InitKey(_)) => {}
+                // Logouts are not reported, because any user could use them to push other events out.
+                Ok(()) if matches!(change, SecurityChange::LogOut(_)) => {}
+                Ok(()) => {
+                    let kind = EventKind::SecurityChanged(change.to_string().into());
+                    self.emit(EventSubject::Cluster, kind, self.request.clone());
+                }
+            }
+        }
+        Outcome::Judged { refused }
+    }
+}

@@ -1,0 +1,12 @@
+//! Tests of the `apply` module.
+
+mod brokers;
+mod copies;
+mod elections;
+mod envelopes;
+pub(crate) mod groups;
+mod limits;
+pub(crate) mod moves;
+mod random;
+mod topics;
+pub(crate) mod transactions;

@@ -1,0 +1,436 @@
+//! Creates, changes and deletes topics, and allocates producer IDs and epochs.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use quorate_config::{TopicSetting, TopicSettings};
+use quorate_types::{
+    Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId,
+    ProducerEpoch, ProducerId, TopicId, TopicPartition, is_injected,
+};
+
+use crate::apply::PendingImage;
+use crate::apply::election::Unclean;
+use crate::apply::marks::describe_settings;
+use crate::apply::placement::{Candidates, check_assignment, place_replicas};
+use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
+use crate::event::cause::Reason;
+use crate::event::{EventKind, EventSubject};
+use crate::image::broker::BrokerState;
+use crate::image::partition::Registration;
+use crate::image::producers::CLOSED;
+use crate::image::topic::Topic;
+use crate::limits::ledger::owner_after_use;
+
+/// The maximum number of partitions of one topic.
+const MAX_TOPIC_PARTITIONS: u32 = 10_000;
+/// The maximum number of producer IDs in one block.
+const MAX_PRODUCER_ID_BLOCK: u32 = 10_000;
+
+impl PendingImage<'_> {
+    pub(crate) fn create_topic(&mut self, create: &CreateTopic) -> Outcome {
+        if self.image.topic_ids.contains_key(&create.name) {
+            let message = format!("topic {} already exists", create.name);
+            return Outcome::refused(ErrorCode::TopicAlreadyExists, message);
+        }
+        if self.image.topics.contains_key(&create.topic_id) {
+            let message = format!("topic id {} is already in use", create.topic_id);
+            return Outcome::refused(ErrorCode::InvalidRequest, message);
+        }
+        if create.partitions == 0 || create.partitions > MAX_TOPIC_PARTITIONS {
+            let message = format!(
+                "cannot create {} partitions: the number must be from 1 to {MAX_TOPIC_PARTITIONS}",
+                create.partitions
+            );
+            return Outcome::refused(ErrorCode::InvalidPartitions, message);
+        }
+
+        let settings = match TopicSettings::parse(&create.config) {
+            Ok(settings) => settings,
+            Err(error) => {
+                return Outcome::refused(ErrorCode::InvalidConfig, error.to_string());
+            }
+        };
+
+        if let Some(refusal) = self.check_assignment(
+            &create.assignment,
+            create.partitions,
+            create.replication_factor,
+        ) {
+            return refusal;
+        }
+
+        let factor = create.replication_factor as usize;
+        let brokers = self.candidates();
+        let is_explicit = !create.assignment.is_empty();
+        if !is_explicit && (factor == 0 || factor > brokers.count()) {
+            let message = match brokers.count() {
+                0 => "no node is active yet; try again".to_owned(),
+                count => format!(
+                    "replication factor {factor} is not possible with {count} nodes; choose a value from 1 to \
+                     {count}, or start more nodes"
+                ),
+            };
+            return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
+        }
+
+        let topic = Topic {
+            id: create.topic_id,
+            name: create.name.clone(),
+            partitions: create.partitions,
+            created: self.at.index,
+            tenant: create.tenant.clone(),
+            replicas: u64::from(create.partitions) * u64::from(create.replication_factor),
+            changes: 1,
+            settings: settings.clone(),
+            config: Arc::new(create.config.clone()),
+        };
+        if let Err(refusal) = self.image.check_topic_limits(&topic, &create.tenant) {
+            return refusal;
+        }
+
+        let assignment = if is_explicit {
+            create.assignment.clone()
+        } else {
+            place_replicas(&brokers, create.partitions, factor, create.seed, None)
+        };
+        self.image.topic_ids.insert(topic.name.clone(), topic.id);
+        self.image.store_topic(topic);
+
+        let subject = EventSubject::Topic(create.topic_id, create.name.clone());
+        let kind = EventKind::TopicCreated(create.partitions);
+        self.emit(subject, kind, self.request.clone());
+        self.create_partitions(create.topic_id, 0, &assignment, &settings);
+        Outcome::Created {
+            topic_id: create.topic_id,
+        }
+    }
+
+    /// Validates an explicit replica assignment for `partitions` partitions. Returns the refusal if it is invalid.
+    fn check_assignment(
+        &self,
+        assignment: &[Vec<NodeId>],
+        partitions: u32,
+        factor: u32,
+    ) -> Option<Outcome> {
+        let refuse = |message| Outcome::refused(ErrorCode::InvalidReplicaAssignment, message);
+        let count = assignment.len();
+        if count == 0 {
+            return None;
+        }
+        if count != partitions as usize {
+            let message =
+                format!("the replica assignment covers {count} partitions instead of {partitions}");
+            return Some(refuse(message));
+        }
+
+        let is_draining = |node: &&NodeId| {
+            self.image
+                .broker(**node)
+                .is_some_and(|broker| !broker.mark.stays())
+        };
+        if let Some(node) = assignment.iter().flatten().find(is_draining) {
+            return Some(refuse(format!("node {node} is draining; undrain it first")));
+        }
+
+        let is_active = |node| {
+            self.image
+                .brokers
+                .get(&node)
+                .map(|broker| broker.state == BrokerState::Active)
+        };
+        let result = check_assignment(assignment, factor as usize, is_active);
+        result.err().map(refuse)
+    }
+
+    /// The brokers on which replicas can be placed. As in Kafka, this includes brokers that are down. Otherwise, a topic
+    /// that is created during an outage would permanently have too few replicas.
+    fn candidates(&self) -> Candidates<'_> {
+        let brokers = self
+            .image
+            .brokers
+            .values()
+            .filter(|broker| broker.mark.stays());
+        let (active, mut down): (Vec<_>, Vec<_>) =
+            brokers.partition(|broker| broker.state == BrokerState::Active);
+        // Prefer the brokers that were active most recently, which have seen more of the metadata log.
+        down.sort_by_key(|broker| Reverse((broker.starting, broker.seen)));
+        Candidates {
+            active: active
+                .into_iter()
+                .map(|broker| (broker.node, broker.rack.as_deref()))
+                .collect(),
+            down: down.into_iter().map(|broker| broker.node).collect(),
+        }
+    }
+
+    /// Creates one partition for each entry of `assignment`, numbered from `first`.
+    fn create_partitions(
+        &mut self,
+        topic_id: TopicId,
+        first: u32,
+        assignment: &[Vec<NodeId>],
+        settings: &TopicSettings,
+    ) {
+        for (partition, nodes) in (first..).map(PartitionId::new).zip(assignment) {
+            let registration = self.first_registration(nodes, settings);
+            let id = TopicPartition::new(topic_id, partition);
+            assert!(
+                !self.image.partitions.contains_key(&id),
+                "creating partition {id} again would reset its epochs"
+            );
+            self.update_partition(id, registration, Reason::Created);
+        }
+    }
+
+    pub(crate) fn add_partitions(&mut self, add: &AddPartitions) -> Outcome {
+        let Some(mut topic) = self.image.topics.get(&add.topic_id).cloned() else {
+            let message = format!("there is no topic {}", add.topic_id);
+            return Outcome::refused(ErrorCode::UnknownTopicId, message);
+        };
+
+        let name = topic.name.clone();
+        let first = topic.partitions;
+        if add.partitions <= first || add.partitions > MAX_TOPIC_PARTITIONS {
+            let message = format!(
+                "topic {name} already has {first} partitions; choose a higher number, up to {MAX_TOPIC_PARTITIONS}"
+            );
+            return Outcome::refused(ErrorCode::InvalidPartitions, message);
+        }
+
+        let last_id = TopicPartition::new(topic.id, PartitionId::new(first - 1));
+        let last_replicas: Vec<NodeId> = self
+            .image
+            .partition(&last_id)
+            .map(|registration| registration.target().collect())
+            .unwrap_or_default();
+        let count = add.partitions - first;
+        let factor = u32::try_from(last_replicas.len()).unwrap_or(0);
+
+        if let Some(refusal) = self.check_assignment(&add.assignment, count, factor) {
+            return refusal;
+        }
+        let brokers = self.candidates();
+        let is_explicit = !add.assignment.is_empty();
+        if !is_explicit && (last_replicas.is_empty() || last_replicas.len() > brokers.count()) {
+            let message = format!(
+                "the partitions of topic {name} have {} replicas, but there are only {} nodes; start more nodes",
+                last_replicas.len(),
+                brokers.count()
+            );
+            return Outcome::refused(ErrorCode::InvalidReplicationFactor, message);
+        }
+
+        topic.partitions = add.partitions;
+        topic.tenant = owner_after_use(&topic.tenant, &add.tenant);
+        topic.replicas += u64::from(count) * u64::from(factor);
+        topic.changes += 1;
+        if let Err(refusal) = self.image.check_topic_limits(&topic, &add.tenant) {
+            return refusal;
+        }
+
+        let last_leader = last_replicas.first().copied();
+        let assignment = if is_explicit {
+            add.assignment.clone()
+        } else {
+            place_replicas(&brokers, count, last_replicas.len(), add.seed, last_leader)
+        };
+        let settings = topic.settings.clone();
+        self.image.store_topic(topic);
+
+        let kind = EventKind::TopicAltered(format!("partitions={}", add.partitions).into());
+        let subject = EventSubject::Topic(add.topic_id, name);
+        self.emit(subject, kind, self.request.clone());
+        self.create_partitions(add.topic_id, first, &assignment, &settings);
+        self.commit_first_offsets(add.topic_id, first..add.partitions);
+        Outcome::Done
+    }
+
+    fn first_registration(&self, nodes: &[NodeId], settings: &TopicSettings) -> Registration {
+        // Replicas on inactive brokers start outside the ISR, as copies.
+        let (isr, copies): (Vec<_>, Vec<_>) =
+            nodes.iter().partition(|node| self.image.is_active(**node));
+        Registration {
+            replicas: self.assignments(nodes),
+            adding: Vec::new(),
+            removing: Vec::new(),
+            leader: isr.first().copied(),
+            isr,
+            elr: Vec::new(),
+            last_known_leader: None,
+            leader_epoch: LeaderEpoch::ZERO,
+            partition_epoch: PartitionEpoch::ZERO,
+            unclean_epoch: None,
+            losses: Vec::new(),
+            damaged_end: None,
+            // No record has been acknowledged yet.
+            fsync_established: settings.durability == Durability::Fsync,
+            tombstone_horizon: Offset::ZERO,
+            moving: None,
+            moved_at: None,
+            copies,
+            absent: Vec::new(),
+        }
+    }
+
+    /// Changes a topic's settings, together with the registrations that depend on them.
+    ///
+    /// With `durability = page-cache`, acknowledged records are no longer known to be on disk (R17). If a lower
+    /// `min.insync.replicas` makes the ISR large enough, the ELR is cleared, because the ISR will acknowledge records that
+    /// the ELR lacks (KIP-966).
+    pub(crate) fn alter_topic(&mut self, alter: &AlterTopic) -> Outcome {
+        let Some(old) = self.image.topics.get(&alter.topic_id) else {
+            let message = format!("there is no topic {}", alter.topic_id);
+            return Outcome::refused(ErrorCode::UnknownTopicId, message);
+        };
+
+        let mut topic = old.clone();
+        for key in &alter.unset {
+            if TopicSetting::find(key).is_none() {
+                let message = format!("{key}: {}", TopicSettings::unknown_setting_reason());
+                return Outcome::refused(ErrorCode::InvalidConfig, message);
+            }
+            if alter.set.contains_key(key) {
+                let message = format!("{key}: cannot be both set and unset");
+                return Outcome::refused(ErrorCode::InvalidConfig, message);
+            }
+            Arc::make_mut(&mut topic.config).remove(key);
+        }
+
+        Arc::make_mut(&mut topic.config).extend(alter.set.clone());
+        topic.settings = match TopicSettings::parse(&topic.config) {
+            Ok(settings) => settings,
+            Err(error) => {
+                return Outcome::refused(ErrorCode::InvalidConfig, error.to_string());
+            }
+        };
+        if topic == *old {
+            return Outcome::Done;
+        }
+
+        topic.tenant = owner_after_use(&topic.tenant, &alter.tenant);
+        topic.changes += 1;
+        if let Err(refusal) = self.image.check_topic_limits(&topic, &alter.tenant) {
+            return refusal;
+        }
+
+        let description = describe_settings(&alter.set, &alter.unset);
+        let new_settings = topic.settings.clone();
+        // A leader's proposals for `fsync_established` (R17) and the tombstone horizon (R20) depend on these settings.
+        let invalidates_proposals = new_settings.durability != old.settings.durability
+            || new_settings.delete_retention_ms > old.settings.delete_retention_ms;
+        let kind = EventKind::TopicAltered(description.into());
+        let subject = EventSubject::Topic(topic.id, topic.name.clone());
+        let partitions = (0..topic.partitions).map(PartitionId::new);
+        let ids = partitions.map(|number| TopicPartition::new(alter.topic_id, number));
+
+        self.image.store_topic(topic);
+        self.emit(subject, kind, self.request.clone());
+
+        for id in ids {
+            let Some(old) = self.image.partitions.get(&id).cloned() else {
+                continue;
+            };
+            // A lower `min.insync.replicas` may allow a move to complete.
+            if old.moving.is_some() {
+                self.touched_moves.insert(id);
+            }
+
+            let mut new = Registration::clone(&old);
+            if new_settings.durability == Durability::PageCache
+                && !is_injected(Bug::KeepEstablished)
+            {
+                new.fsync_established = false;
+            }
+            if new.isr.len() >= new.effective_min_isr(&new_settings) {
+                new.elr.clear();
+            }
+
+            self.elect_if_offline(id, &mut new, None, Unclean::AsSet);
+            // The new partition epoch causes any proposal that the leader made before this change to be refused.
+            if invalidates_proposals || new != *old {
+                self.update_partition(id, new, Reason::Altered);
+            }
+        }
+        Outcome::Done
+    }
+
+    pub(crate) fn delete_topic(&mut self, topic_id: TopicId) -> Outcome {
+        let Some(topic) = self.image.topics.remove(&topic_id) else {
+            let message = format!("there is no topic {topic_id}");
+            return Outcome::refused(ErrorCode::UnknownTopicId, message);
+        };
+        self.image.topic_ids.remove(&topic.name);
+        self.image.topic_accounts.replace(Some(&topic), None);
+
+        for partition in 0..topic.partitions {
+            let id = TopicPartition::new(topic_id, PartitionId::new(partition));
+            self.image.partitions.remove(&id);
+            self.image.moves.remove(&id);
+            self.image.history.remove_partition(&id);
+        }
+
+        self.remove_topic_from_groups(topic_id);
+
+        let subject = EventSubject::Topic(topic_id, topic.name);
+        self.emit(subject, EventKind::TopicDeleted, self.request.clone());
+        // This must come last, because the event was added to the topic's history too.
+        self.image.history.remove_topic(topic_id);
+        Outcome::Done
+    }
+
+    pub(crate) fn allocate_producer_ids(&mut self, count: u32) -> Outcome {
+        if count == 0 || count > MAX_PRODUCER_ID_BLOCK {
+            let message = format!(
+                "cannot allocate {count} producer ids: the number must be from 1 to {MAX_PRODUCER_ID_BLOCK}"
+            );
+            return Outcome::refused(ErrorCode::InvalidRequest, message);
+        }
+
+        let first = self.image.next_producer_id;
+        self.image.next_producer_id += u64::from(count);
+        Outcome::ProducerIds {
+            first: ProducerId::new(first),
+            count,
+        }
+    }
+
+    /// Allocates the next epoch of a producer ID to a client that presents the current one (M9).
+    ///
+    /// The client gets a new ID instead if the old one has been evicted, or has run out of epochs and is now retired.
+    pub(crate) fn bump_producer_epoch(&mut self, id: ProducerId, epoch: ProducerEpoch) -> Outcome {
+        let owner = match id.owner() {
+            Some(owner) if id.serial() < self.image.next_producer_id => owner,
+            _ => {
+                let message = format!("producer id {id} was never allocated");
+                return Outcome::refused(ErrorCode::UnknownProducerId, message);
+            }
+        };
+
+        let epochs = &mut self.image.producer_epochs;
+        if !epochs.is_forgotten(id) {
+            let newest = epochs.of(id);
+            if newest == CLOSED {
+                let message = format!(
+                    "producer id {id} has exhausted its epochs and was replaced by a new id"
+                );
+                return Outcome::refused(ErrorCode::InvalidProducerEpoch, message);
+            }
+            if epoch != newest {
+                let message = format!("producer id {id} is at epoch {newest}, not {epoch}");
+                return Outcome::refused(ErrorCode::InvalidProducerEpoch, message);
+            }
+
+            let next = newest.next();
+            epochs.set(id, next);
+            if next != CLOSED {
+                return Outcome::ProducerEpoch { id, epoch: next };
+            }
+        }
+
+        let id = ProducerId::idempotent(owner, self.image.next_producer_id);
+        self.image.next_producer_id += 1;
+        let epoch = ProducerEpoch::ZERO;
+        Outcome::ProducerEpoch { id, epoch }
+    }
+}

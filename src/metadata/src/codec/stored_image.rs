@@ -1,0 +1,207 @@
+//! The image as it is stored in snapshots. The names of the fields are part of the format.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use quorate_auth::{Security, Tenant};
+use quorate_config::{ClusterSettings, TopicSettings};
+use quorate_types::{
+    ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
+    TopicPartition,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::command::LogId;
+use crate::event::history::StoredHistory;
+use crate::image::MetadataImage;
+use crate::image::broker::Broker;
+use crate::image::cluster_uptime::ClusterUptime;
+use crate::image::group::{
+    Shard, StoredGroup, StoredOffsets, load_groups, load_offsets, store_groups, store_offsets,
+};
+use crate::image::origins::OriginWindow;
+use crate::image::partition::Registration;
+use crate::image::producers::StoredProducerEpochs;
+use crate::image::topic::Topic;
+use crate::image::transactions::StoredTransactions;
+use crate::limits::group_accounts::GroupAccounts;
+use crate::limits::ledger::is_privileged;
+use crate::limits::topic_accounts::TopicAccounts;
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StoredImage {
+    applied: LogId,
+    hash: u64,
+    cluster_id: Option<ClusterId>,
+    feature_level: u32,
+    brokers: Vec<Broker>,
+    topics: Vec<StoredTopic>,
+    partitions: Vec<(TopicPartition, Registration)>,
+    origins: Vec<((NodeId, DirectoryId), OriginWindow)>,
+    next_producer_id: u64,
+    #[serde(default, skip_serializing_if = "StoredProducerEpochs::is_empty")]
+    producer_epochs: StoredProducerEpochs,
+    history: StoredHistory,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    shards: Vec<(GroupShard, Shard)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    groups: Vec<StoredGroup>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    offsets: StoredOffsets,
+    #[serde(default, skip_serializing_if = "is_first_epoch")]
+    former_epochs: GroupEpoch,
+    uptime: ClusterUptime,
+    #[serde(default, skip_serializing_if = "is_unset")]
+    security: Arc<Security>,
+    #[serde(default, skip_serializing_if = "StoredTransactions::is_empty")]
+    transactions: StoredTransactions,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    removed_directories: Vec<(DirectoryId, RaftIndex)>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    config: BTreeMap<String, String>,
+}
+
+fn is_unset(security: &Security) -> bool {
+    *security == Security::default()
+}
+
+fn is_first_epoch(epoch: &GroupEpoch) -> bool {
+    *epoch == GroupEpoch::ZERO
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredTopic {
+    id: TopicId,
+    name: TopicName,
+    partitions: u32,
+    created: RaftIndex,
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    tenant: Tenant,
+    replicas: u64,
+    changes: u64,
+    config: BTreeMap<String, String>,
+}
+
+impl StoredTopic {
+    fn load(self) -> Topic {
+        Topic {
+            id: self.id,
+            name: self.name,
+            partitions: self.partitions,
+            created: self.created,
+            tenant: self.tenant,
+            replicas: self.replicas,
+            changes: self.changes,
+            // Parsing cannot fail, because settings are validated before they enter the image.
+            settings: TopicSettings::parse(&self.config).unwrap_or_default(),
+            config: Arc::new(self.config),
+        }
+    }
+}
+
+impl MetadataImage {
+    pub(crate) fn to_stored(&self) -> StoredImage {
+        StoredImage {
+            applied: self.applied,
+            hash: self.hash,
+            cluster_id: self.cluster_id,
+            feature_level: self.feature_level,
+            brokers: self.brokers.values().cloned().collect(),
+            topics: self
+                .topics
+                .values()
+                .map(|topic| StoredTopic {
+                    id: topic.id,
+                    name: topic.name.clone(),
+                    partitions: topic.partitions,
+                    created: topic.created,
+                    tenant: topic.tenant.clone(),
+                    replicas: topic.replicas,
+                    changes: topic.changes,
+                    config: BTreeMap::clone(&topic.config),
+                })
+                .collect(),
+            partitions: self
+                .partitions
+                .iter()
+                .map(|(id, registration)| (*id, (**registration).clone()))
+                .collect(),
+            origins: self
+                .origins
+                .iter()
+                .map(|(origin, window)| (*origin, window.clone()))
+                .collect(),
+            next_producer_id: self.next_producer_id,
+            producer_epochs: (&self.producer_epochs).into(),
+            history: (&self.history).into(),
+            shards: self
+                .shards
+                .iter()
+                .map(|(id, shard)| (*id, *shard))
+                .collect(),
+            groups: store_groups(&self.groups),
+            offsets: store_offsets(&self.offsets),
+            former_epochs: self.highest_deleted_epoch,
+            uptime: self.cluster_uptime,
+            security: Arc::clone(&self.security),
+            transactions: (&self.transactions).into(),
+            removed_directories: self.removed_directories.iter().copied().collect(),
+            config: BTreeMap::clone(&self.config),
+        }
+    }
+
+    pub(crate) fn from_stored(stored: StoredImage) -> Self {
+        let topics = stored.topics.into_iter();
+        let topics: OrdMap<TopicId, Topic> = topics.map(|topic| (topic.id, topic.load())).collect();
+        let moves = stored
+            .partitions
+            .iter()
+            .filter(|(_, registration)| registration.moving.is_some())
+            .map(|(id, _)| *id)
+            .collect();
+        let groups = load_groups(stored.groups);
+        let offsets = load_offsets(stored.offsets);
+
+        Self {
+            applied: stored.applied,
+            hash: stored.hash,
+            cluster_id: stored.cluster_id,
+            feature_level: stored.feature_level,
+            brokers: stored
+                .brokers
+                .into_iter()
+                .map(|broker| (broker.node, broker))
+                .collect(),
+            topic_ids: topics
+                .values()
+                .map(|topic| (topic.name.clone(), topic.id))
+                .collect(),
+            topic_accounts: TopicAccounts::of(topics.values()),
+            topics,
+            partitions: stored
+                .partitions
+                .into_iter()
+                .map(|(id, registration)| (id, Arc::new(registration)))
+                .collect(),
+            origins: stored.origins.into_iter().collect(),
+            next_producer_id: stored.next_producer_id,
+            producer_epochs: stored.producer_epochs.into(),
+            history: stored.history.into(),
+            shards: stored.shards.into_iter().collect(),
+            group_accounts: GroupAccounts::of(&groups, &offsets),
+            groups,
+            offsets,
+            highest_deleted_epoch: stored.former_epochs,
+            cluster_uptime: stored.uptime,
+            security: stored.security,
+            transactions: stored.transactions.into(),
+            moves,
+            removed_directories: stored.removed_directories.into(),
+            settings: ClusterSettings::parse(&stored.config).unwrap_or_default(),
+            config: stored.config.into(),
+        }
+    }
+}

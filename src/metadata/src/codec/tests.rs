@@ -1,0 +1,4 @@
+//! Tests of the `codec` module.
+
+mod golden;
+mod golden_script;

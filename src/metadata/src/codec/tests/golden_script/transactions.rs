@@ -1,0 +1,72 @@
+//! Transactions.
+
+use quorate_auth::{Principal, Tenant};
+use quorate_types::{RaftIndex, TransactionKey};
+
+use super::Life;
+use crate::apply::tests::transactions::{init, name, offsets};
+use crate::test_cluster::node;
+use crate::{Command, EndTransaction, InitTransactions, TransactionChange};
+
+pub(super) fn transactions(life: &mut Life) {
+    use TransactionChange::{Abort, Begin, End, Init, Stage};
+    let alter = |changes| Command::AlterTransactions { changes };
+    let open = |life: &Life, id| -> TransactionKey {
+        life.image
+            .transactions()
+            .by_name(&name(id))
+            .expect("it is known")
+            .open
+    };
+    life.restart_all(15);
+    let of_node = InitTransactions {
+        node: Some(node(2)),
+        tenant: Tenant::Principal(Principal::new("alice").expect("a legal name")),
+        ..init("b")
+    };
+    life.run(alter(vec![Init(init("a")), Init(of_node)]));
+    let a = open(life, "a");
+    let b = open(life, "b");
+    let numbered = |key| EndTransaction {
+        number: Some(1),
+        ..EndTransaction::new(key, true)
+    };
+    life.run(alter(vec![
+        Stage(a, offsets(None, 5)),
+        End(EndTransaction::new(a, true)),
+        End(EndTransaction::new(a, false)),
+        Begin {
+            named: a.next(),
+            coordinator: node(1),
+        },
+        End(EndTransaction {
+            keeps_epoch: true,
+            may_be_retry: true,
+            ..EndTransaction::new(a.next(), false)
+        }),
+        End(numbered(b)),
+        End(numbered(b.next())),
+    ]));
+    for id in 1..=3 {
+        let settled = life.image.applied().index;
+        life.run(Command::NoteSettled {
+            node: node(id),
+            settled,
+        });
+    }
+    life.fence(2);
+    life.run(Command::NoteSettled {
+        node: node(1),
+        settled: RaftIndex::new(1),
+    });
+    let timed_out = open(life, "a");
+    let again = InitTransactions {
+        from: Some(timed_out.next()),
+        ..init("a")
+    };
+    life.run(alter(vec![
+        Abort(timed_out),
+        Init(again),
+        Stage(timed_out.next().next(), offsets(None, 6)),
+    ]));
+}

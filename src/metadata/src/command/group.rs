@@ -1,0 +1,177 @@
+//! The items of the commands that change groups and commit offsets. A node batches many items into one command. Each is
+//! validated separately, and the outcome lists those that were refused.
+
+use quorate_auth::Tenant;
+use quorate_types::{
+    CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, LeaderEpoch, MemberId,
+    TopicPartition,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::code_by_name;
+use crate::codec::offset_metadata;
+use crate::image::classic_members::ClassicChange;
+use crate::image::committed_position::CommittedPosition;
+use crate::image::group::{GroupVersion, MemberProfile};
+use crate::limits::ledger::is_privileged;
+
+/// The tenant on whose behalf a command uses a group, and the limit that applies if the command creates the group (M26).
+/// A command without a claim does not change the group's tenant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupClaim {
+    /// The tenant that sent the request.
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
+    /// The proposer's value of `max-groups`.
+    pub max_groups: u64,
+}
+
+/// A change to one member, which is added if it is new.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberChange {
+    /// The member's ID.
+    pub member: MemberId,
+    /// The new subscription and settings. Required for a new member.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<MemberProfile>,
+    /// Partitions that the member has given up, and that become free.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub release: Vec<TopicPartition>,
+    /// Partitions that the member must revoke.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub revoke: Vec<TopicPartition>,
+    /// Partitions that are assigned to the member: free ones, or its own whose revocation is canceled.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assign: Vec<TopicPartition>,
+}
+
+impl MemberChange {
+    /// Creates an empty change, for the caller to fill in.
+    pub fn of(member: MemberId) -> Self {
+        Self {
+            member,
+            profile: None,
+            release: Vec::new(),
+            revoke: Vec::new(),
+            assign: Vec::new(),
+        }
+    }
+}
+
+/// An atomic change to one group. Only the group's coordinator may propose it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterGroup {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The coordinator's epoch.
+    pub coordinator_epoch: CoordinatorEpoch,
+    /// The version of the group that the coordinator's image showed. `None` to create the group.
+    pub version: Option<GroupVersion>,
+    /// Members to remove. Their partitions become free.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gone: Vec<MemberId>,
+    /// New and changed members.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<MemberChange>,
+    /// A change to a classic group, which is used instead of `gone` and `members`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub classic: Option<ClassicChange>,
+    /// Whether to delete the group and its offsets. Refused if the group still has members.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub delete: bool,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
+}
+
+impl AlterGroup {
+    /// Creates an empty change, for the caller to fill in.
+    pub fn of(
+        group: GroupId,
+        coordinator_epoch: CoordinatorEpoch,
+        version: Option<GroupVersion>,
+    ) -> Self {
+        Self {
+            group,
+            coordinator_epoch,
+            version,
+            gone: Vec::new(),
+            members: Vec::new(),
+            classic: None,
+            delete: false,
+            claim: None,
+        }
+    }
+}
+
+/// An offset to commit, or to delete.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OffsetToCommit {
+    /// The partition's ID.
+    pub partition: TopicPartition,
+    /// The next record to read. `None` deletes the committed offset, which a member may not do.
+    pub offset: Option<CommittedPosition>,
+    /// The leader epoch of the last record that was read, if known (KIP-320).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_epoch: Option<LeaderEpoch>,
+    /// Arbitrary text that the client stores with the offset.
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        with = "offset_metadata"
+    )]
+    pub metadata: String,
+}
+
+/// The member that commits offsets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Committer {
+    /// The member's ID.
+    pub member: MemberId,
+    /// The member epoch that the client knows.
+    pub epoch: GroupEpoch,
+    /// A sequence number that increases with each commit of the member. `None` for Kafka clients, which do not send one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seq: Option<CommitSeq>,
+}
+
+/// The offsets that one client commits together. A refused offset does not affect the others.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OffsetCommit {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The coordinator's epoch.
+    pub coordinator_epoch: CoordinatorEpoch,
+    /// The member that commits. `None` for a non-member, such as a tool that resets offsets, in which case the group
+    /// must have no members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<Committer>,
+    /// The offsets to commit.
+    pub offsets: Vec<OffsetToCommit>,
+    /// The order of arrival at the coordinator, for a commit without a [`Committer::seq`]. It prevents a delayed proposal
+    /// from overwriting a newer commit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrival: Option<u64>,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
+}
+
+/// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity` or `CommitOffsets` command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RefusedItem {
+    /// The zero-based index of the change or commit in the command.
+    pub group: u32,
+    /// The zero-based index of the offset in the commit. Always 0 for the other commands.
+    pub item: u32,
+    /// The reason, stored by its Kafka name.
+    #[serde(with = "code_by_name")]
+    pub code: ErrorCode,
+}

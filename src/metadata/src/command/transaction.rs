@@ -1,0 +1,123 @@
+//! The items of the command that changes transactions. A node batches many into one command, and each has its own result.
+
+use quorate_auth::Tenant;
+use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
+use serde::{Deserialize, Serialize};
+
+use crate::codec::code_by_name;
+use crate::command::group::{Committer, GroupClaim, OffsetToCommit};
+use crate::limits::ledger::is_privileged;
+
+/// Offsets of one group that take effect if their transaction commits (TX-2).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TransactionOffsets {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The member that consumed the records. `None` if the client does not name one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<Committer>,
+    /// The node that received the offsets, if the client keeps its epoch (TX-13).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<NodeId>,
+    /// The offsets, at most one for each partition.
+    pub offsets: Vec<OffsetToCommit>,
+    /// The tenant that is charged for the group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub claim: Option<GroupClaim>,
+}
+
+/// Starts a new instance of a transactional producer, and aborts the previous instance's open transaction (TX-3).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InitTransactions {
+    /// The transactional ID.
+    pub name: TransactionalId,
+    /// How long a transaction may stay open in a partition, in milliseconds.
+    pub timeout_ms: u32,
+    /// The client's ID and host, for display only.
+    pub client: String,
+    /// The ID and epoch of a running instance that wants to continue after an error (KIP-360).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<TransactionKey>,
+    /// The node that acts as the producer on behalf of its gRPC clients, if any (TX-14).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
+    /// The tenant that is charged for the producer from now on (SEC-36).
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    pub tenant: Tenant,
+}
+
+/// Commits or aborts a transaction (TX-1).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EndTransaction {
+    /// The transaction.
+    pub key: TransactionKey,
+    /// Whether to commit the transaction, as opposed to aborting it.
+    pub commits: bool,
+    /// Whether the client keeps the same ID and epoch for its next transaction (TX-12).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_epoch: bool,
+    /// Whether the request arrived on a different connection than the one that began the transaction. If so, the client
+    /// may have abandoned an earlier attempt that is still in flight (TX-13).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_retry: bool,
+    /// Offsets to commit in addition to the staged ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offsets: Option<TransactionOffsets>,
+    /// A writer's number for the transaction, which commits only if this is above all committed numbers (TX-14).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub number: Option<u64>,
+}
+
+impl EndTransaction {
+    /// Creates a commit or abort without offsets, for a client that gets a new epoch for each transaction.
+    pub fn new(key: TransactionKey, commits: bool) -> Self {
+        Self {
+            key,
+            commits,
+            keeps_epoch: false,
+            may_be_retry: false,
+            offsets: None,
+            number: None,
+        }
+    }
+}
+
+/// One item of [`Command::AlterTransactions`](crate::Command::AlterTransactions).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum TransactionChange {
+    /// A client initializes its producer.
+    Init(InitTransactions),
+    /// A client that keeps its epoch announces a transaction with AddPartitionsToTxn or AddOffsetsToTxn (TX-12). The result
+    /// is the key of that transaction. A retry has no further effect.
+    Begin {
+        /// The ID and epoch that the client uses.
+        named: TransactionKey,
+        /// The node that received the request.
+        coordinator: NodeId,
+    },
+    /// A client adds offsets to its open transaction.
+    Stage(TransactionKey, TransactionOffsets),
+    /// A client ends its transaction.
+    End(EndTransaction),
+    /// A leader or an operator aborts a transaction, unless the image knows its outcome (TX-9).
+    Abort(TransactionKey),
+}
+
+/// The result of a [`TransactionChange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum TransactionResult {
+    /// The change has taken effect, now or in an earlier attempt. The client continues with this ID and epoch.
+    Done(TransactionKey),
+    /// The transaction was aborted as a duplicate, because its writer has already committed that number (TX-14). The
+    /// client continues with this ID and epoch.
+    Repeated(TransactionKey),
+    /// The transaction was aborted, because its group has refused one of its offsets with this code (TX-2).
+    OffsetsRefused(#[serde(with = "code_by_name")] ErrorCode),
+    /// The change was refused and had no effect.
+    Refused(#[serde(with = "code_by_name")] ErrorCode),
+}

@@ -1,0 +1,192 @@
+//! Events that tell operators what happened in the cluster. They result from applying commands, so every node reports
+//! the same events.
+
+pub(crate) mod cause;
+pub(crate) mod history;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::sync::Arc;
+
+use quorate_types::words::node_list;
+use quorate_types::{
+    BrokerEpoch, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
+    TopicPartition,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::event::cause::BrokerChange;
+use crate::image::broker::{BrokerMark, DiskState};
+
+/// The partition, topic or broker that an event is about, and in whose history it is stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EventSubject {
+    /// The cluster as a whole, which has no history.
+    Cluster,
+    /// A broker.
+    Broker(NodeId),
+    /// A topic.
+    Topic(TopicId, TopicName),
+    /// A partition of the topic with this name.
+    Partition(TopicPartition, TopicName),
+}
+
+impl From<NodeId> for EventSubject {
+    fn from(node: NodeId) -> Self {
+        Self::Broker(node)
+    }
+}
+
+impl fmt::Display for EventSubject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Cluster => f.write_str("the cluster"),
+            Self::Broker(node) => write!(f, "node {node}"),
+            Self::Topic(_, topic) => write!(f, "topic {topic}"),
+            Self::Partition(id, topic) => write!(f, "{topic}-{}", id.partition),
+        }
+    }
+}
+
+/// An event with its time and cause. It is displayed as a sentence that does not include the cause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterEvent {
+    /// The index of the log entry that caused the event.
+    pub index: RaftIndex,
+    /// The time on the clock of the entry's proposer.
+    pub time: Timestamp,
+    /// The partition, topic or broker that is affected.
+    pub subject: EventSubject,
+    /// What happened.
+    pub kind: EventKind,
+    /// The cause as text.
+    pub cause: String,
+    /// The change in a broker's condition that caused the event, if any.
+    pub broker_change: Option<BrokerChange>,
+}
+
+/// Declares [`EventKind`]. Each kind has its fields, the name that clients see, and a format string for its message, in
+/// which `subject` is the event's [`EventSubject`].
+///
+/// Snapshots store a kind under its `rename`, or else its name in kebab case, with the fields in the declared order.
+macro_rules! event_kinds {
+    ($subject:ident; $(
+        $(#[$attribute:meta])*
+        $kind:ident $(($($field:ident: $type:ty),+))? = $name:expr, $sentence:literal $(, $value:expr)*;
+    )*) => {
+        /// The kinds of events.
+        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        pub enum EventKind { $($(#[$attribute])* $kind $(($($type),+))?,)* }
+
+        #[allow(unused_variables, reason = "a name or a sentence need not have every field")]
+        impl EventKind {
+            /// The name of the event's kind, as clients receive it.
+            pub fn name(&self) -> &'static str {
+                match self { $(Self::$kind $(($($field),+))? => $name,)* }
+            }
+
+            fn describe(&self, $subject: &EventSubject, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                match self { $(Self::$kind $(($($field),+))? => write!(f, $sentence $(, $value)*),)* }
+            }
+        }
+    };
+}
+
+event_kinds! { subject;
+    /// A broker has started and registered.
+    #[serde(rename = "registered")]
+    BrokerRegistered(epoch: BrokerEpoch) = "broker-registered", "{subject} registered with epoch {epoch}";
+    /// A broker is ready and may lead, be in ISRs and coordinate groups.
+    #[serde(rename = "unfenced")]
+    BrokerUnfenced = "broker-unfenced", "{subject} unfenced";
+    /// A broker has lost its roles, because its session timed out or its process is gone.
+    #[serde(rename = "fenced")]
+    BrokerFenced = "broker-fenced", "{subject} fenced";
+    /// A broker that was fenced for missed pulses has returned within seconds, as the same process (M30).
+    FalseAlarm = "false-alarm", "{subject} is responding again; for the next ten minutes, it may be \
+         unresponsive for twice as long before it is fenced";
+    /// A broker has begun a controlled shutdown, and its roles are moved to other brokers.
+    #[serde(rename = "stopping")]
+    BrokerShuttingDown = "broker-shutting-down", "{subject} is shutting down";
+    /// A partition has a new leader, or the same one at a new leader epoch.
+    #[serde(rename = "led")]
+    LeaderElected(leader: NodeId, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "leader-elected",
+        "{subject}: node {leader} leads at epoch {epoch}, in sync: {}", node_list(isr);
+    /// A partition has a new leader that may lack acknowledged records (R7).
+    #[serde(rename = "unclean-led")]
+    UncleanLeaderElected(leader: NodeId, epoch: LeaderEpoch) = "unclean-leader-elected",
+        "{subject}: node {leader} leads at epoch {epoch} after an unclean election, so acknowledged records \
+         may be lost";
+    /// The unclean election at `epoch` has lost some or all records in the range `from..to`.
+    #[serde(rename = "lost")]
+    DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
+        "{subject}: the unclean election at epoch {epoch} lost records at offsets {from} to {}",
+        to.get().saturating_sub(1);
+    /// A partition has no leader.
+    #[serde(rename = "offline")]
+    PartitionOffline(epoch: LeaderEpoch, isr: Box<[NodeId]>) = "partition-offline",
+        "{subject}: no leader at epoch {epoch}, in sync: {}", node_list(isr);
+    /// The in-sync replicas changed under the same leader.
+    #[serde(rename = "isr")]
+    IsrChanged(leader: Option<NodeId>, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "isr-changed",
+        "{subject}: in sync: {}", node_list(isr);
+    /// The feature level was raised. From now on, commands may have new effects.
+    FeatureLevelRaised(level: u32) = "feature-level-raised", "feature level raised to {level}";
+    /// A user, an ACL, a quota or the security mode has changed.
+    SecurityChanged(change: Arc<str>) = "security-changed", "{change}";
+    /// A topic was created.
+    #[serde(rename = "created")]
+    TopicCreated(partitions: u32) = "topic-created", "{subject} created with {partitions} partitions";
+    /// A topic's settings changed.
+    #[serde(rename = "altered")]
+    TopicAltered(settings: Arc<str>) = "topic-altered", "{subject}: {settings}";
+    /// A topic was deleted.
+    TopicDeleted = "topic-deleted", "{subject} deleted";
+    /// A replica's disk failed or lost data.
+    #[serde(rename = "damaged")]
+    ReplicaDamaged(node: NodeId) = "replica-damaged", "{subject}: the replica on node {node} is damaged";
+    /// The space that is left for records on a broker's disk has changed.
+    #[serde(rename = "disk")]
+    DiskStateChanged(state: DiskState) = disk_change(*state).0, "the disk of {subject} {}", disk_change(*state).1;
+    /// Damaged records on a broker's disk were replaced by copies from another replica.
+    #[serde(rename = "repaired")]
+    DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} were repaired";
+    /// A move of a partition's replicas has started, or has a new target.
+    MoveBegun(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-begun",
+        "{subject} is moving from {} to {}", node_list(before), node_list(target);
+    /// A move was canceled, so the partition returns to its original replicas.
+    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} is moving back to {}", node_list(before);
+    /// A move has completed, so the partition has exactly the replicas of its target.
+    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} finished moving to {}", node_list(replicas);
+    /// A broker was marked to be drained or removed, or the mark was cleared.
+    BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
+    /// A broker is no longer part of the cluster.
+    BrokerRemoved = "broker-removed", "{subject} was removed";
+    /// Cluster settings have changed.
+    ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
+}
+
+fn mark_change(mark: BrokerMark) -> &'static str {
+    match mark {
+        BrokerMark::Stays => "accepts replicas again",
+        BrokerMark::Drains => "is draining",
+        BrokerMark::Leaves => "is leaving the cluster",
+    }
+}
+
+/// The event's name and the end of its message, for a disk that has entered `state`.
+fn disk_change(state: DiskState) -> (&'static str, &'static str) {
+    match state {
+        DiskState::HasSpace => ("disk-has-space", "has space again"),
+        DiskState::Low => ("disk-low", "is almost full"),
+        DiskState::Full => ("disk-full", "is full, so new records are rejected"),
+    }
+}
+
+impl fmt::Display for ClusterEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.describe(&self.subject, f)
+    }
+}

@@ -1,0 +1,435 @@
+//! Consumer groups in the image: their members, the partitions that each member owns, and the
+//! committed offsets.
+//!
+//! Invariants: a partition has at most one owner in a group. [`ConsumerMembers::owners`] and [`Member::owned`] always
+//! agree, and every change to them increments the group epoch.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use quorate_auth::Tenant;
+use quorate_types::{
+    Assignor, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard, InstanceId,
+    LeaderEpoch, MemberId, NodeId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
+};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::codec::offset_metadata;
+use crate::image::classic_members::{ClassicMembers, StoredClassicMembers};
+use crate::image::cluster_uptime::ClusterUptime;
+use crate::image::committed_position::CommittedPosition;
+use crate::image::topic::Topic;
+use crate::limits::ledger::is_privileged;
+
+/// The number of shards. It must never change, because every node derives a group's shard from it.
+pub const GROUP_SHARDS: u32 = 64;
+
+/// The shard of a group, by the hash of its ID.
+pub fn group_shard(group: &GroupId) -> GroupShard {
+    shard_of(group.as_str())
+}
+
+/// The shard of a group ID or a transactional ID.
+pub fn shard_of(id: &str) -> GroupShard {
+    let hash = xxh3_64(id.as_bytes());
+    GroupShard::new((hash % u64::from(GROUP_SHARDS)) as u32)
+}
+
+/// Chooses a shard's coordinator from `nodes` by rendezvous hashing, so that only a broker's own shards move when it
+/// starts or stops (M21).
+pub(crate) fn choose_coordinator(
+    shard: GroupShard,
+    nodes: impl Iterator<Item = NodeId>,
+) -> Option<NodeId> {
+    let weight = |node: &NodeId| {
+        xxh3_64_with_seed(&node.get().to_be_bytes(), u64::from(shard.get()) << 1 | 1)
+    };
+    nodes.max_by_key(|node| (weight(node), *node))
+}
+
+/// The coordinator of one shard of the groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Shard {
+    /// The coordinator. `None` if no broker is active.
+    pub coordinator: Option<NodeId>,
+    /// Bumped whenever the coordinator changes.
+    pub epoch: CoordinatorEpoch,
+}
+
+/// The state of a partition that a member owns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Owned {
+    /// The group epoch at which the member got the partition. Commits with an older epoch are
+    /// refused (KIP-1251).
+    pub since: GroupEpoch,
+    /// Whether the member has been asked to revoke the partition, and has not yet reported that it did.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub revoking: bool,
+}
+
+/// A member's subscription and settings, as its client sent them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberProfile {
+    /// The instance ID of a static member, which stays the same when its client restarts (KIP-345).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<InstanceId>,
+    /// The client ID, for display only.
+    pub client_id: String,
+    /// The client's address, for display only.
+    pub client_host: String,
+    /// The subscribed topics. They need not exist yet.
+    pub topics: BTreeSet<TopicName>,
+    /// The coordinator removes the member after this time without a heartbeat, in milliseconds.
+    pub session_timeout_ms: u32,
+    /// The coordinator removes the member if revoking a partition takes longer, in milliseconds.
+    pub rebalance_timeout_ms: u32,
+    /// The assignor that the member prefers. The group uses the one that most members prefer.
+    pub assignor: Assignor,
+}
+
+/// A member of a group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The member epoch: the group epoch of the last change that affected this member.
+    pub epoch: GroupEpoch,
+    /// The subscription and settings.
+    pub profile: MemberProfile,
+    /// The log index at which the subscribed topics last changed.
+    pub subscribed_at: RaftIndex,
+    /// The owned partitions, including those that the member must revoke.
+    pub owned: OrdMap<TopicPartition, Owned>,
+}
+
+impl Member {
+    /// The partitions that the member may read: all that it owns and need not revoke.
+    pub fn assigned(&self) -> impl Iterator<Item = TopicPartition> {
+        let owned = self.owned.iter().filter(|(_, owned)| !owned.revoking);
+        owned.map(|(partition, _)| *partition)
+    }
+
+    /// The partitions that the member must revoke and has not revoked yet.
+    pub fn revoking(&self) -> impl Iterator<Item = TopicPartition> {
+        let owned = self.owned.iter().filter(|(_, owned)| owned.revoking);
+        owned.map(|(partition, _)| *partition)
+    }
+}
+
+/// The version of a group, against which changes are compared and set. `born` distinguishes a group from a deleted one
+/// with the same ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GroupVersion {
+    /// The log index of the entry that created the group.
+    pub born: RaftIndex,
+    /// The group's epoch.
+    pub epoch: GroupEpoch,
+}
+
+/// A consumer group. Its offsets are stored separately, so that a commit does not have to copy the group.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Group {
+    /// The log index of the entry that created the group.
+    pub born: RaftIndex,
+    /// Bumped by every change to the membership or to the coordinator's assignment. In a classic group, this is the
+    /// generation.
+    pub epoch: GroupEpoch,
+    /// The cluster's uptime when the group became empty, or when a non-member last committed to it. `None` while the
+    /// group has members.
+    pub empty_since: Option<ClusterUptime>,
+    /// The log index of the last change to the group, or of the last commit by a non-member.
+    pub used_at: RaftIndex,
+    /// The tenant that is charged for the group (SEC-36).
+    pub tenant: Tenant,
+    /// The members.
+    pub members: GroupMembers,
+}
+
+/// The members of a group. A group without members can change its type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupMembers {
+    /// The coordinator assigns partitions (KIP-848).
+    Consumer(ConsumerMembers),
+    /// One of the members, the group leader, assigns partitions (M23).
+    Classic(ClassicMembers),
+}
+
+/// The members of a group in which the coordinator assigns partitions (M22).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ConsumerMembers {
+    /// All members.
+    pub members: OrdMap<MemberId, Arc<Member>>,
+    /// The owner of each partition that has one.
+    pub owners: OrdMap<TopicPartition, MemberId>,
+}
+
+impl Default for GroupMembers {
+    fn default() -> Self {
+        Self::Consumer(ConsumerMembers::default())
+    }
+}
+
+impl GroupMembers {
+    /// The number of members.
+    pub fn len(&self) -> usize {
+        match self {
+            Self::Consumer(consumer) => consumer.members.len(),
+            Self::Classic(classic) => classic.members.len(),
+        }
+    }
+
+    /// Whether the group has no members.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Whether the group has this member.
+    pub fn contains(&self, id: &MemberId) -> bool {
+        match self {
+            Self::Consumer(consumer) => consumer.members.contains_key(id),
+            Self::Classic(classic) => classic.members.contains_key(id),
+        }
+    }
+
+    /// The members to which the coordinator assigns partitions; `None` in a classic group.
+    pub fn consumer(&self) -> Option<&ConsumerMembers> {
+        match self {
+            Self::Consumer(members) => Some(members),
+            Self::Classic(_) => None,
+        }
+    }
+
+    /// The members of a classic group.
+    pub fn classic(&self) -> Option<&ClassicMembers> {
+        match self {
+            Self::Consumer(_) => None,
+            Self::Classic(members) => Some(members),
+        }
+    }
+
+    /// The mutable form of [`Self::consumer`]. An empty classic group is first converted to this type.
+    pub(crate) fn consumer_mut(&mut self) -> Result<&mut ConsumerMembers, ErrorCode> {
+        if self.is_empty() && self.consumer().is_none() {
+            *self = Self::default();
+        }
+        match self {
+            Self::Consumer(members) => Ok(members),
+            Self::Classic(_) => Err(ErrorCode::InconsistentGroupProtocol),
+        }
+    }
+}
+
+/// The committed offset of a group in one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CommittedOffset {
+    /// The next record to read.
+    pub offset: CommittedPosition,
+    /// The leader epoch of the last record that was read, if the client sent it (KIP-320).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_epoch: Option<LeaderEpoch>,
+    /// Arbitrary text that the client stores with the offset.
+    #[serde(
+        default,
+        skip_serializing_if = "String::is_empty",
+        with = "offset_metadata"
+    )]
+    pub metadata: String,
+    /// The time of the commit on the proposer's clock, for display only.
+    pub time: Timestamp,
+    /// The ordering key of the commit: the epoch at which the member received the partition, then the commit's sequence
+    /// number. A commit whose key is not higher has no effect (M25). `None` if the client sends no sequence numbers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub by: Option<(GroupEpoch, CommitSeq)>,
+    /// The ordering key of a commit without a sequence number: the coordinator epoch, then the order of arrival at that
+    /// coordinator. A commit that arrived earlier but is applied later has no effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arrived: Option<(CoordinatorEpoch, u64)>,
+}
+
+/// The offsets of one group.
+pub type Offsets = OrdMap<TopicPartition, CommittedOffset>;
+
+impl Group {
+    /// The version that a change to the group must carry.
+    pub fn version(&self) -> GroupVersion {
+        GroupVersion {
+            born: self.born,
+            epoch: self.epoch,
+        }
+    }
+
+    /// Whether a member subscribed to the topic before it was created. The group then reads the
+    /// topic from the start, even if it reads other topics from the end.
+    pub fn waited_for(&self, topic: &Topic) -> bool {
+        let mut members = self
+            .members
+            .consumer()
+            .into_iter()
+            .flat_map(|consumer| consumer.members.values());
+        members.any(|member| {
+            member.subscribed_at < topic.created && member.profile.topics.contains(&topic.name)
+        })
+    }
+
+    /// Removes the partitions of a deleted topic from their owners.
+    pub(crate) fn remove_topic(&mut self, topic: TopicId) {
+        let GroupMembers::Consumer(members) = &mut self.members else {
+            return;
+        };
+
+        let owned: Vec<(TopicPartition, MemberId)> = members
+            .owners
+            .iter()
+            .filter(|(id, _)| id.topic_id == topic)
+            .map(|(partition, owner)| (*partition, owner.clone()))
+            .collect();
+        if owned.is_empty() {
+            return;
+        }
+
+        // A group that has run out of epochs can only be deleted, so it is safe to keep the last epoch.
+        self.epoch = self.epoch.checked_next().unwrap_or(self.epoch);
+        for (partition, owner) in owned {
+            members.owners.remove(&partition);
+            if let Some(member) = members.change(&owner, self.epoch) {
+                member.owned.remove(&partition);
+            }
+        }
+    }
+}
+
+impl ConsumerMembers {
+    /// Sets a member's epoch and returns the member for modification. Returns `None` if there is no such member.
+    pub(crate) fn change(&mut self, id: &MemberId, epoch: GroupEpoch) -> Option<&mut Member> {
+        let member = Arc::make_mut(self.members.get_mut(id)?);
+        member.epoch = epoch;
+        Some(member)
+    }
+}
+
+/// [`Group`] as stored in snapshots. [`ConsumerMembers::owners`] is rebuilt from the members.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StoredGroup {
+    id: GroupId,
+    born: RaftIndex,
+    epoch: GroupEpoch,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    empty_since: Option<ClusterUptime>,
+    used_at: RaftIndex,
+    #[serde(default, skip_serializing_if = "is_privileged")]
+    tenant: Tenant,
+    members: Vec<StoredMember>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    classic: Option<StoredClassicMembers>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct StoredMember {
+    id: MemberId,
+    epoch: GroupEpoch,
+    profile: MemberProfile,
+    subscribed_at: RaftIndex,
+    owned: Vec<(TopicPartition, Owned)>,
+}
+
+impl StoredMember {
+    fn new(id: &MemberId, member: &Member) -> Self {
+        Self {
+            id: id.clone(),
+            epoch: member.epoch,
+            profile: member.profile.clone(),
+            subscribed_at: member.subscribed_at,
+            owned: member
+                .owned
+                .iter()
+                .map(|(partition, owned)| (*partition, *owned))
+                .collect(),
+        }
+    }
+}
+
+impl StoredGroup {
+    fn new(id: &GroupId, group: &Group) -> Self {
+        let members = group
+            .members
+            .consumer()
+            .into_iter()
+            .flat_map(|consumer| &consumer.members);
+        Self {
+            id: id.clone(),
+            born: group.born,
+            epoch: group.epoch,
+            empty_since: group.empty_since,
+            used_at: group.used_at,
+            tenant: group.tenant.clone(),
+            members: members
+                .map(|(id, member)| StoredMember::new(id, member))
+                .collect(),
+            classic: group.members.classic().map(ClassicMembers::to_stored),
+        }
+    }
+}
+
+pub(crate) fn store_groups(groups: &OrdMap<GroupId, Arc<Group>>) -> Vec<StoredGroup> {
+    groups
+        .iter()
+        .map(|(id, group)| StoredGroup::new(id, group))
+        .collect()
+}
+
+pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group>> {
+    let load_group = |stored: StoredGroup| {
+        let mut members = ConsumerMembers::default();
+        for member in stored.members {
+            for (partition, _) in &member.owned {
+                members.owners.insert(*partition, member.id.clone());
+            }
+            let loaded_member = Member {
+                epoch: member.epoch,
+                profile: member.profile,
+                subscribed_at: member.subscribed_at,
+                owned: member.owned.into_iter().collect(),
+            };
+            members.members.insert(member.id, Arc::new(loaded_member));
+        }
+
+        let group = Group {
+            born: stored.born,
+            epoch: stored.epoch,
+            empty_since: stored.empty_since,
+            used_at: stored.used_at,
+            tenant: stored.tenant,
+            members: match stored.classic {
+                Some(classic) => GroupMembers::Classic(classic.into()),
+                None => GroupMembers::Consumer(members),
+            },
+        };
+        (stored.id, Arc::new(group))
+    };
+
+    stored.into_iter().map(load_group).collect()
+}
+
+/// The offsets of all groups as stored in snapshots.
+pub(crate) type StoredOffsets = Vec<(GroupId, Vec<(TopicPartition, CommittedOffset)>)>;
+
+pub(crate) fn store_offsets(offsets: &OrdMap<GroupId, Offsets>) -> StoredOffsets {
+    offsets
+        .iter()
+        .map(|(id, offsets)| (id.clone(), offsets.clone().into_iter().collect()))
+        .collect()
+}
+
+pub(crate) fn load_offsets(stored: StoredOffsets) -> OrdMap<GroupId, Offsets> {
+    stored
+        .into_iter()
+        .map(|(id, offsets)| (id, offsets.into_iter().collect::<Offsets>()))
+        .collect()
+}

@@ -1,0 +1,58 @@
+//! The cluster's metadata: commands, the image to which they are applied, and the difference between two images. The
+//! numbered rules (M) are in the crate's README.md.
+//!
+//! This crate is pure. Every node that applies the same commands in the same order gets the same image, byte for byte.
+//! It must therefore never read a clock, use randomness, or iterate over an unordered map.
+//!
+//! A command is validated against the image when it is applied, because the proposer's image may have been out of date.
+
+mod apply;
+mod codec;
+mod command;
+mod event;
+mod features;
+mod image;
+mod limits;
+#[cfg(test)]
+mod test_cluster;
+
+pub use apply::Applied;
+pub use codec::{CodecError, ImageError};
+pub use command::group::{
+    AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
+};
+pub use command::transaction::{
+    EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
+};
+pub use command::{
+    AddPartitions, AlterPartition, AlterTopic, Command, CreateTopic, DamagedReplica, DiskReport,
+    Envelope, LogId, Origin, Outcome, Refusal, RegisterBroker, ReportDataLoss,
+};
+pub use event::cause::{BrokerChange, PROCESS_GONE, VANISHED};
+pub use event::history::BrokerRecord;
+pub use event::{ClusterEvent, EventKind, EventSubject};
+pub use features::{MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level};
+pub use image::MetadataImage;
+pub use image::broker::{Broker, BrokerMark, BrokerState, DiskState};
+pub use image::classic_members::{
+    Assignment, ClassicChange, ClassicMember, ClassicMembers, StoredClassicMembers,
+};
+pub use image::cluster_uptime::ClusterUptime;
+pub use image::committed_position::CommittedPosition;
+pub use image::delta::Delta;
+pub use image::group::{
+    CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
+    MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,
+};
+pub use image::moves::{Move, MoveReason, ReplicaChange};
+pub use image::offset_stability::OffsetStability;
+pub use image::partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
+pub use image::shared_address::SharedAddress;
+pub use image::staged_offsets::StagedOffsets;
+pub use image::topic::Topic;
+pub use image::transactions::{
+    BegunTransaction, OffsetRoute, TransactionStatus, TransactionalProducer, Transactions,
+};
+pub use limits::ledger::Ledger;
+pub use limits::stored_size::{MAX_SNAPSHOT_BYTES, offset_bytes};
+pub use quorate_auth::Tenant;

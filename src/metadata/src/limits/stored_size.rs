@@ -1,0 +1,134 @@
+//! The snapshot size of the groups, topics and producers that clients create, and the limits on their totals (SEC-36).
+//!
+//! Text is counted at its encoded length. Numbers are counted at their maximum length, so that a commit or an election
+//! never changes a size. These sizes decide which commands are refused, so changing one changes the metadata format.
+
+use quorate_auth::Tenant;
+use quorate_types::{GroupId, InstanceId, MemberId};
+
+use crate::image::classic_members::ClassicMembers;
+use crate::image::group::Member;
+use crate::image::topic::Topic;
+
+/// The largest snapshot that a node accepts, in bytes.
+pub const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
+
+/// The limit for all groups with their members and committed offsets.
+pub(crate) const MAX_GROUP_BYTES: u64 = 512 << 20;
+/// The limit for all topics with their partitions and histories.
+pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
+/// The limit for all transactional producers, including expired ones whose aborts are still remembered.
+pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
+/// The limit for the offsets of all open transactions.
+pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
+/// The maximum number of aborts that the image remembers.
+pub(crate) const MAX_ABORTS: u64 = 1_000_000;
+
+// The remaining quarter is for brokers, users, ACLs, producer epochs and the outcomes of recent proposals.
+const _: () = assert!(
+    MAX_GROUP_BYTES
+        + MAX_TOPIC_BYTES
+        + MAX_PRODUCER_BYTES
+        + MAX_STAGED_BYTES
+        + MAX_ABORTS * ABORT_BYTES
+        <= MAX_SNAPSHOT_BYTES / 4 * 3
+);
+
+// The fixed size of each kind of item: its field names, punctuation and numbers.
+const ABORT_BYTES: u64 = 128;
+const GROUP_BYTES: u64 = 256;
+const MEMBER_BYTES: u64 = 256;
+const OWNED_PARTITION_BYTES: u64 = 112;
+const OFFSET_BYTES: u64 = 224;
+pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
+pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;
+/// The fixed size of a producer. It includes the client's name, which the gateway truncates.
+pub(crate) const PRODUCER_BYTES: u64 = 1_024;
+/// The size of a new producer with the longest possible transactional ID and tenant name.
+pub(crate) const MAX_NEW_PRODUCER_BYTES: u64 = 4_096;
+const TOPIC_BYTES: u64 = 512;
+/// An event in the history of a topic, with its cause.
+const TOPIC_EVENT_BYTES: u64 = 1_024;
+/// A registration with a full history, excluding its replicas.
+const PARTITION_BYTES: u64 = 2_048;
+const REPLICA_BYTES: u64 = 192;
+
+/// The length of a JSON string, with its quotes and a comma.
+pub(crate) fn string_bytes(text: &str) -> u64 {
+    let escaped = text.bytes().map(|byte| match byte {
+        b'"' | b'\\' => 2,
+        0..0x20 => 6,
+        _ => 1,
+    });
+    escaped.sum::<u64>() + 3
+}
+
+fn base64_bytes(length: usize) -> u64 {
+    length.div_ceil(3) as u64 * 4
+}
+
+pub(crate) fn tenant_bytes(tenant: &Tenant) -> u64 {
+    match tenant {
+        Tenant::Privileged => 0,
+        Tenant::Principal(principal) => string_bytes(principal.as_str()),
+    }
+}
+
+/// An upper bound on the size of a committed offset with this metadata, in a snapshot or in the metadata log.
+pub fn offset_bytes(metadata: &str) -> u64 {
+    if crate::codec::offset_metadata::needs_base64(metadata) {
+        OFFSET_BYTES + base64_bytes(metadata.len()) + 16
+    } else {
+        OFFSET_BYTES + string_bytes(metadata)
+    }
+}
+
+/// The size of a group without its members and offsets. The ID counts twice, because it is also stored with the offsets.
+pub(crate) fn group_bytes(id: &GroupId, tenant: &Tenant) -> u64 {
+    GROUP_BYTES + 2 * string_bytes(id.as_str()) + tenant_bytes(tenant)
+}
+
+fn member_name_bytes(id: &MemberId, instance: Option<&InstanceId>, client: [&str; 2]) -> u64 {
+    let instance = instance.map_or("", InstanceId::as_str);
+    let names = [id.as_str(), instance].into_iter().chain(client);
+    names.map(string_bytes).sum()
+}
+
+pub(crate) fn member_bytes(id: &MemberId, member: &Member) -> u64 {
+    let profile = &member.profile;
+    let client = [profile.client_id.as_str(), &profile.client_host];
+    let topics = profile.topics.iter();
+
+    MEMBER_BYTES
+        + member_name_bytes(id, profile.instance.as_ref(), client)
+        + topics.map(|name| string_bytes(name.as_str())).sum::<u64>()
+        + member.owned.len() as u64 * OWNED_PARTITION_BYTES
+}
+
+pub(crate) fn classic_bytes(classic: &ClassicMembers) -> u64 {
+    let members = classic.members.iter().map(|(id, member)| {
+        let client = [member.client_id.as_str(), &member.client_host];
+        MEMBER_BYTES
+            + member_name_bytes(id, member.instance.as_ref(), client)
+            + base64_bytes(member.metadata.len())
+            + base64_bytes(member.assignment.len())
+    });
+    let leader = classic.leader.as_ref().map_or("", MemberId::as_str);
+    let names = [leader, &classic.protocol_type, &classic.protocol];
+
+    members.sum::<u64>() + names.into_iter().map(string_bytes).sum::<u64>()
+}
+
+pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
+    let config = topic.config.iter();
+    let config = config.map(|(key, value)| string_bytes(key) + string_bytes(value));
+    let events = topic.changes.min(crate::event::history::MAX_EVENTS as u64);
+
+    TOPIC_BYTES
+        + string_bytes(topic.name.as_str())
+        + tenant_bytes(&topic.tenant)
+        + config.sum::<u64>()
+        + events * TOPIC_EVENT_BYTES
+        + u64::from(topic.partitions) * PARTITION_BYTES
+        + topic.replicas * REPLICA_BYTES
+}
