@@ -1,0 +1,85 @@
+//! Byte quotas hold when many connections use them at the same time (SEC-30).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use kafka_protocol::messages::alter_client_quotas_request::{EntityData, EntryData, OpData};
+use kafka_protocol::messages::{AlterClientQuotasRequest, FetchRequest};
+use quorate_types::Endpoint;
+use tokio::time::Instant;
+
+use crate::tests::kafka::{KafkaClient, batch, fetch, produce, start_kafka, text};
+use crate::tests::{Running, eventually, stop};
+
+const BYTES_PER_SECOND: f64 = 100_000.0;
+static RECORD: [u8; 50_000] = [0; 50_000];
+const CONNECTIONS: usize = 6;
+/// The last request waits for five records, less the one second that a full bucket holds.
+const LEAST_TIME: Duration = Duration::from_millis(1_500);
+
+/// Sets a quota for every user, and opens the connections that share it.
+async fn connect_with_quota(node: &Running, at: &Endpoint, quota: &str) -> Vec<KafkaClient> {
+    let every_user = EntityData::default()
+        .with_entity_type(text("user"))
+        .with_entity_name(None);
+    let change = OpData::default()
+        .with_key(text(quota))
+        .with_value(BYTES_PER_SECOND);
+    let entry = EntryData::default()
+        .with_entity(vec![every_user])
+        .with_ops(vec![change]);
+    let request = AlterClientQuotasRequest::default().with_entries(vec![entry]);
+
+    let mut clients = join_all((0..CONNECTIONS).map(|_| KafkaClient::connect(at))).await;
+    assert_eq!(clients[0].call(1, &request).await.entries[0].error_code, 0);
+    eventually("the quota is in the image", async || {
+        if node.quorum.image().security().quotas.all().is_empty() {
+            return Err("there is no quota".to_owned());
+        }
+        Ok(())
+    })
+    .await;
+    clients
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_wait_in_line() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, topic_id) = start_kafka(root.path()).await;
+    let mut clients = connect_with_quota(&running[0], &at, "producer_byte_rate").await;
+    let request = produce(9, topic_id, batch(&[&RECORD]));
+
+    let start = Instant::now();
+    let responses = join_all(clients.iter_mut().map(|client| client.call(9, &request))).await;
+
+    assert!(start.elapsed() >= LEAST_TIME, "{:?}", start.elapsed());
+    for response in responses {
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+    }
+    stop(running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fetches_that_began_before_the_debt_wait_in_line() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, topic_id) = start_kafka(root.path()).await;
+    let mut clients = connect_with_quota(&running[0], &at, "consumer_byte_rate").await;
+    let long_poll = fetch(12, topic_id, 0).with_max_wait_ms(30_000);
+    for client in &mut clients {
+        client.send(12, &long_poll).await;
+    }
+
+    let start = Instant::now();
+    let mut producer = KafkaClient::connect(&at).await;
+    producer
+        .call(9, &produce(9, topic_id, batch(&[&RECORD])))
+        .await;
+    for client in &mut clients {
+        let response = client.receive::<FetchRequest>(12, client.correlation).await;
+        let records = &response.responses[0].partitions[0].records;
+        assert!(records.as_ref().unwrap().len() > RECORD.len());
+    }
+
+    assert!(start.elapsed() >= LEAST_TIME, "{:?}", start.elapsed());
+    stop(running).await;
+}
