@@ -1,0 +1,17 @@
+//! The commands that call a cluster or read its files. The `args` module of each has its flags.
+
+pub(crate) mod bench;
+pub(crate) mod broker;
+pub(crate) mod cluster;
+pub(crate) mod consume;
+pub(crate) mod group;
+pub(crate) mod healthcheck;
+mod latest;
+pub(crate) mod log;
+pub(crate) mod partition;
+pub(crate) mod produce;
+mod reading;
+pub(crate) mod security;
+pub(crate) mod top;
+pub(crate) mod topic;
+pub(crate) mod transaction;

@@ -1,0 +1,301 @@
+//! `quorate group reset-offsets`: changes the committed offsets of a group without members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use quorate_client::{Client, OffsetToCommit};
+use quorate_proto::v1;
+use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
+use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp};
+use serde_json::{Value, json};
+
+use crate::client::{client, client_failure};
+use crate::commands::group::args::{ResetArgs, ResetTo};
+use crate::commands::reading::{find_offset, refuse_duplicates};
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::{self, Column};
+
+/// The maximum number of partitions whose offsets are looked up concurrently.
+const MAX_CONCURRENT_LOOKUPS: usize = 32;
+
+/// The committed offset of one partition, before and after.
+struct OffsetChange {
+    topic: String,
+    partition: PartitionId,
+    before: Option<Offset>,
+    after: Offset,
+}
+
+type CommittedOffsets = BTreeMap<(String, PartitionId), v1::CommittedOffset>;
+
+/// The readable offsets of a partition; `end` is exclusive.
+#[derive(Debug, Clone, Copy)]
+struct LogRange {
+    start: Offset,
+    end: Offset,
+}
+
+impl LogRange {
+    /// Returns the committed offset. A committed `Earliest` or `Latest` position resolves to that end of the log.
+    fn resolve(self, committed: &v1::CommittedOffset) -> Option<Offset> {
+        match committed.position.map(|_| committed.position()) {
+            Some(v1::Position::Earliest) => Some(self.start),
+            Some(v1::Position::Latest) => Some(self.end),
+            None => Offset::from_signed(committed.offset).ok(),
+        }
+    }
+
+    /// Clamps an offset to the log.
+    fn nearest(self, offset: i128) -> Offset {
+        let start = i128::from(self.start.get());
+        let end = i128::from(self.end.get());
+        let offset = offset.clamp(start, end.max(start));
+        Offset::new(u64::try_from(offset).unwrap_or_default())
+    }
+}
+
+pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
+    refuse_duplicates(&not_reset(&args), "partition", &args.partition)?;
+    refuse_duplicates(&not_reset(&args), "topic", &args.topic)?;
+    if !args.partition.is_empty() && args.topic.len() != 1 {
+        let reason = "--partition requires exactly one --topic";
+        return Err(Failure::usage(not_reset(&args), reason));
+    }
+    let client = client(global)?;
+
+    // Look up the topics first, so that a missing topic is reported before any problem with the group.
+    let mut partitions = Vec::new();
+    for topic in &args.topic {
+        partitions.extend(partitions_to_reset(&client, &args, topic).await?);
+    }
+    let before = committed_offsets(&client, &args).await?;
+    if args.all_topics {
+        let topics: BTreeSet<&String> = before.keys().map(|(topic, _)| topic).collect();
+        if topics.is_empty() {
+            return Err(Failure::new(
+                not_reset(&args),
+                "the group has no committed offsets",
+            ));
+        }
+        for topic in topics {
+            partitions.extend(partitions_to_reset(&client, &args, topic).await?);
+        }
+    }
+
+    let lookups = stream::iter(partitions)
+        .map(async |(topic, partition)| {
+            let committed = before.get(&(topic.clone(), partition));
+            let (before, after) = new_offset(&client, &args, &topic, partition, committed).await?;
+            Ok(OffsetChange {
+                topic,
+                partition,
+                before,
+                after,
+            })
+        })
+        .buffered(MAX_CONCURRENT_LOOKUPS);
+    let changes: Vec<OffsetChange> = lookups.try_collect().await?;
+
+    if !args.dry_run {
+        let offset = |change: &OffsetChange| {
+            OffsetToCommit::new(change.topic.clone(), change.partition, change.after)
+        };
+        let offsets: Vec<OffsetToCommit> = changes.iter().map(offset).collect();
+        client
+            .alter_offsets(&args.group, &offsets)
+            .await
+            .map_err(|error| client_failure(not_reset(&args), &error))?;
+    }
+    print_changes(global, &args, &changes)
+}
+
+/// Lists the partitions of a topic to reset.
+async fn partitions_to_reset(
+    client: &Client,
+    args: &ResetArgs,
+    topic: &str,
+) -> Result<Vec<(String, PartitionId)>, Failure> {
+    let response = client.topic(topic).await;
+    let info = response.map_err(|error| client_failure(not_reset(args), &error))?;
+    let count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
+
+    let numbers: Vec<u32> = match &args.partition[..] {
+        [] => (0..count).collect(),
+        numbers => numbers.to_vec(),
+    };
+    if let Some(number) = numbers.iter().find(|number| **number >= count) {
+        let reason = PartitionId::new(*number).missing_message(topic, count);
+        return Err(Failure::new(not_reset(args), reason));
+    }
+
+    let partitions = numbers.into_iter().map(PartitionId::new);
+    Ok(partitions
+        .map(|partition| (topic.to_owned(), partition))
+        .collect())
+}
+
+fn not_reset(args: &ResetArgs) -> String {
+    format!("the offsets of group {} were not reset", args.group)
+}
+
+/// Reads the group's committed offsets. Fails if it has members.
+async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<CommittedOffsets, Failure> {
+    let description = match client.describe_group(&args.group).await {
+        Ok(description) => description,
+        // Committing offsets creates the group.
+        Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => {
+            return Ok(CommittedOffsets::new());
+        }
+        Err(error) => return Err(client_failure(not_reset(args), &error)),
+    };
+
+    let count = description.members.len() as u64;
+    if count > 0 {
+        let members = output::counted(count, "member", "members");
+        let failure = Failure::new(
+            not_reset(args),
+            format!("NON_EMPTY_GROUP: the group still has {members}"),
+        );
+        return Err(
+            failure.hint("stop the group's members first, or wait until their sessions time out")
+        );
+    }
+
+    // Unlike `describe_group`, this call is guaranteed to include every acknowledged commit.
+    let response = client.committed_offsets(&args.group).await;
+    let offsets = response.map_err(|error| client_failure(not_reset(args), &error))?;
+    let entries = offsets.into_iter().filter_map(|offset| {
+        let partition = PartitionId::from_signed(offset.partition).ok()?;
+        Some(((offset.topic.clone(), partition), offset))
+    });
+    Ok(entries.collect())
+}
+
+/// Returns a partition's committed offset and its new offset, which is clamped to the log.
+async fn new_offset(
+    client: &Client,
+    args: &ResetArgs,
+    topic: &str,
+    partition: PartitionId,
+    committed: Option<&v1::CommittedOffset>,
+) -> Result<(Option<Offset>, Offset), Failure> {
+    let find = async |position| {
+        find_offset(client, topic, partition, position)
+            .await
+            .map_err(|error| client_failure(format!("cannot read {topic}-{partition}"), &error))
+    };
+
+    let log = LogRange {
+        start: find(Position::Earliest(Earliest {}))
+            .await?
+            .unwrap_or_default(),
+        end: find(Position::Latest(Latest {})).await?.unwrap_or_default(),
+    };
+    let before = committed.and_then(|position| log.resolve(position));
+
+    let ResetTo {
+        to_offset,
+        to_earliest,
+        to_timestamp,
+        by_duration,
+        to_current,
+        shift_by,
+        ..
+    } = args.to;
+    let name = format!("{topic}-{partition}");
+    let time = to_timestamp.or_else(|| by_duration.map(|ago| before_now(SystemTime::now(), ago)));
+    let target = if let Some(offset) = to_offset {
+        i128::from(offset.get())
+    } else if let Some(shift) = shift_by {
+        let Some(start) = before else {
+            let reason = format!(
+                "{name} has no committed offset, so --shift-by has no offset to start from"
+            );
+            return Err(Failure::new(not_reset(args), reason)
+                .hint("use --partition to select only partitions that have a committed offset"));
+        };
+        i128::from(start.get()) + i128::from(shift)
+    } else if to_current && let Some(current) = before {
+        i128::from(current.get())
+    } else if let Some(time) = time {
+        let offset = find(Position::TimestampMs(time.millis())).await?;
+        i128::from(offset.unwrap_or(log.end).get())
+    } else if to_earliest {
+        i128::from(log.start.get())
+    } else {
+        i128::from(log.end.get())
+    };
+
+    let after = log.nearest(target);
+    if i128::from(after.get()) != target {
+        let LogRange { start, end } = log;
+        output::notice(format!(
+            "{name}: offset {target} is outside the log ({start} to {end}); using {after} instead"
+        ));
+    }
+    Ok((before, after))
+}
+
+/// The time `ago` before now, but not before 1970.
+fn before_now(now: SystemTime, ago: Duration) -> Timestamp {
+    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let millis = since.saturating_sub(ago).as_millis();
+    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
+}
+
+fn print_changes(global: &Global, args: &ResetArgs, changes: &[OffsetChange]) -> Outcome {
+    match global.output {
+        OutputFormat::Json => {
+            let row = |change: &OffsetChange| {
+                json!({
+                    "topic": change.topic,
+                    "partition": change.partition.get(),
+                    "before": change.before.map(Offset::get),
+                    "after": change.after.get(),
+                })
+            };
+            let rows: Vec<Value> = changes.iter().map(row).collect();
+            output::json(&rows)
+        }
+        OutputFormat::Text => {
+            let columns: [Column<OffsetChange>; 4] = [
+                Column::name("TOPIC", |change| change.topic.clone()),
+                Column::number("PARTITION", |change| change.partition.to_string()),
+                Column::number("BEFORE", |change| output::or_dash(change.before)),
+                Column::number("AFTER", |change| change.after.to_string()),
+            ];
+            let verb = if args.dry_run {
+                "would change"
+            } else {
+                "changed"
+            };
+            output::line(format!("committed offsets of group {} {verb}:", args.group))?;
+            output::line(output::table(&columns, changes))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offset_outside_of_the_log_is_moved_to_its_nearer_end() {
+        let log = LogRange {
+            start: Offset::new(10),
+            end: Offset::new(20),
+        };
+        for (wanted, nearest) in [(-5, 10), (9, 10), (15, 15), (20, 20), (1 << 70, 20)] {
+            assert_eq!(log.nearest(wanted).get(), nearest);
+        }
+    }
+
+    #[test]
+    fn a_time_ago_is_never_before_1970() {
+        let now = UNIX_EPOCH + Duration::from_secs(100);
+        let ago = |seconds| before_now(now, Duration::from_secs(seconds)).millis();
+        assert_eq!((ago(0), ago(30), ago(1_000)), (100_000, 70_000, 0));
+    }
+}

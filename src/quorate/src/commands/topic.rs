@@ -1,0 +1,369 @@
+//! `quorate topic`: creates, lists, describes, alters and deletes topics.
+
+pub(crate) mod args;
+
+use std::time::Duration;
+
+use futures::future::join;
+use quorate_proto::v1;
+use quorate_types::words::duration;
+use quorate_types::{ByteSize, Offset, PartitionId, Timestamp};
+use serde_json::{Value, json};
+
+use crate::client::{client, client_failure, notice_outage};
+use crate::commands::latest::Latest;
+use crate::commands::topic::args::{AlterArgs, CreateArgs, DeleteRecordsArgs, TopicCommand};
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::confirm::{confirm, records_of};
+use crate::output::{self, Column};
+
+pub(crate) fn hex(id: &[u8]) -> String {
+    id.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
+    match command {
+        TopicCommand::Create(args) => create(global, args).await,
+        TopicCommand::List => list(global).await,
+        TopicCommand::Describe { name, all, .. } => {
+            let client = client(global)?;
+            let response = client.describe_topic(&name).await;
+            let what = format!("cannot describe topic {name}");
+            let topic = response.map_err(|error| client_failure(what, &error))?;
+            if topic
+                .partitions
+                .iter()
+                .any(|partition| partition.leader.is_none())
+            {
+                notice_outage(&client).await;
+            }
+            match global.output {
+                OutputFormat::Json => output::json(&as_json(&topic)),
+                OutputFormat::Text => print_description(&topic, all),
+            }
+        }
+        TopicCommand::Alter(args) => alter(global, args).await,
+        TopicCommand::AddPartitions {
+            name, partitions, ..
+        } => {
+            let response = client(global)?.add_partitions(&name, partitions).await;
+            let what = format!("no partitions were added to topic {name}");
+            let topic = response.map_err(|error| client_failure(what, &error))?;
+            match global.output {
+                OutputFormat::Json => output::json(&as_json(&topic)),
+                OutputFormat::Text => {
+                    let count = topic.partitions.len();
+                    output::line(format!("topic {name} has {count} partitions"))
+                }
+            }
+        }
+        TopicCommand::DeleteRecords(args) => delete_records(global, args).await,
+        TopicCommand::Delete { name, yes, .. } => {
+            let client = client(global)?;
+            let records = records_of(&client, &name).await;
+            confirm(&format!("Delete topic {name} with {records}?"), yes)?;
+            let response = client.delete_topic(&name).await;
+            let what = format!("topic {name} was not deleted");
+            response.map_err(|error| client_failure(what, &error))?;
+            match global.output {
+                OutputFormat::Json => output::json(&json!({ "name": name, "deleted": true })),
+                OutputFormat::Text => output::line(format!("deleted topic {name}")),
+            }
+        }
+    }
+}
+
+async fn create(global: &Global, args: CreateArgs) -> Outcome {
+    let name = args.name;
+    let replicas = args.replication_factor.unwrap_or(0);
+    let config = args.config.into_iter().collect();
+    let topic = client(global)?
+        .create_topic(&name, args.partitions, replicas, config)
+        .await
+        .map_err(|error| client_failure(format!("topic {name} was not created"), &error))?;
+
+    if global.output == OutputFormat::Json {
+        return output::json(&as_json(&topic));
+    }
+    let count = topic.partitions.len() as u64;
+    let replicas = topic
+        .partitions
+        .first()
+        .map_or(0, |partition| partition.replicas.len());
+    output::line(format!(
+        "created topic {name}: {}, {}{}",
+        output::counted(count, "partition", "partitions"),
+        output::counted(replicas as u64, "replica", "replicas"),
+        if count == 1 { "" } else { " each" },
+    ))
+}
+
+async fn delete_records(global: &Global, args: DeleteRecordsArgs) -> Outcome {
+    let client = client(global)?;
+    let name = &args.name;
+    let records = match args.before {
+        Some(before) => format!("the records before offset {before}"),
+        None if args.partition.is_empty() => records_of(&client, name).await,
+        None => "all records in the selected partitions".to_owned(),
+    };
+    confirm(&format!("Delete {records} from topic {name}?"), args.yes)?;
+
+    let mut numbers = args.partition;
+    if numbers.is_empty() {
+        let what = format!("cannot describe topic {name}");
+        let response = client.describe_topic(name).await;
+        let topic = response.map_err(|error| client_failure(what, &error))?;
+        numbers = (0..).take(topic.partitions.len()).collect();
+    }
+
+    let mut starts = Vec::with_capacity(numbers.len());
+    for number in numbers {
+        let before = args.before.map(Offset::new);
+        let response = client.delete_records(name, PartitionId::new(number), before);
+        let what = format!("no records of {name}-{number} were deleted");
+        let start = response
+            .await
+            .map_err(|error| client_failure(what, &error))?;
+        starts.push((number, start));
+    }
+
+    if global.output == OutputFormat::Json {
+        let row = |(number, start): &(u32, i64)| json!({ "partition": number, "log_start": start });
+        return output::json(&starts.iter().map(row).collect::<Vec<Value>>());
+    }
+    let columns: [Column<(u32, i64)>; 2] = [
+        Column::number("PARTITION", |(number, _)| number.to_string()),
+        Column::number("LOG START", |(_, start)| start.to_string()),
+    ];
+    output::line(output::table(&columns, &starts))
+}
+
+/// A row of `quorate topic list`.
+struct TopicRow {
+    topic: v1::TopicSummary,
+    size: String,
+    records_per_second: String,
+    lag: String,
+}
+
+async fn list(global: &Global) -> Outcome {
+    let client = client(global)?;
+    let (response, latest) = join(client.list_topics(), Latest::read(&client)).await;
+    let topics = response.map_err(|error| client_failure("cannot list topics", &error))?;
+
+    if global.output == OutputFormat::Json {
+        let row = |topic: &v1::TopicSummary| {
+            json!({
+                "name": topic.name,
+                "topic_id": hex(&topic.topic_id),
+                "partitions": topic.partitions,
+                "replication_factor": topic.replication_factor,
+                "size": latest.size(&topic.name),
+                "records_per_second": latest.writes(&topic.name),
+                "lag": latest.topic_lag(&topic.name),
+            })
+        };
+        return output::json(&topics.iter().map(row).collect::<Vec<Value>>());
+    }
+
+    notice_outage(&client).await;
+    let rows = topics.into_iter().map(|topic| TopicRow {
+        size: output::or_dash(latest.size(&topic.name).map(ByteSize)),
+        records_per_second: output::or_dash(latest.writes(&topic.name)),
+        lag: output::or_dash(latest.topic_lag(&topic.name)),
+        topic,
+    });
+    let columns: [Column<TopicRow>; 6] = [
+        Column::name("TOPIC", |row| row.topic.name.clone()),
+        Column::number("PARTITIONS", |row| row.topic.partitions.to_string()),
+        Column::number("REPLICAS", |row| row.topic.replication_factor.to_string()),
+        Column::number("SIZE", |row| row.size.clone()),
+        Column::number("RECORDS/S", |row| row.records_per_second.clone()),
+        Column::number("LAG", |row| row.lag.clone()),
+    ];
+    output::line(output::table(&columns, &rows.collect::<Vec<_>>()))
+}
+
+async fn alter(global: &Global, args: AlterArgs) -> Outcome {
+    let name = args.name;
+    let what = format!("topic {name} was not altered");
+    if let Some(factor) = args.replication_factor {
+        return crate::commands::partition::reassign::set_factor(
+            global,
+            name,
+            factor,
+            args.options,
+        )
+        .await;
+    }
+
+    if args.options.wait || args.options.dry_run {
+        return Err(Failure::usage(
+            what,
+            "--wait and --dry-run require --replication-factor",
+        ));
+    }
+    if args.config.is_empty() && args.unset.is_empty() {
+        let failure = Failure::usage(what, "no change was specified");
+        return Err(failure.hint("add --config KEY=VALUE, --unset KEY or --replication-factor N"));
+    }
+
+    let topic = client(global)?
+        .alter_topic(&name, args.config.into_iter().collect(), args.unset)
+        .await
+        .map_err(|error| client_failure(what, &error))?;
+    match global.output {
+        OutputFormat::Json => output::json(&as_json(&topic)),
+        OutputFormat::Text => {
+            output::line(format!("altered topic {name}"))?;
+            print_settings(&topic, false)
+        }
+    }
+}
+
+/// Prints the settings that are set on the topic, or with `all`, every effective setting.
+fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
+    // A caller without the DescribeConfigs permission receives at most one setting.
+    if topic.settings.len() <= 1 {
+        return output::line(
+            "the settings are hidden, because viewing them requires the --describe-configs \
+             permission on the topic",
+        );
+    }
+
+    let settings = topic
+        .settings
+        .iter()
+        .filter(|setting| all || setting.is_set);
+    let settings: Vec<v1::TopicSetting> = settings.cloned().collect();
+    if settings.is_empty() {
+        return output::line(
+            "all settings have their default values; use `quorate topic describe --all` to show \
+             them",
+        );
+    }
+
+    let source = |setting: &v1::TopicSetting| {
+        if setting.has_no_effect {
+            "topic (has no effect)".to_owned()
+        } else if setting.is_set {
+            "topic".to_owned()
+        } else {
+            "default".to_owned()
+        }
+    };
+    let columns: [Column<v1::TopicSetting>; 3] = [
+        Column::words("SETTING", |setting| setting.name.clone()),
+        Column::words("VALUE", |setting| setting.value.clone()),
+        Column::words("SOURCE", source),
+    ];
+    output::line(output::table(&columns, &settings))
+}
+
+/// Formats the time between two timestamps in milliseconds, such as `2 h 5 min`.
+fn between(from: i64, to: i64) -> String {
+    let millis = u64::try_from(to.saturating_sub(from)).unwrap_or_default();
+    duration(Duration::from_millis(millis))
+}
+
+/// Formats the partitions of a topic as a table that is at most 100 characters wide.
+fn partition_table(partitions: &[v1::PartitionDescription]) -> String {
+    let columns: [Column<v1::PartitionDescription>; 9] = [
+        Column::number("PARTITION", |partition| partition.partition.to_string()),
+        Column::number("LEADER", |partition| output::or_dash(partition.leader)),
+        Column::number("EPOCH", |partition| partition.leader_epoch.to_string()),
+        Column::words("REPLICAS", |partition| output::list(&partition.replicas)),
+        Column::words("ISR", |partition| output::list(&partition.isr)),
+        Column::number("HIGH WATERMARK", |partition| {
+            output::or_dash(partition.high_watermark)
+        }),
+        Column::number("SIZE", |partition| {
+            output::or_dash(partition.log.map(|log| ByteSize(log.size)))
+        }),
+        Column::words("OLDEST", |partition| {
+            let oldest = partition.log.and_then(|log| log.oldest_ms);
+            output::or_dash(oldest.map(|time| between(time, Timestamp::now().millis())))
+        }),
+        Column::words("EXPIRES IN", |partition| {
+            let next = partition.log.and_then(|log| log.next_expiry_ms);
+            output::or_dash(next.map(|time| between(Timestamp::now().millis(), time)))
+        }),
+    ];
+    output::table(&columns, partitions)
+}
+
+fn print_description(topic: &v1::TopicDescription, all: bool) -> Outcome {
+    output::line(format!("topic {}, id {}", topic.name, hex(&topic.topic_id)))?;
+    output::line(partition_table(&topic.partitions))?;
+    output::line("")?;
+    print_settings(topic, all)
+}
+
+fn as_json(topic: &v1::TopicDescription) -> Value {
+    let partitions: Vec<Value> = topic
+        .partitions
+        .iter()
+        .map(|partition| {
+            json!({
+                "partition": partition.partition,
+                "leader": partition.leader,
+                "leader_epoch": partition.leader_epoch,
+                "partition_epoch": partition.partition_epoch,
+                "replicas": partition.replicas,
+                "isr": partition.isr,
+                "elr": partition.elr,
+                "high_watermark": partition.high_watermark,
+                "log": partition.log.map(|log| json!({
+                    "log_start": log.log_start_offset,
+                    "size": log.size,
+                    "oldest_ms": log.oldest_ms,
+                    "next_expiry_ms": log.next_expiry_ms,
+                })),
+            })
+        })
+        .collect();
+    json!({
+        "name": topic.name,
+        "topic_id": hex(&topic.topic_id),
+        "partitions": partitions,
+        "config": topic.config,
+        "settings": topic.settings.iter().map(|setting| {
+            json!({
+                "name": setting.name,
+                "value": setting.value,
+                "is_set": setting.is_set,
+                "has_no_effect": setting.has_no_effect,
+            })
+        }).collect::<Vec<_>>(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_of_three_large_partitions_fits_100_columns() {
+        let day = 86_400_000;
+        let now = Timestamp::now().millis();
+        let partition = v1::PartitionDescription {
+            partition: 9_999,
+            leader: Some(101),
+            leader_epoch: 12_345,
+            replicas: vec![101, 102, 103],
+            isr: vec![101, 102, 103],
+            high_watermark: Some(999_999_999_999),
+            log: Some(v1::PartitionLog {
+                size: 999_900_000_000,
+                oldest_ms: Some(now - 364 * day - day / 2),
+                next_expiry_ms: Some(now + 364 * day + day / 2),
+                ..v1::PartitionLog::default()
+            }),
+            ..v1::PartitionDescription::default()
+        };
+        let shown = partition_table(&[partition]);
+        assert!(shown.contains("1.00 TB  364 d 12 h"), "{shown}");
+        assert!(shown.lines().all(|line| line.len() <= 100), "{shown}");
+    }
+}

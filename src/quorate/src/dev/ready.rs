@@ -1,0 +1,184 @@
+//! Checks the startup of `quorate dev`: that its ports are free, that none of its nodes exits, and that its own cluster
+//! (not another one at the same addresses) accepts records.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::{Client, ClientError, ClientOptions, Credentials};
+use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
+use tokio::time::{Instant, interval, timeout};
+
+use crate::commands::broker::status::ask_why_not_ready;
+use crate::dev::control;
+use crate::dev::local_cluster::LocalCluster;
+use crate::dev::local_node::NodeState;
+use crate::dev::node_plan::NodePlan;
+use crate::failure::{Failure, Outcome};
+use crate::output;
+
+/// The topic that `quorate dev` creates.
+const TOPIC: &str = "demo";
+const PARTITIONS: u32 = 6;
+/// The maximum time until the cluster accepts records.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval at which a slow startup reports what the nodes are doing.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) const NOT_STARTED: &str = "the cluster did not start";
+
+/// Checks that no node exits before the cluster is ready, except those that the user kills.
+pub(crate) struct StartupCheck {
+    plans: Vec<NodePlan>,
+    /// Nodes that the user has not killed.
+    nodes: BTreeSet<NodeId>,
+}
+
+fn in_use(address: &Endpoint) -> Failure {
+    let reason = format!(
+        "port {} is in use, possibly by another `quorate dev` cluster",
+        address.port
+    );
+    Failure::new(NOT_STARTED, reason)
+        .hint("stop the other process, or choose other ports with --base-port")
+}
+
+impl StartupCheck {
+    /// Checks that the ports are free. Call this before any node starts.
+    ///
+    /// # Errors
+    /// If a port is in use.
+    pub(crate) fn new(plans: &[NodePlan]) -> Result<Self, Failure> {
+        match plans.iter().find_map(NodePlan::address_in_use) {
+            Some(address) => Err(in_use(address)),
+            None => Ok(Self {
+                plans: plans.to_vec(),
+                nodes: plans.iter().map(|plan| plan.node).collect(),
+            }),
+        }
+    }
+
+    /// Stops watching a node that the user kills, so that its exit does not count as a failed start.
+    pub(crate) fn forget(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+    }
+
+    /// Fails if a node has exited by itself, with the reason if it is known.
+    pub(crate) fn check(&self, cluster: &mut LocalCluster) -> Outcome {
+        for plan in &self.plans {
+            let state = cluster.state(plan.node);
+            if !self.nodes.contains(&plan.node) || state.is_ok_and(|state| state != NodeState::Down)
+            {
+                continue;
+            }
+
+            if let Some(address) = plan.address_in_use() {
+                return Err(in_use(address));
+            }
+            let reason = match cluster.last_exit(plan.node) {
+                Ok(Some(status)) => format!("node {} exited unexpectedly ({status})", plan.node),
+                _ => format!("node {} exited unexpectedly", plan.node),
+            };
+            return Err(
+                Failure::new(NOT_STARTED, reason).hint("check the node's last log lines above")
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Creates the demo topic, and waits until every partition accepts records. The responding cluster must be the one
+/// whose data is in `directory`.
+pub(crate) async fn make_ready(
+    addresses: Vec<Endpoint>,
+    directory: PathBuf,
+    nodes: u32,
+    credentials: Credentials,
+) -> Result<Client, Failure> {
+    let what = "the cluster is not accepting records";
+    let client = Client::with_credentials(
+        addresses.clone(),
+        ClientOptions::default(),
+        credentials.clone(),
+    )
+    .map_err(|error| Failure::new(what, error))?;
+
+    let attempts = async {
+        let mut ticker = interval(RETRY_INTERVAL);
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while !is_own_cluster(&client, &directory, nodes).await {
+            ticker.tick().await;
+        }
+        loop {
+            ticker.tick().await;
+            let result = client
+                .create_topic(TOPIC, PARTITIONS, nodes.min(3), Default::default())
+                .await;
+            match result {
+                Ok(_) => return Ok(()),
+                Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => return Ok(()),
+                Err(error) if Instant::now() >= deadline => return Err(error),
+                Err(_) => {}
+            }
+        }
+    };
+
+    let result = tokio::select! {
+        result = timeout(READY_TIMEOUT, attempts) => result,
+        never = report_progress(addresses, credentials) => match never {},
+    };
+    result
+        .map_err(|_| {
+            Failure::new(
+                what,
+                format!("it was not ready within {} s", READY_TIMEOUT.as_secs()),
+            )
+        })?
+        .map_err(|error| Failure::new(what, error))?;
+    probe(&client)
+        .await
+        .map_err(|error| Failure::new(what, error))?;
+    Ok(client)
+}
+
+/// Prints why each node is not ready, such as its progress in log recovery, whenever the reason changes.
+async fn report_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infallible {
+    let mut ticker = interval(PROGRESS_INTERVAL);
+    ticker.tick().await;
+    let mut last_reasons = BTreeMap::new();
+    loop {
+        ticker.tick().await;
+        let requests = nodes
+            .iter()
+            .map(|node| ask_why_not_ready(node.clone(), credentials.clone()));
+        for (node, reason) in join_all(requests).await.into_iter().flatten() {
+            if last_reasons.get(&node) != Some(&reason) {
+                output::notice(format!("still waiting for node {node}: {reason}"));
+                last_reasons.insert(node, reason);
+            }
+        }
+    }
+}
+
+/// Returns whether the responding cluster is the one whose data is in `directory`.
+async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
+    let Ok(cluster) = client.describe_cluster().await else {
+        return false;
+    };
+    (1..=nodes)
+        .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id))
+}
+
+/// Asks each partition's leader for its high watermark. A response shows that the leader is ready to serve its epoch.
+async fn probe(client: &Client) -> Result<(), ClientError> {
+    use quorate_proto::v1::list_offsets_request::{Latest, Position};
+    for partition in (0..PARTITIONS).map(PartitionId::new) {
+        client
+            .list_offset(TOPIC, partition, Position::Latest(Latest {}))
+            .await?;
+    }
+    Ok(())
+}
