@@ -3,7 +3,7 @@
 //!
 //! The shipped [`Claims`] decides on each check-in. A duplicate that is admitted registers and then ends, which
 //! displaces the node's process (M14). It never hosts replicas, because a simulated node has one disk. Its effects
-//! on Raft are tested in `src/quorum/fault_tests`.
+//! on Raft are tested in `src/quorum/src/fault_tests`.
 
 use quorate_liveness::{Admission, Candidate, Claims, Location, Sighting};
 use quorate_metadata::{Broker, Command, Outcome, RegisterBroker};

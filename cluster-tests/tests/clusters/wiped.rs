@@ -2,7 +2,7 @@
 //! new member with its old number, copies its replicas and returns to the ISRs by itself. While another
 //! voter is down there is no quorum; the nodes say so, and recover when that voter is back.
 //!
-//! `src/quorum/fault_tests/mutants.rs` shows why the node must not vote under its old identity.
+//! `src/quorum/src/fault_tests/mutants.rs` shows why the node must not vote under its old identity.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,0 +1,191 @@
+//! Second processes with the id of a voter (M32).
+
+use std::sync::Arc;
+
+use quorate_metadata::BrokerState;
+use quorate_types::{BrokerEpoch, NodeId};
+
+use super::TEST_TIMEOUT;
+use super::clients::allocate;
+use super::power::End;
+use super::record::Record;
+use super::script::{Script, eventually};
+use super::voter::{Disk, Voter};
+use crate::membership::conflicts::ConflictKind;
+
+/// Three voters that are registered and active.
+async fn begin() -> Script {
+    let script = Script::begin(Arc::new(Record::default())).await;
+    for at in 0..3 {
+        script.wait_until_active(at).await;
+    }
+    script
+}
+
+fn broker_epochs(script: &Script) -> Vec<(NodeId, BrokerEpoch, BrokerState)> {
+    let image = script.handle(0).image();
+    let brokers = image.brokers().values();
+    brokers.map(|it| (it.node, it.epoch, it.state)).collect()
+}
+
+/// Waits until a process says that it waits for another one.
+async fn wait_until_postponed(process: &Voter) {
+    let handle = process.handle().unwrap();
+    eventually("the duplicate to wait for the original", || {
+        let outage = handle.outage().unwrap_or_default();
+        outage.why.contains("another process may still be running")
+    })
+    .await;
+}
+
+async fn finish(script: Script) {
+    script.wait_until_settled().await;
+    for at in 0..3 {
+        allocate(&script.handle(at), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(*script.handle(at).failure().borrow(), None);
+    }
+    script.check_agreement().await;
+    assert_eq!(script.record.violations(), Vec::<String>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn duplicates_of_all_voters_are_refused_and_change_nothing() {
+    let mut script = begin().await;
+    for at in 0..3 {
+        script.back_up(at).await;
+        script.wait_until_active(at).await;
+    }
+    script.check_agreement().await;
+    let epochs = broker_epochs(&script);
+
+    for disk in [Disk::Empty, Disk::OlderCopy, Disk::RecentCopy] {
+        for has_same_address in [false, true] {
+            let mut duplicates: Vec<Voter> = script
+                .voters
+                .iter()
+                .map(|voter| voter.duplicate(disk))
+                .collect();
+            for (duplicate, original) in duplicates.iter_mut().zip(&script.voters) {
+                duplicate.advertise = has_same_address.then(|| original.endpoint());
+                duplicate.start(&script.controllers).await;
+            }
+            for duplicate in &mut duplicates {
+                let why = duplicate.wait_until_refused().await;
+                assert!(why.contains("duplicate node id"), "{disk:?}: {why}");
+            }
+        }
+    }
+
+    assert_eq!(broker_epochs(&script), epochs);
+    for (at, voter) in script.voters.iter().enumerate() {
+        let handle = script.handle(at);
+        assert!(handle.describe().observers.is_empty());
+        let conflicts = handle.conflicts();
+        let mut kinds = conflicts
+            .iter()
+            .map(|conflict| (conflict.kind, conflict.node));
+        assert!(kinds.any(|it| it == (ConflictKind::DuplicateNode, voter.node)));
+    }
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_voter_that_is_down_for_a_moment_keeps_its_vote() {
+    let mut script = begin().await;
+    script.end(2, End::KilledAfterSync).await;
+    let mut duplicate = script.voters[2].duplicate(Disk::Empty);
+    duplicate.session_timeout = TEST_TIMEOUT;
+    duplicate.start(&script.controllers).await;
+    wait_until_postponed(&duplicate).await;
+
+    script.start(2).await;
+    duplicate.wait_until_refused().await;
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_voter_stops_and_can_return_only_after_its_replacement_has_ended() {
+    let mut script = begin().await;
+    let leader = script.leader().await;
+    let replacement = script.voters[leader].duplicate(Disk::Empty);
+    let mut original = std::mem::replace(&mut script.voters[leader], replacement);
+    script.net.freeze(original.process_id);
+    script.start(leader).await;
+    script.wait_until_settled().await;
+
+    script.net.heal();
+    let why = original.wait_until_refused().await;
+    assert!(why.contains("another process has registered"), "{why}");
+    original.start(&script.controllers).await;
+    let why = original.wait_until_refused().await;
+    assert!(why.contains("duplicate node id"), "{why}");
+    script.wait_until_settled().await;
+
+    script.end(leader, End::KilledAfterSync).await;
+    original.session_timeout = script.voters[leader].session_timeout;
+    script.voters[leader] = original;
+    script.start(leader).await;
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_directory_that_returns_without_a_leader_keeps_its_id() {
+    let mut script = begin().await;
+    script.end(0, End::KilledAfterSync).await;
+    let replacement = script.voters[0].duplicate(Disk::Empty);
+    let original = std::mem::replace(&mut script.voters[0], replacement);
+    script.start(0).await;
+    script.wait_until_settled().await;
+    script.wait_until_active(0).await;
+
+    script.end_all(End::KilledAfterSync).await;
+    script.voters[0] = original;
+    script.start(0).await;
+    script.start(1).await;
+    let returned = script.handle(0);
+    eventually("the returned voter to be admitted", || {
+        returned.core.peers.admission.is_admitted()
+    })
+    .await;
+    drop(returned);
+    script.start(2).await;
+
+    finish(script).await;
+}
+
+/// A copy that lacks acknowledged entries, although its note of what it has seen is current, takes over.
+async fn recent_copy_takes_over(is_original_frozen: bool) {
+    let mut script = begin().await;
+    let follower = (script.leader().await + 1) % 3;
+    script.back_up(follower).await;
+    script.wait_until_active(follower).await;
+    script.check_agreement().await;
+
+    if is_original_frozen {
+        script.net.freeze(script.voters[follower].process_id);
+    } else {
+        script.end(follower, End::KilledAfterSync).await;
+    }
+    let copy = script.voters[follower].duplicate(Disk::RecentCopy);
+    let mut original = std::mem::replace(&mut script.voters[follower], copy);
+    script.start(follower).await;
+    script.voters[follower].take_new_id().await;
+    script.start(follower).await;
+    script.wait_until_settled().await;
+
+    if is_original_frozen {
+        script.net.heal();
+        original.wait_until_refused().await;
+    }
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recent_copy_of_a_dead_voter_gets_a_new_directory_id() {
+    recent_copy_takes_over(false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recent_copy_of_a_frozen_voter_gets_a_new_directory_id() {
+    recent_copy_takes_over(true).await;
+}

@@ -1,0 +1,384 @@
+//! Makes a node a member of the quorum, and finds members that have moved to new addresses.
+//!
+//! Every process first checks in (M32). The listed controllers then bootstrap the quorum (M4), and the leader adds
+//! all other nodes.
+//!
+//! Invariant: a quorum is created only after every listed controller has reported that it has no log and belongs to
+//! no cluster. Only the controller with the lowest id creates it, so there is only one initial entry.
+
+pub(crate) mod admission;
+pub(crate) mod check_in;
+pub(crate) mod conflicts;
+pub(crate) mod controller_lists;
+pub(crate) mod directory_age;
+pub(crate) mod older_copy;
+pub(crate) mod other_clusters;
+pub(crate) mod removal;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use openraft::errors::{InitializeError, RaftError};
+use quorate_liveness::takeover_delay;
+use quorate_proto::internal as proto;
+use quorate_types::{ClusterId, Endpoint, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::config::QuorumConfig;
+use crate::core::Core;
+use crate::ids::{Peer, RaftId};
+use crate::membership::check_in::{CheckInResult, check_in, check_in_again};
+use crate::network::peers::{Identity, Peers, to_proto, within};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between a member's attempts to confirm its membership.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The other listed controllers, each with the identity of the member that responded at its address, if any.
+type ControllerAnswers = Vec<(NodeId, Endpoint, Option<Identity>)>;
+
+pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> ControllerAnswers {
+    let others = config
+        .controllers
+        .iter()
+        .filter(|(node, _)| *node != config.node);
+    join_all(others.map(|(node, endpoint)| async {
+        let identity = peers.identify(&endpoint.to_string()).await;
+        (*node, endpoint.clone(), identity.ok())
+    }))
+    .await
+}
+
+/// If so many of the listed controllers belong to other clusters that the rest are not a majority, returns the
+/// cluster and a description of one of them. A single controller on the wrong volume must not keep the others from
+/// starting (M33).
+pub(crate) fn find_foreign_controller(
+    ours: ClusterId,
+    controllers: usize,
+    answers: &ControllerAnswers,
+) -> Option<(ClusterId, String)> {
+    let mut foreign: Vec<_> = answers
+        .iter()
+        .filter_map(|(node, endpoint, identity)| {
+            let theirs = identity.as_ref()?.cluster?;
+            (theirs != ours).then(|| (theirs, format!("controller {node} at {endpoint}")))
+        })
+        .collect();
+
+    let has_majority = controllers - foreign.len() > controllers / 2;
+    (!has_majority).then(|| foreign.remove(0))
+}
+
+/// Searches for unresponsive members at their other known addresses, until this member is stopped.
+pub(crate) async fn find_members(core: Arc<Core>) {
+    let search = async {
+        loop {
+            core.peers.call_failed.notified().await;
+            if core.peers.find_silent_members().await {
+                core.on_metrics(&core.metrics());
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    };
+    core.cancel.run_until_cancelled(search).await;
+}
+
+enum JoinProgress {
+    Member,
+    /// Not a member yet, for this reason.
+    Waiting(String),
+    /// Already a member, but it has not checked in, or the leader does not have its new address or `--controllers`
+    /// yet.
+    Updating,
+}
+
+/// Makes this node a member and keeps it one, until the member is stopped.
+pub(crate) async fn join_quorum(core: Arc<Core>) {
+    let membership = async {
+        become_member(&core).await;
+        confirm_membership(&core).await;
+    };
+
+    let mut failure = core.failure.subscribe();
+    tokio::select! {
+        () = core.cancel.cancelled() => {}
+        _ = failure.wait_for(Option::is_some) => {}
+        () = membership => {}
+    }
+}
+
+/// Runs until this node is a member and the leader knows its address.
+async fn become_member(core: &Core) {
+    let mut last_reason = String::new();
+    let mut postponed_since = None;
+    loop {
+        let progress = match try_check_in(core, &mut postponed_since).await {
+            Some(progress) => progress,
+            None => try_join(core).await,
+        };
+
+        match progress {
+            JoinProgress::Member => {
+                // Keep the explanation of an older copy until the node restarts.
+                if !last_reason.is_empty() && core.peers.age.refuse_older().is_ok() {
+                    core.outage.lock().take();
+                }
+                return;
+            }
+            JoinProgress::Waiting(why) if why != last_reason => {
+                tracing::info!(me = %core.me(), %why, "not yet in the metadata quorum");
+                let outage = format!("this node is not a member of the metadata quorum yet: {why}");
+                *core.outage.lock() = Some(outage.into());
+                last_reason = why;
+            }
+            JoinProgress::Waiting(_) | JoinProgress::Updating => {}
+        }
+
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Repeats the join request whenever this process may have been replaced. The leader then stops it if another process
+/// has taken over, and otherwise adds it again.
+async fn confirm_membership(core: &Core) {
+    loop {
+        core.peers.admission.recheck_needed.notified().await;
+        check_in_again(core).await;
+        // An older copy is already joining under a new id.
+        if core.peers.age.refuse_older().is_ok() {
+            join(core, core.me()).await;
+        }
+        sleep(CONFIRM_INTERVAL).await;
+    }
+}
+
+/// Checks in if necessary. Returns `None` once this process is admitted.
+async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Option<JoinProgress> {
+    let admission = &core.peers.admission;
+    if admission.is_admitted() {
+        return None;
+    }
+
+    let now = Instant::now();
+    let delay = takeover_delay(core.config.session_timeout);
+    let has_waited = postponed_since.is_some_and(|since| now >= since + delay);
+    let was_member = core.peers.is_member(core.me());
+    match check_in(core, has_waited).await {
+        CheckInResult::Admitted {
+            older_copy,
+            must_join,
+        } => {
+            if let Some(why) = older_copy {
+                core.peers.age.mark_older(why);
+            } else if must_join && was_member && !join(core, core.me()).await {
+                // Another directory replaced this one in the meantime, so the voters would reject its Raft RPCs.
+                return Some(JoinProgress::Updating);
+            }
+            admission.take_contacts();
+            admission.set_admitted(true);
+            None
+        }
+        CheckInResult::Refused(why) => {
+            core.stop_as_duplicate(why);
+            Some(JoinProgress::Updating)
+        }
+        CheckInResult::Postponed(why) => {
+            postponed_since.get_or_insert(now);
+            Some(JoinProgress::Waiting(why))
+        }
+        // For a node that is already a member, the `outage` module reports which voters are missing.
+        CheckInResult::Unanswered if was_member => Some(JoinProgress::Updating),
+        CheckInResult::Unanswered => {
+            let answers = ask_controllers(&core.config, &core.peers).await;
+            Some(
+                refuse_foreign_controller(core, &answers)
+                    .unwrap_or_else(|| wait_for_leader(core, &answers)),
+            )
+        }
+    }
+}
+
+/// Stops a node that is not a member if too many of the listed controllers belong to another cluster.
+fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option<JoinProgress> {
+    let ours = core.peers.cluster()?;
+    let (theirs, who) = find_foreign_controller(ours, core.config.controllers.len(), answers)?;
+    let why = format!("this node belongs to cluster {ours}, but {who} belongs to {theirs}");
+    core.fail(why.clone());
+    Some(JoinProgress::Waiting(why))
+}
+
+async fn try_join(core: &Core) -> JoinProgress {
+    // An older copy joins under a new id instead. Joining under its old id would remove the new one.
+    if core.peers.age.refuse_older().is_err() {
+        return JoinProgress::Member;
+    }
+
+    let me = core.me();
+    let Ok(initialized) = core.raft.is_initialized().await else {
+        return JoinProgress::Waiting("Raft has stopped".to_owned());
+    };
+
+    // Use only the committed membership. The next leader may lack an uncommitted one, and would then not know this
+    // node.
+    let membership = core.metrics().committed_membership_config;
+    if let Some(registered) = membership.get_node(&me) {
+        let is_up_to_date = *registered == core.config.peer();
+        return if is_up_to_date || join(core, me).await {
+            JoinProgress::Member
+        } else {
+            JoinProgress::Updating
+        };
+    }
+
+    let answers = ask_controllers(&core.config, &core.peers).await;
+    if let Some(progress) = refuse_foreign_controller(core, &answers) {
+        return progress;
+    }
+
+    let cluster_exists = initialized
+        || core.peers.cluster().is_some()
+        || answers.iter().any(|(_, _, identity)| {
+            identity
+                .as_ref()
+                .is_some_and(|identity| identity.cluster.is_some())
+        });
+    if core.config.is_controller() && !cluster_exists {
+        return JoinProgress::Waiting(try_create_quorum(core, &answers).await);
+    }
+
+    if join(core, me).await {
+        return JoinProgress::Member;
+    }
+    wait_for_leader(core, &answers)
+}
+
+fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
+    let silent = answers
+        .iter()
+        .filter(|(_, _, identity)| identity.is_none())
+        .map(|(node, endpoint, _)| format!("; controller {node} at {endpoint} is not responding"));
+    let why = silent.collect::<String>();
+    JoinProgress::Waiting(format!(
+        "waiting for the metadata leader to add this node{why}{}",
+        tls_hint(core, &why)
+    ))
+}
+
+/// The hint to append if some controllers are `silent`. A node with an empty disk does not fall back to plaintext
+/// (SEC-10), and it cannot distinguish a secured controller that rejects it from one that is down.
+fn tls_hint(core: &Core, silent: &str) -> &'static str {
+    if silent.is_empty() {
+        ""
+    } else if core.config.tls.has_certificate() {
+        " (this node has a certificate, so the controllers also need certificates from the same CA)"
+    } else {
+        " (if the cluster is secured, this node needs a certificate from `quorate cert create` in its tls-dir)"
+    }
+}
+
+/// Creates the quorum if this node is responsible for that and all controllers are ready. Returns a description of
+/// what the node is now waiting for.
+async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
+    let members = match first_members(core, answers) {
+        Ok(members) => members,
+        Err(why) => return why,
+    };
+    let mut controllers = core.config.controllers.iter();
+    if controllers.any(|(node, _)| *node < core.config.node) {
+        return "waiting for the controller with the lowest id to create the quorum".to_owned();
+    }
+
+    tracing::info!(?members, "creating a new metadata quorum");
+    match core.raft.initialize(members).await {
+        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
+        Err(error) => tracing::warn!(%error, "the metadata quorum could not be created"),
+    }
+    "the new quorum is electing its leader".to_owned()
+}
+
+/// The members of a new quorum, or the reason why it cannot be created yet.
+fn first_members(
+    core: &Core,
+    answers: &ControllerAnswers,
+) -> Result<BTreeMap<RaftId, Peer>, String> {
+    let mut members = BTreeMap::new();
+    for (node, endpoint, answer) in answers {
+        let Some(identity) = answer else {
+            let why = format!("controller {node} at {endpoint} is not responding");
+            return Err(format!("{why}{}", tls_hint(core, &why)));
+        };
+        if identity.id.node != *node {
+            let other = identity.id.node;
+            return Err(format!(
+                "node {other} responded at {endpoint} instead of controller {node}"
+            ));
+        }
+        if !identity.pristine {
+            return Err(format!(
+                "controller {node} at {endpoint} already has a log or a vote"
+            ));
+        }
+        members.insert(identity.id, core.config.peer_at(endpoint));
+    }
+
+    members.insert(core.me(), core.config.peer());
+    Ok(members)
+}
+
+/// Asks the leader to add this node under `id`, or to update its address and `--controllers`. Returns whether the
+/// leader did so. Stops this process if another one is running as its node.
+///
+/// Any member can redirect to the leader, so this tries the last known leader, the listed controllers and the voters.
+pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
+    let own_peer = core.config.peer();
+    let leader = core.leader.borrow().clone();
+    let controllers = core.config.controllers.iter();
+    let membership = core.metrics().membership_config;
+    let voters = membership
+        .voter_ids()
+        .filter(|id| *id != core.me())
+        .map(|voter| core.peers.address_of(voter, ""));
+    let mut addresses: VecDeque<String> = leader.map(|leader| leader.address).into_iter().collect();
+    addresses.extend(controllers.map(|(_, endpoint)| endpoint.to_string()));
+    addresses.extend(voters);
+
+    let mut visited = BTreeSet::new();
+    while let Some(address) = addresses.pop_front() {
+        if !visited.insert(address.clone()) {
+            continue;
+        }
+
+        let request = proto::JoinRequest {
+            sender: Some(to_proto(id)),
+            address: own_peer.address.clone(),
+            cluster_id: core.peers.cluster_bytes(),
+            sender_process: Some(core.peers.process()),
+            controllers: own_peer
+                .controllers
+                .iter()
+                .map(|(node, address)| (node.get(), address.clone()))
+                .collect(),
+        };
+        let Ok(mut client) = core.peers.client(&address) else {
+            continue;
+        };
+        match within(JOIN_TIMEOUT, client.join(request)).await {
+            Ok(reply) => {
+                let reply = reply.into_inner();
+                if let Some(why) = reply.refusal {
+                    core.stop_as_duplicate(why);
+                    return false;
+                }
+                match reply.leader_address {
+                    None => return true,
+                    Some(leader) => addresses.push_front(leader),
+                }
+            }
+            Err(status) => tracing::debug!(%address, %status, "the join request failed"),
+        }
+    }
+    false
+}

@@ -1,0 +1,352 @@
+//! Connections to the other members of the quorum. Each address has one channel that carries only Raft and control
+//! RPCs, so that a heartbeat never waits behind data. HTTP/2 keepalive detects a dead connection long before TCP
+//! would.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quorate_metadata::MetadataImage;
+use quorate_net::{Conn, Connector, Reached};
+use quorate_proto::internal as proto;
+use quorate_proto::internal::raft_client::RaftClient;
+use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId};
+use tokio::sync::Notify;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::config::QuorumConfig;
+use crate::ids::{Membership, RaftId};
+use crate::membership::admission::AdmissionState;
+use crate::membership::conflicts::Conflicts;
+use crate::membership::directory_age::DirectoryAge;
+use crate::network::addresses::Addresses;
+use crate::view::View;
+
+/// Allows for two round trips between distant nodes.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Two refused connections this far apart mean that the process is gone. The interval must be short, because a
+/// stopped container loses its address about 50 ms after its process exits, and connections then time out instead.
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_PROBES: u32 = 10;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of a message between members. An append is usually at most about 1 MiB, but up to 13 MiB if it
+/// ends with the largest possible entry.
+pub(crate) const MESSAGE_BYTES: usize = 16 << 20;
+
+/// Bounds the set of unresponsive members. Far more than any quorum has, including its observers.
+const MAX_SILENT: usize = 1_024;
+
+pub(crate) type Client = RaftClient<Channel>;
+
+/// The addresses and connections of the other members, and this node's own identity. Cheap to
+/// clone.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    me: RaftId,
+    config: Arc<QuorumConfig>,
+    view: Arc<View>,
+    pub(crate) age: Arc<DirectoryAge>,
+    pub(crate) admission: Arc<AdmissionState>,
+    pub(crate) conflicts: Arc<Conflicts>,
+    addresses: Arc<Mutex<Addresses>>,
+    connector: Arc<Connector>,
+    /// The members whose last call failed. A failure is logged only when a member enters this set.
+    silent: Arc<Mutex<BTreeSet<RaftId>>>,
+    /// Notified when a call has failed, because the member may have moved.
+    pub(crate) call_failed: Arc<Notify>,
+}
+
+/// The identity and state that a member reports in response to `Identify`.
+#[derive(Debug, Clone)]
+pub(crate) struct Identity {
+    pub(crate) id: RaftId,
+    pub(crate) cluster: Option<ClusterId>,
+    /// The member has neither a log nor a vote.
+    pub(crate) pristine: bool,
+    /// The member does not vote, because its data directory is an older copy of itself.
+    pub(crate) older_copy: bool,
+    pub(crate) incarnation: Incarnation,
+    /// The process has passed its check-in (M32).
+    pub(crate) admitted: bool,
+}
+
+impl Peers {
+    pub(crate) fn new(config: QuorumConfig, view: Arc<View>) -> Self {
+        Self {
+            me: config.raft_id(),
+            age: Arc::new(DirectoryAge::new(config.seen)),
+            connector: Arc::new(Connector::between_nodes(&config.tls)),
+            config: Arc::new(config),
+            view,
+            admission: Arc::default(),
+            conflicts: Arc::default(),
+            addresses: Arc::default(),
+            silent: Arc::default(),
+            call_failed: Arc::default(),
+        }
+    }
+
+    pub(crate) fn me(&self) -> RaftId {
+        self.me
+    }
+
+    pub(crate) fn image(&self) -> Arc<MetadataImage> {
+        self.view.image()
+    }
+
+    /// The cluster that this node belongs to. `None` until a new cluster has its id.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.view.image().cluster_id().or(self.config.cluster_id)
+    }
+
+    pub(crate) fn cluster_bytes(&self) -> Option<Bytes> {
+        self.cluster()
+            .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+    }
+
+    /// The identity of this process that is sent with its RPCs.
+    pub(crate) fn process(&self) -> proto::Process {
+        let incarnation = self.config.incarnation;
+        let epoch = &self.admission.epoch;
+        if epoch.get().is_none()
+            && let Some(broker) = self.image().broker(self.me.node)
+            && broker.incarnation == incarnation
+        {
+            epoch.get_or_init(|| broker.epoch);
+        }
+
+        proto::Process {
+            incarnation_start: incarnation.start,
+            incarnation_random: incarnation.random,
+            broker_epoch: epoch.get().map(|epoch| epoch.get()),
+        }
+    }
+
+    /// Fails if this process must not send or receive Raft calls: it is not admitted (M32), or its directory is an
+    /// older copy (M2).
+    pub(crate) async fn check_can_participate(&self) -> Result<(), Status> {
+        self.admission.wait_until_admitted().await?;
+        self.age.refuse_older()
+    }
+
+    /// Whether `id` is in the latest membership that this node knows.
+    pub(crate) fn is_member(&self, id: RaftId) -> bool {
+        self.addresses.lock().is_member(id)
+    }
+
+    /// Where other nodes reach this one.
+    pub(crate) fn own_address(&self) -> String {
+        self.config.advertise.to_string()
+    }
+
+    /// The address to dial. Falls back to `registered`, the address in the membership, for a member that
+    /// [`Self::update_membership`] has not seen yet.
+    pub(crate) fn address_of(&self, member: RaftId, registered: &str) -> String {
+        let addresses = self.addresses.lock();
+        addresses.of(member).unwrap_or(registered).to_owned()
+    }
+
+    /// Records that a member has called from this address or responded there. Returns whether the address to dial has
+    /// changed.
+    pub(crate) fn note_address(&self, member: RaftId, address: &str) -> bool {
+        let has_moved = self.addresses.lock().note_address(member, address);
+        if has_moved {
+            tracing::info!(%member, address, "a quorum member has moved to another address");
+        }
+        has_moved
+    }
+
+    /// Looks for silent members at their other known addresses. Returns whether it found one.
+    pub(crate) async fn find_silent_members(&self) -> bool {
+        let silent: Vec<RaftId> = self.silent.lock().iter().copied().collect();
+        let alternatives = |member: RaftId| {
+            let configured = self
+                .config
+                .controllers
+                .iter()
+                .find(|(node, _)| *node == member.node)
+                .map(|(_, endpoint)| endpoint.to_string());
+            let addresses = self
+                .addresses
+                .lock()
+                .alternatives(member, configured.as_deref());
+            addresses.into_iter().map(move |address| (member, address))
+        };
+
+        let probes =
+            silent
+                .into_iter()
+                .flat_map(alternatives)
+                .map(|(member, address)| async move {
+                    self.identify(&address)
+                        .await
+                        .is_ok_and(|identity| identity.id == member)
+                        && self.note_address(member, &address)
+                });
+        join_all(probes).await.contains(&true)
+    }
+
+    /// A client for the member at `address`. Connects on the first call.
+    pub(crate) fn client(&self, address: &str) -> Result<Client, Status> {
+        let invalid = |why: &dyn Display| Status::invalid_argument(format!("{address}: {why}"));
+        let endpoint: Endpoint = address.parse().map_err(|why| invalid(&why))?;
+        let channel = self
+            .connector
+            .channel(&endpoint)
+            .map_err(|why| invalid(&why))?;
+        Ok(RaftClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES)
+            .max_encoding_message_size(MESSAGE_BYTES))
+    }
+
+    /// Records the result of a Raft RPC. Logs one line when a member stops responding and one when it recovers,
+    /// whereas openraft would log every failed call, ten per second.
+    pub(crate) fn on_call_ended(&self, member: RaftId, address: &str, error: Option<&Status>) {
+        let mut silent = self.silent.lock();
+        match error {
+            Some(status) => {
+                self.call_failed.notify_one();
+                if silent.len() < MAX_SILENT && silent.insert(member) {
+                    let why = status.message();
+                    tracing::warn!(%member, address, why, "a quorum member is not responding");
+                }
+            }
+            None => {
+                if silent.remove(&member) {
+                    tracing::info!(%member, address, "the quorum member is responding again");
+                }
+            }
+        }
+    }
+
+    /// Updates the members' addresses, and forgets former members.
+    pub(crate) fn update_membership(&self, membership: &Membership) {
+        self.addresses.lock().update_membership(membership);
+        let is_member = |id: &RaftId| membership.get_node(id).is_some();
+        self.silent.lock().retain(is_member);
+    }
+
+    /// Asks the member at `address` for its id and state.
+    pub(crate) async fn identify(&self, address: &str) -> Result<Identity, Status> {
+        self.identify_with(address, self.identify_request()).await
+    }
+
+    /// An `Identify` request that carries only this node's id and cluster.
+    pub(crate) fn identify_request(&self) -> proto::IdentifyRequest {
+        proto::IdentifyRequest {
+            node_id: self.me.node.get(),
+            cluster_id: self.cluster_bytes(),
+            ..proto::IdentifyRequest::default()
+        }
+    }
+
+    /// Like [`Self::identify`], with a custom request that can include the reason for asking.
+    pub(crate) async fn identify_with(
+        &self,
+        address: &str,
+        request: proto::IdentifyRequest,
+    ) -> Result<Identity, Status> {
+        let mut client = self.client(address)?;
+        let call = client.identify(request);
+        let reply = within(IDENTIFY_TIMEOUT, call).await?.into_inner();
+
+        Ok(Identity {
+            id: raft_id(reply.id)?,
+            cluster: cluster_id(reply.cluster_id.as_deref())?,
+            pristine: reply.pristine,
+            older_copy: reply.older_copy,
+            incarnation: Incarnation {
+                start: reply.incarnation_start,
+                random: reply.incarnation_random,
+            },
+            admitted: reply.admitted,
+        })
+    }
+}
+
+/// Fails with `deadline_exceeded` if the call takes longer than `limit`.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    match tokio::time::timeout(limit, call).await {
+        Ok(result) => result,
+        Err(_) => Err(Status::deadline_exceeded(format!(
+            "no response within {limit:?}"
+        ))),
+    }
+}
+
+/// Whether the process at `address` is gone, which two consecutive refused connections prove. A timeout proves
+/// nothing. An exiting process may break its connections before it closes its listener, so this probes up to
+/// [`MAX_PROBES`] times.
+pub(crate) async fn process_is_gone(address: &str) -> bool {
+    let Ok(endpoint) = address.parse() else {
+        return false;
+    };
+
+    let mut refusals = 0;
+    for _ in 0..MAX_PROBES {
+        match Conn::probe(&endpoint, PROBE_TIMEOUT).await {
+            Reached::Refused if refusals == 1 => return true,
+            Reached::Refused => refusals += 1,
+            Reached::Accepted => refusals = 0,
+            Reached::Silent => return false,
+        }
+        tokio::time::sleep(PROBE_INTERVAL).await;
+    }
+    false
+}
+
+pub(crate) fn to_proto(id: RaftId) -> proto::RaftId {
+    proto::RaftId {
+        node_id: id.node.get(),
+        directory_id: Bytes::copy_from_slice(id.directory.as_bytes()),
+    }
+}
+
+pub(crate) fn raft_id(id: Option<proto::RaftId>) -> Result<RaftId, Status> {
+    let id = id.ok_or_else(|| Status::invalid_argument("a member's id is missing"))?;
+    Ok(RaftId {
+        node: NodeId::new(id.node_id),
+        directory: DirectoryId::from_slice(&id.directory_id)
+            .ok_or_else(|| Status::invalid_argument("a directory id must have 16 bytes"))?,
+    })
+}
+
+pub(crate) fn cluster_id(bytes: Option<&[u8]>) -> Result<Option<ClusterId>, Status> {
+    let parse = |bytes| {
+        ClusterId::from_slice(bytes)
+            .ok_or_else(|| Status::invalid_argument("a cluster id must have 16 bytes"))
+    };
+    bytes.map(parse).transpose()
+}
+
+/// Whether a call that failed with this status certainly had no effect: the member rejected it, or
+/// the connection was refused.
+pub(crate) fn had_no_effect(status: &Status) -> bool {
+    if matches!(
+        status.code(),
+        Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::Unimplemented
+            | Code::AlreadyExists
+    ) {
+        return true;
+    }
+
+    let mut cause = std::error::Error::source(status);
+    while let Some(error) = cause {
+        if let Some(io_error) = error.downcast_ref::<io::Error>() {
+            return io_error.kind() == io::ErrorKind::ConnectionRefused;
+        }
+        cause = error.source();
+    }
+    false
+}

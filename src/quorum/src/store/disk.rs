@@ -1,0 +1,537 @@
+//! Stores the Raft log and the vote durably in sled (M13).
+//!
+//! On Linux, sled's `flush` only starts the write-back. This module therefore syncs a second handle to sled's file
+//! after opening it and after every flush that must be durable. sled also moves large pages to separate files, which
+//! it never syncs, so entries are split into chunks that keep pages below that size.
+//!
+//! When sled opens a file, it silently treats the first corrupt byte as the end of its log. The vote and the last
+//! entry that other members rely on are therefore also recorded in a second file ([`PromiseFile`]), and opening fails
+//! if sled has less.
+
+use std::cmp::Ordering;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use crate::codec::{self, decode_entry};
+use crate::ids::{Entry, RaftLogId, Vote};
+use crate::store::promise_file::{PROMISE_FILE, Promise, PromiseFile};
+use crate::store::sled_guard::{SledFailure, run_guarded};
+use crate::store::sled_tail::{CONF, SEGMENT, is_unfinished, small_file_damage};
+
+/// The maximum size of a stored value. sled splits a page that has more than 16 values, and moves a page larger than
+/// `SEGMENT / 4` to a separate file.
+pub(crate) const CHUNK_BYTES: usize = 16 << 10;
+const CACHE_BYTES: u64 = 4 << 20;
+/// How long opening waits for sled's threads to release the file lock.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The number of keys that [`Disk::remove_purged`] removes at a time. sled reads and rewrites their pages, which
+/// delays the next sync.
+pub(crate) const PURGE_BATCH: usize = 16;
+
+const VOTE: &[u8] = b"vote";
+const COMMITTED: &[u8] = b"committed";
+const PURGED: &[u8] = b"purged";
+
+pub(crate) struct Disk {
+    db: sled::Db,
+    log: sled::Tree,
+    marks: sled::Tree,
+    file: File,
+    /// `None` in a read-only copy.
+    promised: Option<Mutex<PromiseFile>>,
+    /// Lets tests simulate crashes.
+    #[cfg(test)]
+    pub(crate) power: Option<Arc<crate::fault_tests::power::Power>>,
+}
+
+/// The vote and the log ids that the store holds.
+#[derive(Debug, Default)]
+pub(crate) struct LogMarks {
+    pub(crate) vote: Option<Vote>,
+    pub(crate) committed: Option<RaftLogId>,
+    pub(crate) purged: Option<RaftLogId>,
+    pub(crate) last: Option<RaftLogId>,
+}
+
+fn sled_error(source: sled::Error) -> io::Error {
+    match source {
+        sled::Error::Io(error) => error,
+        error => io::Error::other(error),
+    }
+}
+
+fn damaged(what: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, what)
+}
+
+const ADVICE: &str = "restore the directory or, if the other controllers have a quorum, empty the whole data \
+     directory so that the node joins as a new member";
+
+/// If the error indicates corruption, adds the file's path and advice. Other errors may be temporary, and are
+/// returned unchanged.
+fn with_advice(path: &Path, error: io::Error) -> io::Error {
+    use io::ErrorKind::{InvalidData, Other, UnexpectedEof};
+    if !matches!(error.kind(), InvalidData | Other | UnexpectedEof)
+        || error.raw_os_error().is_some()
+    {
+        return error;
+    }
+    damaged(format!("{}: {error}; {ADVICE}", path.display()))
+}
+
+/// Converts a [`SledFailure`]. It suggests emptying the directory only for corruption, not for a slow disk.
+fn sled_failure(path: &Path, why: &SledFailure) -> io::Error {
+    match why {
+        SledFailure::TimedOut => io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!(
+                "{}: {why}. Start the node again when the disk is less busy. If this happens every time, the \
+                 file is damaged",
+                path.display()
+            ),
+        ),
+        SledFailure::Failed(_) => with_advice(path, damaged(why.to_string())),
+    }
+}
+
+/// Removes page tables that sled was still writing when the process exited. sled renames a page table when it is
+/// complete, but would still load an incomplete one as the newest.
+pub(crate) fn remove_unfinished(path: &Path) -> io::Result<()> {
+    for result in std::fs::read_dir(path)? {
+        let entry = result?;
+        if is_unfinished(&entry.file_name().to_string_lossy()) {
+            std::fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Verifies sled's small files before sled opens them, because its own errors about a corrupt `conf` or `snap.*` do
+/// not name the file.
+fn check_small_files(path: &Path) -> io::Result<()> {
+    for result in std::fs::read_dir(path)? {
+        let entry = result?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if (name == CONF || name.starts_with("snap."))
+            && let Some(why) = small_file_damage(&name, &std::fs::read(entry.path())?)
+        {
+            return Err(with_advice(
+                &entry.path(),
+                damaged(format!("it is damaged: {why}")),
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn key(index: u64, chunk: u16) -> [u8; 10] {
+    let mut key = [0; 10];
+    key[..8].copy_from_slice(&index.to_be_bytes());
+    key[8..].copy_from_slice(&chunk.to_be_bytes());
+    key
+}
+
+fn index_of(key: &[u8]) -> io::Result<u64> {
+    match key.first_chunk::<8>() {
+        Some(bytes) if key.len() == 10 => Ok(u64::from_be_bytes(*bytes)),
+        _ => Err(damaged(format!(
+            "the Raft log has a key of {} bytes",
+            key.len()
+        ))),
+    }
+}
+
+/// Opens sled, retrying while the file is locked. sled's threads may hold the lock briefly after the last handle is
+/// dropped. No other process can hold it, because the data directory has its own lock.
+fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        match config.open() {
+            Err(sled::Error::Io(error))
+                if error.to_string().contains("could not acquire lock")
+                    && Instant::now() < deadline =>
+            {
+                std::thread::sleep(RELEASE_POLL_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+impl Disk {
+    /// Opens or creates the store and syncs what it has read. Fails if the log has a gap, or lacks
+    /// a vote or an entry that other members rely on.
+    pub(crate) fn open(path: &Path) -> io::Result<(Arc<Self>, LogMarks)> {
+        std::fs::create_dir_all(path)?;
+        remove_unfinished(path)?;
+        check_small_files(path)?;
+
+        let file = path.join("db");
+        let path = path.to_owned();
+        match run_guarded(move || Self::open_unguarded(&path)) {
+            Ok(result) => result,
+            Err(why) => Err(sled_failure(&file, &why)),
+        }
+    }
+
+    fn open_unguarded(path: &Path) -> io::Result<(Arc<Self>, LogMarks)> {
+        let db = path.join("db");
+        let (mut disk, marks) = Self::open_sled(path).map_err(|error| with_advice(&db, error))?;
+
+        // sled writes `conf` once and never syncs it.
+        File::open(path.join(CONF))?.sync_all()?;
+        File::open(path)?.sync_all()?;
+        if let Some(parent) = path.parent().filter(|parent| parent.is_dir()) {
+            File::open(parent)?.sync_all()?;
+        }
+
+        let promise = path.join(PROMISE_FILE);
+        if let Some(promised) =
+            PromiseFile::read(&promise).map_err(|error| with_advice(&promise, error))?
+        {
+            disk.check_promise(&marks, &promised)
+                .map_err(|error| with_advice(&db, error))?;
+        } else if marks.vote.is_some() || marks.last.is_some() {
+            tracing::warn!(
+                file = %promise.display(),
+                "the file that records the last vote and entry is missing; assuming that the Raft log is complete"
+            );
+        }
+
+        let current = Promise {
+            vote: marks.vote,
+            last: marks.last,
+        };
+        disk.promised = Some(Mutex::new(PromiseFile::create(&promise, current)?));
+        File::open(path)?.sync_all()?;
+        Ok((Arc::new(disk), marks))
+    }
+
+    fn open_sled(path: &Path) -> io::Result<(Self, LogMarks)> {
+        let config = sled::Config::new()
+            .path(path)
+            .flush_every_ms(None)
+            .cache_capacity(CACHE_BYTES)
+            .segment_size(SEGMENT);
+        let db = open_when_free(&config).map_err(sled_error)?;
+
+        let disk = Self {
+            log: db.open_tree("log").map_err(sled_error)?,
+            marks: db.open_tree("marks").map_err(sled_error)?,
+            file: File::options()
+                .read(true)
+                .write(true)
+                .open(path.join("db"))?,
+            promised: None,
+            #[cfg(test)]
+            power: crate::fault_tests::power::find(path),
+            db,
+        };
+
+        disk.sync()?;
+        let marks = disk.recover()?;
+        Ok((disk, marks))
+    }
+
+    /// Checks that the store has the promised vote or a newer one, and the promised last entry
+    /// unless that was purged.
+    fn check_promise(&self, marks: &LogMarks, promised: &Promise) -> io::Result<()> {
+        let or_none = |what: Option<String>| what.unwrap_or_else(|| "none".to_owned());
+        // Votes for different members in the same term are not comparable, which is also an error.
+        let order = marks.vote.partial_cmp(&promised.vote);
+        if order.is_none_or(Ordering::is_lt) {
+            return Err(damaged(format!(
+                "this member has cast the vote {}, but the file holds {}, so it could vote twice in a term",
+                or_none(promised.vote.map(|vote| vote.to_string())),
+                or_none(marks.vote.map(|vote| vote.to_string())),
+            )));
+        }
+
+        let Some(last) = promised.last else {
+            return Ok(());
+        };
+        if marks
+            .purged
+            .is_some_and(|purged| purged.index >= last.index)
+        {
+            return Ok(());
+        }
+
+        let entries = self.read(last.index, last.index + 1, usize::MAX)?;
+        if entries.first().is_some_and(|entry| entry.log_id == last) {
+            return Ok(());
+        }
+        Err(damaged(format!(
+            "this member has acknowledged the Raft log up to {last}, but the file ends at {}",
+            or_none(marks.last.map(|last| last.to_string())),
+        )))
+    }
+
+    /// Performs the same check as [`Self::open`]. It also completes an interrupted purge, so call it only on a copy.
+    pub(crate) fn recover_and_check(&self, promised: &Promise) -> io::Result<()> {
+        let marks = self.recover()?;
+        self.check_promise(&marks, promised)
+    }
+
+    /// Opens a copy for reading, without checking or syncing it. Never call this on the original, because sled's
+    /// recovery writes to the file.
+    pub(crate) fn open_copy(path: &Path) -> io::Result<Self> {
+        let config = sled::Config::new()
+            .path(path)
+            .flush_every_ms(None)
+            .cache_capacity(CACHE_BYTES)
+            .segment_size(SEGMENT);
+        let db = open_when_free(&config).map_err(sled_error)?;
+
+        Ok(Self {
+            log: db.open_tree("log").map_err(sled_error)?,
+            marks: db.open_tree("marks").map_err(sled_error)?,
+            file: File::open(path.join("db"))?,
+            promised: None,
+            #[cfg(test)]
+            power: None,
+            db,
+        })
+    }
+
+    /// Reads the stored marks. `last` is not stored, and is left as `None`.
+    pub(crate) fn marks(&self) -> io::Result<LogMarks> {
+        Ok(LogMarks {
+            vote: self.mark(VOTE)?,
+            committed: self.mark(COMMITTED)?,
+            purged: self.mark(PURGED)?,
+            last: None,
+        })
+    }
+
+    /// Calls `visit` with each entry's index, size in bytes and decoded content, until it returns
+    /// false. Only one entry is in memory at a time.
+    pub(crate) fn for_each_entry(
+        &self,
+        mut visit: impl FnMut(u64, usize, io::Result<Entry>) -> bool,
+    ) -> io::Result<()> {
+        let mut current: Option<(u64, Vec<u8>)> = None;
+        let mut visit_bytes = |index, chunks: Vec<u8>| {
+            let size = chunks.len();
+            visit(index, size, decode_entry(Bytes::from(chunks)))
+        };
+
+        for pair in self.log.iter() {
+            let (key, value) = pair.map_err(sled_error)?;
+            let index = index_of(&key)?;
+            match &mut current {
+                Some((current_index, chunks)) if *current_index == index => {
+                    chunks.extend_from_slice(&value)
+                }
+                _ => {
+                    if let Some((current_index, chunks)) = current.replace((index, value.to_vec()))
+                        && !visit_bytes(current_index, chunks)
+                    {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+
+        if let Some((current_index, chunks)) = current {
+            visit_bytes(current_index, chunks);
+        }
+        Ok(())
+    }
+
+    fn mark<T: serde::de::DeserializeOwned>(&self, name: &[u8]) -> io::Result<Option<T>> {
+        self.marks
+            .get(name)
+            .map_err(sled_error)?
+            .map(|bytes| codec::from_json(&bytes))
+            .transpose()
+    }
+
+    /// Finishes an interrupted purge, checks that the log has no gap, and finds its last entry.
+    fn recover(&self) -> io::Result<LogMarks> {
+        let purged: Option<RaftLogId> = self.mark(PURGED)?;
+        if let Some(purged) = purged {
+            // The mark is written before any entry is removed, so entries below it may be left over.
+            while self.remove_purged(purged.index)? {}
+        }
+
+        let mut last_index = None;
+        let mut expected = purged.map(|purged| purged.index + 1);
+        for pair in self.log.iter().keys() {
+            let index = index_of(&pair.map_err(sled_error)?)?;
+            if last_index == Some(index) {
+                continue;
+            }
+            if expected.is_some_and(|next| next != index) {
+                return Err(damaged(format!(
+                    "the Raft log has a gap: entry {index} follows {last_index:?}, purged {purged:?}"
+                )));
+            }
+            last_index = Some(index);
+            expected = Some(index + 1);
+        }
+
+        let last = match last_index {
+            Some(index) => self
+                .read(index, index + 1, usize::MAX)?
+                .last()
+                .map(|entry| entry.log_id),
+            None => purged,
+        };
+        Ok(LogMarks {
+            vote: self.mark(VOTE)?,
+            committed: self.mark(COMMITTED)?,
+            purged,
+            last,
+        })
+    }
+
+    /// Reads entries in `from..end` until they total `max_bytes`. Returns at least one entry if the range has any.
+    pub(crate) fn read(&self, from: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut current: Option<(u64, Vec<u8>)> = None;
+
+        for pair in self.log.range(key(from, 0)..key(end, 0)) {
+            let (entry_key, value) = pair.map_err(sled_error)?;
+            let index = index_of(&entry_key)?;
+            match &mut current {
+                Some((current_index, chunks)) if *current_index == index => {
+                    chunks.extend_from_slice(&value)
+                }
+                _ => {
+                    if let Some((_, chunks)) = current.take() {
+                        entries.push(decode_entry(Bytes::from(chunks))?);
+                    }
+                    if bytes >= max_bytes {
+                        return Ok(entries);
+                    }
+                    current = Some((index, value.to_vec()));
+                }
+            }
+            bytes += value.len();
+        }
+
+        if let Some((_, chunks)) = current {
+            entries.push(decode_entry(Bytes::from(chunks))?);
+        }
+        Ok(entries)
+    }
+
+    /// Adds all entries atomically. They are durable after [`Self::sync`].
+    pub(crate) fn append(&self, entries: &[Entry]) -> io::Result<()> {
+        let mut batch = sled::Batch::default();
+        for entry in entries {
+            let bytes = codec::encode_entry(entry);
+            for (position, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
+                let number = u16::try_from(position)
+                    .map_err(|_| damaged(format!("an entry of {} bytes", bytes.len())))?;
+                batch.insert(&key(entry.log_id.index, number), chunk);
+            }
+        }
+
+        self.log.apply_batch(batch).map_err(sled_error)?;
+        if let (Some(promised), Some(last)) = (&self.promised, entries.last()) {
+            promised.lock().on_append(last.log_id);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_vote(&self, vote: &Vote) -> io::Result<()> {
+        self.set_mark(VOTE, codec::to_json(vote))?;
+        if let Some(promised) = &self.promised {
+            promised.lock().on_vote(*vote);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_committed(&self, committed: &Option<RaftLogId>) -> io::Result<()> {
+        match committed {
+            Some(log_id) => self.set_mark(COMMITTED, codec::to_json(log_id)),
+            None => self.marks.remove(COMMITTED).map(drop).map_err(sled_error),
+        }
+    }
+
+    fn set_mark(&self, name: &[u8], value: Vec<u8>) -> io::Result<()> {
+        self.marks.insert(name, value).map(drop).map_err(sled_error)
+    }
+
+    /// Removes all entries from index `from` on, atomically.
+    pub(crate) fn truncate(&self, from: u64) -> io::Result<()> {
+        if let Some(promised) = &self.promised {
+            let before = from
+                .checked_sub(1)
+                .map(|index| self.read(index, from, usize::MAX))
+                .transpose()?
+                .unwrap_or_default()
+                .last()
+                .map(|entry| entry.log_id);
+            promised.lock().on_truncate(from, before)?;
+        }
+
+        let mut batch = sled::Batch::default();
+        for pair in self.log.range(key(from, 0)..).keys() {
+            batch.remove(pair.map_err(sled_error)?);
+        }
+        self.log.apply_batch(batch).map_err(sled_error)
+    }
+
+    /// Marks all entries up to `purged` as removed. Once the mark is durable, [`Self::remove_purged`]
+    /// may remove them.
+    pub(crate) fn set_purged(&self, purged: &RaftLogId) -> io::Result<()> {
+        self.set_mark(PURGED, codec::to_json(purged))
+    }
+
+    /// Removes one batch of the entries up to `index`. Returns whether more may remain.
+    pub(crate) fn remove_purged(&self, index: u64) -> io::Result<bool> {
+        let mut batch = sled::Batch::default();
+        let mut count = 0;
+        for pair in self.log.range(..key(index + 1, 0)).keys().take(PURGE_BATCH) {
+            batch.remove(pair.map_err(sled_error)?);
+            count += 1;
+        }
+        self.log.apply_batch(batch).map_err(sled_error)?;
+        Ok(count == PURGE_BATCH)
+    }
+
+    /// Makes everything written before the call durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        #[cfg(test)]
+        if let Some(power) = &self.power {
+            power.before_sync()?;
+        }
+
+        self.db.flush().map_err(sled_error)?;
+        self.file.sync_data()?;
+        #[cfg(test)]
+        if let Some(power) = &self.power {
+            power.after_sync()?;
+        }
+
+        match &self.promised {
+            Some(promised) => promised.lock().on_synced(),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_damage_leads_to_the_advice_to_empty_the_directory() {
+        let late = sled_failure(Path::new("db"), &SledFailure::TimedOut);
+        assert_eq!(late.kind(), io::ErrorKind::TimedOut);
+        assert!(!late.to_string().contains("empty"), "{late}");
+        let broken = sled_failure(Path::new("db"), &SledFailure::Failed("gone".to_owned()));
+        assert!(broken.to_string().contains(ADVICE), "{broken}");
+    }
+}
