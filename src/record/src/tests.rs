@@ -210,7 +210,7 @@ proptest! {
 }
 
 /// What Kafka's broker says of these batches. `cluster-tests/clients/kafka/Verdicts.java` has written the file.
-const VERDICTS: &str = include_str!("golden/kafka-verdicts.txt");
+const VERDICTS: &str = include_str!("../golden/kafka-verdicts.txt");
 
 /// Batches that Kafka takes, although its consumers cannot read them or leave out records.
 const UNREADABLE: [&str; 5] = [
