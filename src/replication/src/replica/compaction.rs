@@ -8,8 +8,8 @@ use quorate_log::{Dir, LogError, PartitionLog};
 use quorate_types::{Bug, NodeId, Offset, is_injected};
 use tracing::warn;
 
-use crate::compaction::{CompactionInputs, plan_pass};
-use crate::confirmation::PendingCleanup;
+use crate::cleanup::compaction::{CompactionInputs, plan_pass};
+use crate::cleanup::confirmation::PendingCleanup;
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};

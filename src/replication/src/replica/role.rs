@@ -8,9 +8,9 @@ use tracing::{debug, warn};
 use crate::events::{Action, Context};
 use crate::follower::ReplicaFollower;
 use crate::leader::ReplicaLeader;
+use crate::leader::watched_transactions::WatchedTransactions;
 use crate::replica::{Replica, Role};
 use crate::view::PartitionView;
-use crate::watched_transactions::WatchedTransactions;
 
 impl<D: Dir> Replica<D> {
     /// Applies a newer view. The replica keeps its role as long as the leader epoch and its own broker epoch stay the

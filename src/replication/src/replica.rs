@@ -3,6 +3,19 @@
 //! A step has two halves. [`Replica::handle`] applies an event to the state, and [`Replica::settle`] does everything
 //! that follows from the new state. The logic of the two roles is in [`ReplicaLeader`] and [`ReplicaFollower`].
 
+mod compaction;
+mod deadlines;
+mod deletions;
+mod disk_backoff;
+mod disk_steps;
+mod flush;
+mod messages;
+mod repair;
+mod reports;
+mod role;
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +26,15 @@ use quorate_record::SILENT_ROUNDS;
 use quorate_types::{LeaderEpoch, NodeId, Offset, RaftIndex, SubscriptionId, TopicPartition};
 use tracing::debug;
 
-use crate::compaction::CompactionCheck;
+use crate::cleanup::compaction::CompactionCheck;
+use crate::cleanup::retention::RetentionCheck;
 use crate::copying::NodeCounters;
-use crate::disk_backoff::DiskBackoff;
 use crate::events::{Action, Context, Event, ProposalId, Status, StreamId, Timing};
 use crate::follower::ReplicaFollower;
 use crate::leader::ReplicaLeader;
 use crate::messages::Subscribe;
 use crate::repair::{IntactSegment, PendingRepair};
-use crate::retention::RetentionCheck;
+use crate::replica::disk_backoff::DiskBackoff;
 use crate::view::PartitionView;
 
 pub(crate) enum Role {

@@ -6,7 +6,7 @@ use quorate_config::TopicSettings;
 use quorate_log::SegmentSummary;
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 
-use crate::confirmation::PendingCleanup;
+use crate::cleanup::confirmation::PendingCleanup;
 use crate::events::{Context, Timing};
 
 /// The delay before the next check if the oldest records have expired but are not committed yet.

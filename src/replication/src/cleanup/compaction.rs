@@ -6,7 +6,7 @@ use quorate_config::TopicSettings;
 use quorate_log::{Compacted, SegmentSummary};
 use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
-use crate::confirmation::PendingCleanup;
+use crate::cleanup::confirmation::PendingCleanup;
 
 /// The offsets on which a [`CompactionPlan`] depends. If one of them changes, the log is checked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,6 +2,15 @@
 //!
 //! Other modules extend [`ReplicaLeader`] with appending, pushing, ISR changes and transactions.
 
+mod isr;
+pub(crate) mod kept_epochs;
+pub(crate) mod produce;
+mod push;
+#[cfg(test)]
+mod tests;
+mod transactions;
+pub(crate) mod watched_transactions;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -15,11 +24,11 @@ use quorate_types::{
 use crate::copying::SendPace;
 use crate::divergence::{History, find_divergence, lacks_replaced_records, source_clean_end};
 use crate::events::{Action, Context, Peer, ProposalId, ReadPermit, RequestId, StreamId, Timing};
+use crate::leader::watched_transactions::WatchedTransactions;
 use crate::messages::{
     Accepted, Ack, Diverged, LeaderMessage, OutOfRange, Subscribe, SubscriptionError,
 };
 use crate::view::PartitionView;
-use crate::watched_transactions::WatchedTransactions;
 
 /// The period in which a follower's removals for silence are counted.
 const SILENCE_PERIOD: Duration = Duration::from_secs(60);

@@ -8,8 +8,8 @@ use quorate_metadata::{AddPartitions, Command, DiskReport, DiskState, ReplicaCha
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 
-use crate::compaction_tests::{compacted, end, write};
-use crate::hosting_tests::logs;
+use crate::cleanup::tests::compaction::{compacted, end, write};
+use crate::hosting::tests::logs;
 use crate::test_cluster::{Cluster, ID, node};
 use crate::{Hosting, Timing};
 

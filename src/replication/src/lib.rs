@@ -15,70 +15,21 @@
 //! terms.
 
 mod beats;
-#[cfg(test)]
-mod beats_tests;
-mod compaction;
-#[cfg(test)]
-mod compaction_tests;
-mod confirmation;
+mod cleanup;
 mod copying;
-mod deadlines;
-mod disk_backoff;
-mod disk_steps;
-#[cfg(test)]
-mod disk_tests;
 mod divergence;
 mod events;
-#[cfg(test)]
-mod failover_tests;
-mod fetch;
 mod follower;
-mod follower_checks;
-mod follower_restart;
-#[cfg(test)]
-mod follower_tests;
 mod hosting;
-#[cfg(test)]
-mod hosting_tests;
-#[cfg(test)]
-mod idempotence_tests;
-#[cfg(test)]
-mod isolation_tests;
-mod kept_epochs;
 mod leader;
-mod leader_isr;
-mod leader_produce;
-mod leader_push;
-mod leader_transactions;
-mod log_options;
-#[cfg(test)]
-mod loss_tests;
 mod messages;
-#[cfg(test)]
-mod move_tests;
-mod offline_replicas;
-#[cfg(test)]
-mod produce_tests;
-mod reads;
+mod read;
 mod repair;
 mod replica;
-mod replica_compaction;
-mod replica_deletions;
-mod replica_flush;
-mod replica_messages;
-mod replica_repair;
-mod replica_reports;
-mod replica_role;
-mod retention;
-#[cfg(test)]
-mod settings_tests;
 mod settlement;
-mod tenure;
 #[cfg(test)]
 mod test_cluster;
-mod turns;
 mod view;
-mod watched_transactions;
 
 pub use beats::{Beats, DueBeats};
 pub use copying::NodeCounters;
@@ -87,17 +38,17 @@ pub use events::{
     Produced, ProposalId, ProposalResult, ReadDone, ReadPermit, ReadTicket, RequestId, Status,
     StreamId, Streams, Timing,
 };
-pub use fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
+pub use hosting::log_options::log_options;
 pub use hosting::{Hosting, HostingAction, OpenFailure};
-pub use kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
-pub use leader_produce::check_timestamp;
-pub use log_options::log_options;
+pub use leader::kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
+pub use leader::produce::check_timestamp;
 pub use messages::{
     Accepted, Ack, Batches, Beat, BeatAnswer, Diverged, FollowerMessage, Heartbeat, LeaderMessage,
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,
 };
-pub use reads::{ReadHistory, ReadView, Readable};
+pub use read::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
+pub use read::reads::{ReadHistory, ReadView, Readable};
+pub use read::tenure::Tenure;
 pub use replica::Replica;
 pub use settlement::Settlement;
-pub use tenure::Tenure;
 pub use view::{MoveThrottles, PartitionView};

@@ -3,6 +3,12 @@
 //!
 //! This module performs no I/O. The broker and the simulator both carry out its decisions.
 
+pub(crate) mod log_options;
+mod offline_replicas;
+#[cfg(test)]
+pub(crate) mod tests;
+mod turns;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +17,8 @@ use quorate_metadata::{Command, Delta, MetadataImage, Registration};
 use quorate_types::{BrokerEpoch, Bug, NodeId, ProducerId, TopicName, TopicPartition, is_injected};
 
 use crate::events::{ProposalId, ProposalResult};
-use crate::offline_replicas::OfflineReplicas;
-use crate::turns::CopyTurns;
+use crate::hosting::offline_replicas::OfflineReplicas;
+use crate::hosting::turns::CopyTurns;
 use crate::view::PartitionView;
 
 /// The output of [`Hosting`]. The caller must carry out the actions in the order in which they were returned.

@@ -4,6 +4,9 @@
 //! follower's node has the same ones, the beat confirms that all of them are alive. An idle partition therefore causes
 //! no traffic.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

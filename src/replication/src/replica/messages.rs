@@ -7,7 +7,7 @@ use tracing::error;
 
 use crate::events::{Action, Context, Produce, ProduceError, StreamId};
 use crate::follower::MessageOutcome;
-use crate::leader_produce::AppendOutcome;
+use crate::leader::produce::AppendOutcome;
 use crate::messages::{FollowerMessage, LeaderMessage, Subscribe, SubscriptionError};
 use crate::replica::{Replica, Role};
 

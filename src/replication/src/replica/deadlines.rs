@@ -10,8 +10,8 @@ use quorate_types::{Durability, NodeId, SubscriptionId};
 use crate::beats::mix;
 use crate::events::{Context, Peer, Timing};
 use crate::leader::ReplicaLeader;
+use crate::replica::flush::PAGE_CACHE_FLUSH;
 use crate::replica::{Replica, Role};
-use crate::replica_flush::PAGE_CACHE_FLUSH;
 
 /// The delay after the last tick before something that was due, but could not be done yet, is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_types::{Acks, Offset};
 
 use crate::Timing;
-use crate::compaction_tests::{compacted, end, half_copied, restart, write};
+use crate::cleanup::tests::compaction::{compacted, end, half_copied, restart, write};
 use crate::test_cluster::Cluster;
 
 const SECOND: Duration = Duration::from_secs(1);

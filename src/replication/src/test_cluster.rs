@@ -1,4 +1,4 @@
-//! Three replicas in one thread, for the tests beside this file. Every message is delivered in
+//! Three replicas in one thread, for the tests of this crate. Every message is delivered in
 //! order, so these tests cover the ordinary paths of the protocol and the rules that keep records
 //! safe. The simulator covers hostile schedules.
 

@@ -13,7 +13,7 @@ use quorate_record::LeaderEpochCache;
 use quorate_types::{Bug, Isolation, LeaderEpoch, Offset, Timestamp, is_injected};
 
 use crate::divergence::diverges_at;
-use crate::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
+use crate::read::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 use crate::replica::{Replica, Role};
 
 /// The state of a replica that readers need, as of its last step. It is cheap to copy to other threads.

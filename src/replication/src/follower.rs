@@ -1,6 +1,11 @@
 //! The follower's side of the protocol: it subscribes to its leader, appends the batches that it receives, and
 //! acknowledges them.
 
+pub(crate) mod checks;
+mod restart;
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
 use quorate_log::{Compacted, Dir, LogError, LogStart, PartitionLog};
@@ -13,7 +18,7 @@ use tracing::{debug, info, warn};
 
 use crate::copying::{CopyPace, CopyReport};
 use crate::events::{Action, Context, Peer, Timing};
-use crate::follower_checks::{
+use crate::follower::checks::{
     drop_uncompared_records, source_clean_end_to_record, starts_inside_batch,
 };
 use crate::messages::{Accepted, Ack, Batches, FollowerMessage, LeaderMessage, Subscribe};

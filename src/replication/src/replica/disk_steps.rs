@@ -8,7 +8,7 @@ use quorate_types::{Bug, is_injected};
 
 use crate::events::Event;
 use crate::follower::ReplicaFollower;
-use crate::follower_checks::{
+use crate::follower::checks::{
     has_uncompared_records, source_clean_end_to_record, starts_inside_batch,
 };
 use crate::messages::LeaderMessage;

@@ -5,13 +5,13 @@ use quorate_log::{Dir, LogStart, PartitionLog};
 use quorate_types::{Bug, LeaderEpoch, NodeId, Offset, is_injected};
 use tracing::debug;
 
-use crate::confirmation::PendingCleanup;
+use crate::cleanup::confirmation::PendingCleanup;
+use crate::cleanup::retention::{
+    RETRY_DELAY, RetentionCheck, RetentionInputs, check_delay, find_expired, limits, retention_time,
+};
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
 use crate::replica::{Replica, Role};
-use crate::retention::{
-    RETRY_DELAY, RetentionCheck, RetentionInputs, check_delay, find_expired, limits, retention_time,
-};
 
 impl<D: Dir> Replica<D> {
     /// Deletes the expired records if this replica leads.

@@ -1,0 +1,4 @@
+//! Tests of the `cleanup` module.
+
+pub(crate) mod compaction;
+mod settings;

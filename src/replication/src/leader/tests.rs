@@ -1,0 +1,5 @@
+//! Tests of the `leader` module.
+
+mod idempotence;
+mod isolation;
+mod produce;
