@@ -38,7 +38,7 @@ const BASE: u64 = 128 << 20;
 const CONNECTION: u64 = 48 << 10;
 /// Memory in bytes of one long-lived stream.
 const STREAM: u64 = 320 << 10;
-/// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/services.rs`).
+/// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/src/services.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
 /// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/src/timing.rs`).
@@ -177,7 +177,7 @@ impl NodeSettings {
     /// The figure for a connection covers its buffers and the state of its idle streams; it was
     /// measured and rounded up (`cluster-tests/tests/timing/overload.rs`). The figure for a stream covers
     /// its state and four responses of 64 KiB that a slow reader has not taken
-    /// (`src/rpc/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
+    /// (`src/rpc/src/consumer/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
     /// acknowledgment, and once for requests that wait for that budget.
     pub fn buffer_bound(&self) -> u64 {
         let bytes =

@@ -1,0 +1,396 @@
+//! Builds `Consume` responses from fetched batches, within the memory budget. The batches are decoded into records
+//! unless the client requests whole batches.
+
+use bytes::Bytes;
+use quorate_broker::Fetched;
+use quorate_gateway::Caller;
+use quorate_net::SharedPermit;
+use quorate_proto::v1;
+use quorate_record::{Batch, BatchError, Compression};
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
+use quorate_wire::ErrorInfo;
+
+use crate::convert::records::{DecodedRecords, decode_batch};
+use crate::services::GrpcServices;
+
+/// The size of the first fetch, and of the fetches for a client that falls behind.
+pub(super) const MIN_FETCH_BYTES: u32 = 64 << 10;
+/// The maximum size of a fetch, unless the client requests a different limit.
+pub(super) const DEFAULT_FETCH_BYTES: u32 = 512 << 10;
+/// The target size of the records in one response. Common gRPC clients accept messages of 4 MiB by default.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// The memory that a partition may use without reserving it from the shared budget.
+const UNRESERVED_BYTES: usize = MIN_FETCH_BYTES as usize;
+/// Maximum bytes of responses that are built from one fetch. Any remaining records are fetched again.
+const MAX_READY_BYTES: usize = 4 << 20;
+/// Decompressed records may be this many times as large as the fetch that they come from.
+const MAX_EXPANSION: usize = 16;
+
+/// The largest message that gRPC clients accept by default, in bytes.
+const DEFAULT_MESSAGE_LIMIT: u32 = 4 << 20;
+/// The bytes that a response needs in addition to its records.
+const RESPONSE_OVERHEAD: usize = 1 << 10;
+
+/// Returns the maximum bytes of records in one response, for a client that accepts messages of this size. 0 selects
+/// gRPC's default.
+pub(crate) fn response_limit(message_limit: u32) -> usize {
+    let limit = match message_limit {
+        0 => DEFAULT_MESSAGE_LIMIT,
+        limit => limit,
+    };
+    usize::try_from(limit)
+        .unwrap_or(usize::MAX)
+        .saturating_sub(RESPONSE_OVERHEAD)
+}
+
+/// Returns the maximum bytes of decoded records that may wait for a client that fetches `fetch_bytes` at a time.
+pub(super) fn max_ready_bytes(fetch_bytes: u32) -> usize {
+    usize::try_from(fetch_bytes)
+        .unwrap_or(MAX_READY_BYTES)
+        .saturating_mul(MAX_EXPANSION)
+        .clamp(UNRESERVED_BYTES, MAX_READY_BYTES)
+}
+
+/// Builds the responses of one fetch.
+pub(super) struct ResponseBuilder {
+    pub(super) services: GrpcServices,
+    pub(super) caller: Caller,
+    pub(super) topic: String,
+    pub(super) partition: PartitionId,
+    /// The next offset for the client.
+    pub(super) next: Offset,
+    /// The end offset, if the client wants only the records below it.
+    pub(super) until: Option<Offset>,
+    pub(super) as_batches: bool,
+    /// Whether the client has had a response for this partition.
+    pub(super) is_announced: bool,
+    /// The epoch of the record before `next`, if it is known.
+    pub(super) last_epoch: Option<LeaderEpoch>,
+    /// Maximum bytes of decoded records that may wait for the client.
+    pub(super) max_ready_bytes: usize,
+    /// Maximum bytes of records in one response.
+    pub(super) response_limit: usize,
+}
+
+/// The responses, or the memory that is missing to build them.
+pub(super) enum BuildResult {
+    Ready(BuiltResponses),
+    /// The bytes needed for the decompressed records plus the compressed batch. The caller must reserve them and fetch
+    /// again.
+    NeedsMemory(usize),
+}
+
+/// Responses for the client, and the position at which to continue reading.
+#[derive(Default)]
+pub(super) struct BuiltResponses {
+    /// Each response with the leader epoch of the last record up to its end offset.
+    pub(super) ready: Vec<(v1::ConsumeResponse, Option<LeaderEpoch>)>,
+    /// Where the next fetch starts.
+    pub(super) next: Offset,
+    /// The epoch of the record before `next`, if it is known.
+    pub(super) last_epoch: Option<LeaderEpoch>,
+    /// Memory for the fetched bytes, until the client has received the responses.
+    pub(super) fetch_memory: Option<SharedPermit>,
+    /// Memory for the decoded records, until the client has received the responses.
+    pub(super) decoded_memory: Option<SharedPermit>,
+}
+
+fn is_compressed(batch: &Batch) -> bool {
+    batch.header().compression != Compression::None
+}
+
+impl ResponseBuilder {
+    /// Builds the responses for a fetch whose bytes are covered by `memory`. If there is a `reservation`, it covers
+    /// both these bytes and everything that is decoded from them.
+    ///
+    /// # Errors
+    /// The log was truncated below the client's offset, or the records cannot be decoded or are too
+    /// large for the client.
+    pub(super) async fn build(
+        &mut self,
+        fetched: Fetched,
+        memory: Option<SharedPermit>,
+        reservation: Option<SharedPermit>,
+    ) -> Result<BuildResult, ErrorInfo> {
+        if let Some((_epoch, end)) = fetched.diverging {
+            return Err(self.truncated(end));
+        }
+
+        let mut responses = BuiltResponses {
+            next: self.next,
+            last_epoch: self.last_epoch,
+            fetch_memory: memory,
+            ..BuiltResponses::default()
+        };
+        let template = v1::ConsumeResponse {
+            partition: self.partition.to_signed(),
+            next_offset: self.next.to_signed(),
+            high_watermark: fetched.high_watermark.to_signed(),
+            log_start_offset: fetched.log_start.to_signed(),
+            leader_epoch: fetched.leader_epoch.to_signed(),
+            ..v1::ConsumeResponse::default()
+        };
+
+        if fetched.bytes.is_empty() {
+            if fetched.next > self.next {
+                // The records before the fetch's next offset have been removed from the log.
+                responses.next = fetched.next;
+                responses.last_epoch = fetched.last_epoch;
+            }
+            if !self.is_announced || responses.next > self.next {
+                let empty = v1::ConsumeResponse {
+                    next_offset: responses.next.to_signed(),
+                    ..template
+                };
+                responses.ready.push((empty, responses.last_epoch));
+            }
+            return Ok(BuildResult::Ready(responses));
+        }
+
+        let batches = Batch::split(Bytes::clone(&fetched.bytes));
+        let batches = batches.map_err(|error| self.corrupt(&error.to_string(), None))?;
+        if self.as_batches {
+            self.add_batches(&mut responses, template, &fetched.bytes, &batches)?;
+            return Ok(BuildResult::Ready(responses));
+        }
+        self.add_records(responses, template, batches, reservation)
+            .await
+    }
+
+    /// Adds one response with as many whole batches as the client can receive in one message.
+    fn add_batches(
+        &self,
+        responses: &mut BuiltResponses,
+        template: v1::ConsumeResponse,
+        fetched: &Bytes,
+        batches: &[Batch],
+    ) -> Result<(), ErrorInfo> {
+        let mut bytes = 0;
+        for batch in batches {
+            if bytes + batch.size() > self.response_limit {
+                break;
+            }
+            bytes += batch.size();
+            responses.next = batch.end_offset();
+            responses.last_epoch = Some(batch.leader_epoch());
+        }
+
+        if bytes == 0
+            && let Some(first) = batches.first()
+        {
+            return Err(self.too_large("batch", first.base_offset(), first.size()));
+        }
+
+        let response = v1::ConsumeResponse {
+            next_offset: responses.next.to_signed(),
+            batches: fetched.slice(..bytes),
+            ..template
+        };
+        responses.ready.push((response, responses.last_epoch));
+        Ok(())
+    }
+
+    /// Adds responses with the decoded records of the batches, for as many as the memory allows.
+    async fn add_records(
+        &mut self,
+        mut responses: BuiltResponses,
+        template: v1::ConsumeResponse,
+        batches: Vec<Batch>,
+        reservation: Option<SharedPermit>,
+    ) -> Result<BuildResult, ErrorInfo> {
+        let fetch_memory = responses.fetch_memory.as_ref();
+        let fetched_bytes = fetch_memory.map_or(0, SharedPermit::units);
+        // If memory is scarce, a large batch must not stay in memory while a slow client reads it. The records that fit
+        // into the budget are copied out, and the rest are fetched again.
+        let caller = self.caller.clone();
+        let budget = caller.logs().fetch_memory();
+        let is_scarce = fetched_bytes > UNRESERVED_BYTES && budget.is_scarce(fetched_bytes);
+        let all_copied = is_scarce || batches.iter().all(is_compressed);
+
+        // Copied and decompressed records need memory of their own.
+        let has_reservation = reservation.is_some();
+        let (limit, mut memory) = if has_reservation {
+            (self.max_ready_bytes, reservation)
+        } else if is_scarce || batches.iter().any(is_compressed) {
+            budget.try_reserve(self.max_ready_bytes)
+        } else {
+            (MAX_READY_BYTES, None)
+        };
+
+        let mut copied = 0;
+        for batch in batches {
+            if copied >= limit {
+                break;
+            }
+            let remaining = limit - copied;
+            let is_first = responses.ready.is_empty();
+            let epoch = batch.leader_epoch();
+            let end = batch.end_offset();
+            let size = batch.size();
+            let is_compressed = is_compressed(&batch);
+            let copies = is_scarce || is_compressed;
+            let Some(chunks) = self.decode(batch, copies, remaining, is_first).await? else {
+                break;
+            };
+
+            if copies {
+                let bytes: usize = chunks.iter().map(|chunk| chunk.bytes).sum();
+                if bytes > remaining && !has_reservation {
+                    // A single record is larger than the budget.
+                    if !is_first {
+                        break;
+                    }
+                    if is_compressed {
+                        // A fetch must not hold memory while it waits for more.
+                        return Ok(BuildResult::NeedsMemory(bytes.saturating_add(size)));
+                    }
+                    memory = responses.fetch_memory.take();
+                }
+                copied += bytes;
+            }
+
+            self.push_records(&mut responses, &template, chunks, epoch);
+            if self.next < end {
+                // The next fetch returns the rest of the batch, or reports why it cannot be decoded.
+                break;
+            }
+        }
+
+        shrink(&mut memory, copied);
+        responses.decoded_memory = memory;
+        if all_copied {
+            // The records no longer refer to the fetched bytes.
+            responses.fetch_memory = None;
+        }
+        responses.next = self.next;
+        Ok(BuildResult::Ready(responses))
+    }
+
+    fn push_records(
+        &mut self,
+        responses: &mut BuiltResponses,
+        template: &v1::ConsumeResponse,
+        chunks: Vec<DecodedRecords>,
+        epoch: LeaderEpoch,
+    ) {
+        for DecodedRecords { records, next, .. } in chunks {
+            self.next = self.next.max(next);
+            let response = v1::ConsumeResponse {
+                records,
+                next_offset: self.next.to_signed(),
+                ..template.clone()
+            };
+            responses.ready.push((response, Some(epoch)));
+        }
+        responses.last_epoch = Some(epoch);
+    }
+
+    /// Decodes the requested records of a batch, up to about `max_bytes` but at least one record. Stops before a record
+    /// that cannot be decoded or is too large for the client.
+    ///
+    /// If that is the very first record, the first batch of a fetch returns an error. A later batch returns `None`, so
+    /// that the client gets the responses built so far, and the next fetch starts with that batch.
+    async fn decode(
+        &self,
+        batch: Batch,
+        copies: bool,
+        max_bytes: usize,
+        is_first: bool,
+    ) -> Result<Option<Vec<DecodedRecords>>, ErrorInfo> {
+        let end = batch.end_offset();
+        let mut chunks = match self.decode_chunks(batch, copies, max_bytes).await {
+            Ok(chunks) => chunks,
+            Err(_) if !is_first => return Ok(None),
+            Err(error) => return Err(self.corrupt(&error.to_string(), Some(end))),
+        };
+
+        let is_too_large = |chunk: &DecodedRecords| chunk.bytes > self.response_limit;
+        let Some(index) = chunks.iter().position(is_too_large) else {
+            return Ok(Some(chunks));
+        };
+        if index == 0 && is_first {
+            let chunk = &chunks[0];
+            let first = chunk.records.first();
+            let offset = first.and_then(|record| Offset::from_signed(record.offset).ok());
+            let offset = offset.unwrap_or(self.next);
+            return Err(self.too_large("record", offset, chunk.bytes));
+        }
+
+        chunks.truncate(index);
+        Ok((!chunks.is_empty()).then_some(chunks))
+    }
+
+    /// Decodes a batch, on a blocking thread if it has to be decompressed.
+    async fn decode_chunks(
+        &self,
+        batch: Batch,
+        copies: bool,
+        max_bytes: usize,
+    ) -> Result<Vec<DecodedRecords>, BatchError> {
+        let from = self.next;
+        let until = self.until;
+        let chunk_bytes = RESPONSE_BYTES.min(max_bytes).min(self.response_limit);
+        let is_compressed = is_compressed(&batch);
+        let decode = move || decode_batch(&batch, from, until, chunk_bytes, max_bytes, copies);
+        if !is_compressed {
+            return decode();
+        }
+
+        let decoding = self.services.decompressions().run(decode);
+        decoding.await.unwrap_or_else(|error| {
+            Err(BatchError::Records(if error.is_panic() {
+                "decoding failed"
+            } else {
+                "the node is shutting down"
+            }))
+        })
+    }
+
+    /// The error for a log that was truncated to `end`, below the client's offset.
+    fn truncated(&self, end: Offset) -> ErrorInfo {
+        let message = format!(
+            "{}-{}: the log was truncated to offset {end}, which is before the consumer's position (KIP-320)",
+            self.topic, self.partition
+        );
+        let mut error = ErrorInfo::new(ErrorCode::OffsetOutOfRange, message);
+        let offset = end.to_string();
+        error.metadata.insert("diverging_offset".to_owned(), offset);
+        error
+    }
+
+    fn too_large(&self, what: &str, offset: Offset, bytes: usize) -> ErrorInfo {
+        let message = format!(
+            "{}-{}: the {what} at offset {offset} has {bytes} bytes, which exceeds this client's message size \
+             limit; raise `grpc.max_receive_message_length` on its channel and pass the same size in \
+             `receive_limit_bytes`",
+            self.topic, self.partition
+        );
+        ErrorInfo::new(ErrorCode::MessageTooLarge, message)
+    }
+
+    /// The error for records that cannot be decoded. If their `end` is known, it explains how to skip them.
+    fn corrupt(&self, why: &str, end: Option<Offset>) -> ErrorInfo {
+        let message = format!(
+            "{}-{}, offset {}: the records cannot be decoded: {why}",
+            self.topic, self.partition, self.next
+        );
+        let mut error = ErrorInfo::new(ErrorCode::CorruptMessage, message);
+
+        if let Some(next) = end {
+            let offset = next.to_string();
+            error.message = format!(
+                "{}; continue from offset {offset} to skip them",
+                error.message
+            );
+            error.metadata.insert("next_offset".to_owned(), offset);
+        }
+        error
+    }
+}
+
+/// Releases the memory that exceeds `size` bytes.
+fn shrink(memory: &mut Option<SharedPermit>, size: usize) {
+    if let Some(permit) = memory {
+        permit.shrink_to(size);
+    }
+}

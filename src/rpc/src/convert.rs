@@ -1,0 +1,8 @@
+//! Conversions between protobuf messages and the types of the node.
+
+pub(crate) mod describe;
+pub(crate) mod history;
+pub(crate) mod loads;
+pub(crate) mod open_transactions;
+pub(crate) mod records;
+pub(crate) mod status;

@@ -1,0 +1,412 @@
+//! The client side of calls to other nodes, both for forwarded requests and for this node's own.
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use http::uri::PathAndQuery;
+use prost::Message;
+use quorate_auth::Login;
+use quorate_broker::{
+    FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, OffsetPosition,
+    PartitionTransaction,
+};
+use quorate_gateway::{Forward, ForwardError, OffsetLookup, PartitionMetadata};
+use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
+use quorate_metadata::{BrokerState, MetadataImage};
+use quorate_net::tls::NodeTls;
+use quorate_net::{Connector, MESSAGE_BYTES};
+use quorate_proto::v1;
+use quorate_proto::v1::producer_client::ProducerClient;
+use quorate_quorum::{QuorumDescription, QuorumHandle};
+use quorate_types::{Endpoint, ErrorCode, LeaderEpoch, NodeId, Offset, RequestError, Timestamp};
+use quorate_wire::{FORWARDED, FORWARDED_LOGIN, isolation_to_proto, was_not_sent};
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::client::Grpc;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+use tonic_prost::ProstCodec;
+
+use crate::convert::describe;
+use crate::convert::history;
+use crate::convert::open_transactions::partitions_of;
+use crate::convert::status::from_status;
+use crate::server::cluster_check::ClusterHeader;
+
+/// The methods that nodes also call on their own behalf.
+pub(crate) const FETCH: &str = "/quorate.v1.Consumer/Fetch";
+pub(crate) const LIST_OFFSETS: &str = "/quorate.v1.Consumer/ListOffsets";
+pub(crate) const DESCRIBE_LOG: &str = "/quorate.v1.Cluster/DescribeLog";
+const DESCRIBE: &str = "/quorate.v1.Cluster/Describe";
+const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
+const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
+const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
+
+/// The error message for a request whose target node was fenced before it responded.
+pub(crate) const NODE_FENCED: &str = "the node did not respond, and another node has taken over";
+
+/// The time allowed for the network, in addition to the time that a request may wait at the other node.
+pub(crate) const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
+
+type Addresses = BTreeSet<Endpoint>;
+
+/// Connections to the internal addresses of other nodes, for the requests of clients.
+pub struct Peers {
+    quorum: QuorumHandle,
+    cluster_header: OnceLock<ClusterHeader>,
+    connector: Connector,
+    /// The addresses of the nodes that are not fenced.
+    serving: watch::Receiver<Addresses>,
+    _follower: AbortOnDropHandle<()>,
+}
+
+/// The error for a response that contains an out-of-range value.
+fn malformed(error: impl std::fmt::Display) -> ForwardError {
+    let message = format!("the other node's response is malformed: {error}");
+    ForwardError::Refused(RequestError::new(ErrorCode::UnknownServerError, message))
+}
+
+pub(crate) fn milliseconds(duration: Duration) -> u32 {
+    u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
+}
+
+fn bytes_of(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Marks a request as forwarded on behalf of a client. The receiving node must not forward it again.
+pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluster: ClusterHeader) {
+    cluster.add_to(request);
+    let metadata = request.metadata_mut();
+    metadata.insert(FORWARDED, MetadataValue::from_static("1"));
+    metadata.insert_bin(FORWARDED_LOGIN, quorate_wire::forwarded_login(client));
+}
+
+/// Converts the status of a failed call to another node.
+pub(crate) fn forward_error(status: &Status) -> ForwardError {
+    match from_status(status) {
+        // Another cluster is using that address, so for the client the intended node is down.
+        Some(error) if error.code == ErrorCode::InconsistentClusterId => ForwardError::Unanswered {
+            was_sent: false,
+            why: error.message,
+        },
+        Some(error) => ForwardError::Refused(error.into()),
+        None => ForwardError::Unanswered {
+            was_sent: !was_not_sent(status),
+            why: status.message().to_owned(),
+        },
+    }
+}
+
+/// The addresses of the brokers that are not fenced.
+fn serving(image: &MetadataImage) -> Addresses {
+    let brokers = image.brokers().values();
+    let unfenced = brokers.filter(|broker| broker.state != BrokerState::Fenced);
+    unfenced.map(|broker| broker.internal.clone()).collect()
+}
+
+impl Peers {
+    /// Creates the pool without connecting to any node. It follows the images of `quorum` to learn which nodes are
+    /// fenced.
+    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
+        let mut images = quorum.images();
+        let (sender, receiver) = watch::channel(Addresses::default());
+        let follow = async move {
+            loop {
+                let newest = serving(&images.borrow_and_update());
+                sender.send_if_modified(|addresses| {
+                    let is_new = *addresses != newest;
+                    *addresses = newest;
+                    is_new
+                });
+                if images.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+
+        Self {
+            quorum,
+            cluster_header: OnceLock::new(),
+            connector: Connector::between_nodes(tls),
+            serving: receiver,
+            _follower: AbortOnDropHandle::new(tokio::spawn(follow)),
+        }
+    }
+
+    /// Returns the header with this node's cluster ID. It is cached, because the ID never changes once it is known.
+    pub(crate) fn cluster_header(&self) -> ClusterHeader {
+        if self.cluster_header.get().is_none() && self.quorum.cluster().is_none() {
+            return ClusterHeader::default();
+        }
+        let header = self
+            .cluster_header
+            .get_or_init(|| ClusterHeader::new(&self.quorum));
+        header.clone()
+    }
+
+    /// Resolves when the node goes from active to fenced. It may then never respond, but other nodes have taken over
+    /// its partitions and groups.
+    pub(crate) fn fenced(&self, node: &Endpoint) -> impl Future<Output = ()> + Send + use<> {
+        let address = node.clone();
+        let mut addresses = self.serving.clone();
+        async move {
+            for expected in [true, false] {
+                let change =
+                    addresses.wait_for(|addresses| addresses.contains(&address) == expected);
+                if change.await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            }
+        }
+    }
+
+    /// The connection to a node, which is opened on first use.
+    pub(crate) fn channel(&self, to: &Endpoint) -> Result<Channel, ForwardError> {
+        self.connector
+            .channel(to)
+            .map_err(|error| ForwardError::Unanswered {
+                was_sent: false,
+                why: error.to_string(),
+            })
+    }
+
+    pub(crate) fn producer(&self, to: &Endpoint) -> Result<ProducerClient<Channel>, ForwardError> {
+        Ok(ProducerClient::new(self.channel(to)?))
+    }
+
+    /// Calls a unary method on another node. The call fails after `timeout`, or as soon as the node is fenced.
+    pub(crate) async fn call<M: Message + 'static, R: Message + Default + 'static>(
+        &self,
+        to: &Endpoint,
+        method: &'static str,
+        message: M,
+        timeout: Duration,
+        client: &Login,
+    ) -> Result<R, ForwardError> {
+        let mut connection = Grpc::new(self.channel(to)?).max_decoding_message_size(MESSAGE_BYTES);
+        let readiness = connection.ready().await;
+        readiness.map_err(|error| ForwardError::Unanswered {
+            was_sent: false,
+            why: error.to_string(),
+        })?;
+
+        let mut request = Request::new(message);
+        mark_forwarded(&mut request, client, self.cluster_header());
+        request.set_timeout(timeout);
+        let path = PathAndQuery::from_static(method);
+
+        let result = tokio::select! {
+            result = connection.unary(request, path, ProstCodec::default()) => result,
+            () = self.fenced(to) => Err(Status::unavailable(NODE_FENCED)),
+        };
+        result
+            .map(Response::into_inner)
+            .map_err(|status| match status.code() {
+                Code::Unimplemented => {
+                    let why = format!(
+                        "the node at {to} runs an older version that does not support {method}"
+                    );
+                    ForwardError::Refused(RequestError::new(ErrorCode::UnsupportedVersion, why))
+                }
+                _ => forward_error(&status),
+            })
+    }
+}
+
+#[tonic::async_trait]
+impl Forward for Peers {
+    async fn fetch(
+        &self,
+        to: &Endpoint,
+        partition: &PartitionMetadata,
+        position: FetchPosition,
+        limits: FetchLimits,
+        client: &Login,
+    ) -> Result<Fetched, ForwardError> {
+        let message = v1::FetchRequest {
+            topic: partition.topic.name.to_string(),
+            topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
+            partition: partition.id.partition.to_signed(),
+            offset: position.offset.to_signed(),
+            // 0 would select the default.
+            max_bytes: bytes_of(position.max_bytes).max(1),
+            min_bytes: bytes_of(limits.min_bytes),
+            max_wait_ms: milliseconds(limits.max_wait),
+            current_leader_epoch: position.current_epoch.map(LeaderEpoch::to_signed),
+            last_fetched_epoch: position.last_fetched_epoch.map(LeaderEpoch::to_signed),
+            seen_leader_epoch: position.seen_epoch.map(LeaderEpoch::to_signed),
+            isolation: isolation_to_proto(position.isolation),
+        };
+
+        let response: v1::FetchResponse = self
+            .call(
+                to,
+                FETCH,
+                message,
+                limits.max_wait + NETWORK_TIMEOUT,
+                client,
+            )
+            .await?;
+
+        let offset = |number| Offset::from_signed(number).map_err(malformed);
+        let epoch = |number| LeaderEpoch::from_signed(number).map_err(malformed);
+        let diverging = response
+            .diverging
+            .map(|common| Ok((epoch(common.epoch)?, offset(common.end_offset)?)));
+        Ok(Fetched {
+            bytes: response.batches,
+            next: offset(response.next_offset)?,
+            last_epoch: response.last_epoch.map(epoch).transpose()?,
+            high_watermark: offset(response.high_watermark)?,
+            // The leader has already filtered out the records that this reader may not see.
+            last_stable: offset(response.high_watermark)?,
+            aborted: None,
+            log_start: offset(response.log_start_offset)?,
+            leader_epoch: epoch(response.leader_epoch)?,
+            diverging: diverging.transpose()?,
+        })
+    }
+
+    async fn list_offset(
+        &self,
+        to: &Endpoint,
+        partition: &PartitionMetadata,
+        lookup: OffsetLookup,
+        client: &Login,
+    ) -> Result<ListedOffset, ForwardError> {
+        use v1::list_offsets_request::{Earliest, Latest, MaxTimestamp, Position, RecordsEnd};
+        let position = match lookup.position {
+            OffsetPosition::Earliest => Position::Earliest(Earliest {}),
+            OffsetPosition::Latest => Position::Latest(Latest {}),
+            OffsetPosition::RecordsEnd => Position::RecordsEnd(RecordsEnd {}),
+            OffsetPosition::MaxTimestamp => Position::MaxTimestamp(MaxTimestamp {}),
+            OffsetPosition::Timestamp(time) => Position::TimestampMs(time.millis()),
+        };
+
+        let message = v1::ListOffsetsRequest {
+            topic: partition.topic.name.to_string(),
+            topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
+            partition: partition.id.partition.to_signed(),
+            current_leader_epoch: lookup.current_epoch.map(LeaderEpoch::to_signed),
+            position: Some(position),
+            unconfirmed: !lookup.is_confirmed,
+            isolation: isolation_to_proto(lookup.isolation),
+        };
+
+        let response: v1::ListOffsetsResponse = self
+            .call(to, LIST_OFFSETS, message, NETWORK_TIMEOUT, client)
+            .await?;
+        let offset = response.offset.map(Offset::from_signed).transpose();
+        Ok(ListedOffset {
+            offset: offset.map_err(malformed)?,
+            timestamp: response.timestamp_ms.map(Timestamp::from_millis),
+            leader_epoch: LeaderEpoch::from_signed(response.leader_epoch).map_err(malformed)?,
+        })
+    }
+
+    async fn describe_log(
+        &self,
+        to: &Endpoint,
+        partition: &PartitionMetadata,
+        client: &Login,
+    ) -> Result<LogDescription, ForwardError> {
+        let message = v1::DescribeLogRequest {
+            topic: partition.topic.name.to_string(),
+            topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
+            partition: partition.id.partition.to_signed(),
+        };
+        let call = self.call(to, DESCRIBE_LOG, message, NETWORK_TIMEOUT, client);
+        describe::log_from_proto(&call.await?).map_err(malformed)
+    }
+
+    async fn open_transactions(
+        &self,
+        to: &Endpoint,
+    ) -> Result<Vec<PartitionTransaction>, ForwardError> {
+        let message = v1::ListTransactionsRequest { local: true };
+        let login = &Login::node();
+        let response: v1::ListTransactionsResponse = self
+            .call(to, LIST_TRANSACTIONS, message, NETWORK_TIMEOUT, login)
+            .await?;
+        Ok(response
+            .transactions
+            .iter()
+            .flat_map(partitions_of)
+            .collect())
+    }
+
+    async fn describe_quorum(
+        &self,
+        to: &Endpoint,
+        client: &Login,
+    ) -> Result<QuorumDescription, ForwardError> {
+        let message = v1::DescribeClusterRequest::default();
+        let response: v1::DescribeClusterResponse = self
+            .call(to, DESCRIBE, message, NETWORK_TIMEOUT, client)
+            .await?;
+        describe::quorum_from_proto(response.quorum.unwrap_or_default()).map_err(malformed)
+    }
+}
+
+#[tonic::async_trait]
+impl OtherNodes for Peers {
+    async fn open_transactions(&self, endpoint: &Endpoint) -> Option<Vec<PartitionTransaction>> {
+        Forward::open_transactions(self, endpoint).await.ok()
+    }
+
+    async fn describe_node(
+        &self,
+        node: NodeId,
+        endpoint: &Endpoint,
+    ) -> Result<NodeReport, RequestError> {
+        let message = v1::DescribeNodeRequest::default();
+        let login = &Login::node();
+        let call = self.call(endpoint, DESCRIBE_NODE, message, NETWORK_TIMEOUT, login);
+        let description = call.await.map_err(|error| error.into_node_error(node))?;
+        Ok(describe::node_from_proto(description))
+    }
+
+    async fn read_history(
+        &self,
+        node: NodeId,
+        endpoint: &Endpoint,
+        query: &HistoryQuery,
+    ) -> Result<HistoryPart, RequestError> {
+        let message = history::request(query);
+        let login = &Login::node();
+        let call = self.call(endpoint, READ_HISTORY, message, NETWORK_TIMEOUT, login);
+        let response = call.await.map_err(|error| error.into_node_error(node))?;
+        Ok(history::part(response))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_gateway::Retry;
+    use quorate_proto::v1::InitProducerRequest;
+    use quorate_proto::v1::producer_client::ProducerClient;
+    use quorate_types::ErrorCode;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_request_that_no_connection_took_did_nothing() {
+        // The kernel chose this port, and nothing listens on it any longer.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
+        let mut client = ProducerClient::new(endpoint.unwrap().connect_lazy());
+        let refused = client
+            .init_producer(InitProducerRequest::default())
+            .await
+            .unwrap_err();
+        let code = |status| forward_error(&status).into_leader_error(Retry::Unsafe).code;
+        assert_eq!(code(refused), ErrorCode::NotLeaderOrFollower);
+        let lost = Status::unavailable("broken pipe");
+        assert_eq!(code(lost), ErrorCode::RequestTimedOut);
+    }
+}

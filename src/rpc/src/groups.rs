@@ -1,0 +1,125 @@
+//! The `Groups` service. Any node accepts any request about a consumer group.
+
+mod describe;
+pub(crate) mod heartbeat;
+pub(crate) mod offsets;
+mod pages;
+
+use std::pin::Pin;
+
+use futures::Stream;
+use quorate_gateway::{Caller, Retry, Route};
+use quorate_proto::v1;
+use quorate_proto::v1::groups_server::Groups;
+use quorate_wire::ErrorInfo;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::convert::status::into_status;
+use crate::forwarding::RemoteCoordinator;
+use crate::forwarding::peers::NETWORK_TIMEOUT;
+use crate::server::access::caller_of;
+use crate::services::GrpcServices;
+use crate::subscribe;
+
+const DELETE: &str = "/quorate.v1.Groups/Delete";
+
+impl GrpcServices {
+    async fn delete_group(
+        &self,
+        request: v1::DeleteGroupRequest,
+        caller: &Caller,
+    ) -> Result<v1::DeleteGroupResponse, ErrorInfo> {
+        let id = quorate_wire::group_id(&request.group)?;
+        let groups = caller.groups();
+
+        if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
+            let coordinator = RemoteCoordinator {
+                endpoint: &endpoint,
+                group: &id,
+                shard,
+            };
+            return self
+                .to_coordinator(
+                    coordinator,
+                    DELETE,
+                    request,
+                    NETWORK_TIMEOUT,
+                    Retry::Unsafe,
+                    caller,
+                )
+                .await;
+        }
+
+        groups.delete(&id).await?;
+        Ok(v1::DeleteGroupResponse {})
+    }
+}
+
+#[tonic::async_trait]
+impl Groups for GrpcServices {
+    type SubscribeStream =
+        Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>;
+
+    async fn subscribe(
+        &self,
+        request: Request<Streaming<v1::SubscribeRequest>>,
+    ) -> Result<Response<Self::SubscribeStream>, Status> {
+        let caller = caller_of(&request)?;
+        let responses = subscribe::serve(self.clone(), request.into_inner(), caller);
+        Ok(Response::new(responses))
+    }
+
+    async fn heartbeat(
+        &self,
+        request: Request<v1::HeartbeatRequest>,
+    ) -> Result<Response<v1::HeartbeatResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.group_heartbeat(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn commit_offsets(
+        &self,
+        request: Request<v1::CommitOffsetsRequest>,
+    ) -> Result<Response<v1::CommitOffsetsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.commit_group_offsets(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn fetch_offsets(
+        &self,
+        request: Request<v1::FetchOffsetsRequest>,
+    ) -> Result<Response<v1::FetchOffsetsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.fetch_group_offsets(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn list(
+        &self,
+        request: Request<v1::ListGroupsRequest>,
+    ) -> Result<Response<v1::ListGroupsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.list_groups(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn describe(
+        &self,
+        request: Request<v1::DescribeGroupRequest>,
+    ) -> Result<Response<v1::DescribeGroupResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.describe_group(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn delete(
+        &self,
+        request: Request<v1::DeleteGroupRequest>,
+    ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.delete_group(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+}

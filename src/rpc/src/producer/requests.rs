@@ -1,0 +1,194 @@
+//! Parses produce requests, chooses their partition, and passes them to its leader.
+
+use std::time::{Duration, Instant};
+
+use prost::Message;
+use quorate_auth::Operation;
+use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
+use quorate_gateway::{Caller, PartitionMetadata, Retry, Route, TopicKey, batch_error};
+use quorate_net::SharedPermit;
+use quorate_proto::v1;
+use quorate_record::Batch;
+use quorate_replication::Produced;
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
+use quorate_wire::ErrorInfo;
+
+use crate::convert::records::{producer_tag, records_to_batch};
+use crate::convert::status::invalid_request;
+use crate::forwarding::peers::milliseconds;
+use crate::forwarding::topic_id_of;
+use crate::services::GrpcServices;
+
+const PRODUCE: &str = "/quorate.v1.Producer/Produce";
+/// The time allowed for the network, in addition to the time that a batch may wait at its leader. This lets the
+/// leader's own timeout fire first.
+const NETWORK_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) fn produced_to_proto(
+    partition: PartitionId,
+    produced: &Produced,
+) -> v1::ProduceResponse {
+    v1::ProduceResponse {
+        partition: partition.to_signed(),
+        base_offset: produced.base_offset.map(Offset::to_signed),
+        log_append_time_ms: produced.append_time.unwrap_or_default().millis(),
+        leader_epoch: produced.leader_epoch.to_signed(),
+        replicas: produced.replicas,
+        fsynced: produced.fsynced,
+    }
+}
+
+fn has_producer(request: &v1::ProduceRequest) -> Result<bool, ErrorInfo> {
+    let producer = match &request.payload {
+        Some(v1::produce_request::Payload::Batch(bytes)) => {
+            let batch =
+                Batch::parse_produced(bytes.clone()).map_err(|error| batch_error(&error))?;
+            batch.header().producer
+        }
+        _ => producer_tag(request).map_err(invalid_request)?,
+    };
+    Ok(producer.is_some())
+}
+
+impl GrpcServices {
+    /// Finds the partition for a request, and writes it into the request in case that is forwarded. If the request has
+    /// no partition, it is chosen by key, or round-robin without keys. All records of a request go to the same
+    /// partition.
+    pub(crate) async fn choose_partition(
+        &self,
+        request: &mut v1::ProduceRequest,
+        caller: &Caller,
+    ) -> Result<PartitionMetadata, ErrorInfo> {
+        let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
+        let id = id.transpose().map_err(invalid_request)?;
+        let key = TopicKey::new(&request.topic, id);
+        let topics = caller.topics().for_operation(Operation::Write);
+        let topic = topics.find(key).await?;
+
+        let number = match request.partition {
+            Some(number) => PartitionId::from_signed(number).map_err(invalid_request)?,
+            None if has_producer(request)? => {
+                // Sequence numbers are per partition, so a retry must not reach a different one.
+                let message =
+                    "an idempotent producer must specify the `partition` in every produce request";
+                return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
+            }
+            None => {
+                let records = match &request.payload {
+                    Some(v1::produce_request::Payload::Records(list)) => &list.records[..],
+                    _ => &[],
+                };
+                let keys = records.iter().filter_map(|record| record.key.as_deref());
+                caller.logs().choose_partition(keys, topic.partitions)?
+            }
+        };
+
+        let partition = match topics.find_cached_partition(topic, number) {
+            Ok(partition) => partition,
+            Err(_missing) => topics.find_partition(key, number).await?,
+        };
+        request.topic_id = topic_id_of(&partition);
+        request.partition = Some(number.to_signed());
+        Ok(partition)
+    }
+
+    /// Turns a request into a batch for a partition that this node leads.
+    pub(crate) fn read_produce(
+        &self,
+        request: &v1::ProduceRequest,
+        partition: &PartitionMetadata,
+        caller: &Caller,
+    ) -> Result<ProduceCall, ErrorInfo> {
+        let acks = quorate_wire::acks(request.acks).map_err(invalid_request)?;
+        let epoch = request.current_leader_epoch.map(LeaderEpoch::from_signed);
+        let current_epoch = epoch.transpose().map_err(invalid_request)?;
+
+        let batch = match &request.payload {
+            Some(v1::produce_request::Payload::Batch(bytes)) => {
+                Batch::parse_produced(bytes.clone()).map_err(|error| batch_error(&error))?
+            }
+            Some(v1::produce_request::Payload::Records(list)) => {
+                records_to_batch(request, &list.records, self.gateway().time())
+                    .map_err(invalid_request)?
+            }
+            None => {
+                let message = "a produce request needs `records` or a `batch`";
+                return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
+            }
+        };
+
+        if let Some(tag) = &batch.header().producer {
+            caller.check_producer(tag)?;
+        }
+        Ok(ProduceCall {
+            partition: partition.id,
+            batch,
+            acks,
+            timeout: self.gateway().request_timeout(request.timeout_ms),
+            current_epoch,
+            first_sequence: FirstSequence::Zero,
+        })
+    }
+
+    /// Reserves memory for a request that is forwarded, because it waits on this node too. Its records are encoded as a
+    /// batch, which takes much less memory. The time spent waiting for memory is deducted from the request's timeout.
+    /// Returns the memory and the timeout for the forwarded call.
+    pub(crate) async fn reserve_memory(
+        &self,
+        request: &mut v1::ProduceRequest,
+        accounted_by: AccountedBy,
+        caller: &Caller,
+    ) -> Result<(SharedPermit, Duration), ErrorInfo> {
+        if let Some(v1::produce_request::Payload::Records(list)) = &request.payload {
+            let batch = records_to_batch(request, &list.records, self.gateway().time())
+                .map_err(invalid_request)?;
+            let bytes = batch.bytes().clone();
+            request.payload = Some(v1::produce_request::Payload::Batch(bytes));
+            // The batch header now identifies the producer.
+            request.producer_id = None;
+            request.producer_epoch = None;
+            request.base_sequence = None;
+        }
+
+        let timeout = self.gateway().request_timeout(request.timeout_ms);
+        let wait_start = Instant::now();
+        let size = request.encoded_len();
+        let logs = caller.logs();
+        let reservation = logs.reserve_produce_memory(size, timeout, accounted_by);
+        let memory = reservation.await?;
+
+        let remaining = timeout.saturating_sub(wait_start.elapsed());
+        request.timeout_ms = milliseconds(remaining).max(1);
+        Ok((memory, remaining + NETWORK_TIMEOUT))
+    }
+
+    /// Passes a request to the partition's leader. It is never retried, because the first attempt may have arrived
+    /// (R11).
+    pub(crate) async fn produce_one(
+        &self,
+        mut request: v1::ProduceRequest,
+        caller: &Caller,
+    ) -> Result<v1::ProduceResponse, ErrorInfo> {
+        let partition = self.choose_partition(&mut request, caller).await?;
+        let logs = caller.logs();
+        let accounted_by = AccountedBy::Broker;
+
+        if let Route::Remote(leader) = logs.leader(&partition)? {
+            let reservation = self.reserve_memory(&mut request, accounted_by, caller);
+            let (_memory, timeout) = reservation.await?;
+            let call = self
+                .peers()
+                .call(&leader, PRODUCE, request, timeout, caller.login());
+            return call.await.map_err(|error| {
+                let error = error.into_leader_error(Retry::Unsafe);
+                self.gateway().name_missing_nodes(error).into()
+            });
+        }
+
+        let call = self.read_produce(&request, &partition, caller)?;
+        let number = partition.id.partition;
+        drop(request);
+        let submission = logs.produce(partition, call, accounted_by).await?;
+        Ok(produced_to_proto(number, &submission.wait().await.0?))
+    }
+}

@@ -1,0 +1,199 @@
+//! Serves `ProduceStream`: starts the requests in order, and responds to each as soon as its batch is acknowledged or
+//! rejected.
+//!
+//! A client that does not read its responses does not block other clients. The memory of its requests is still
+//! released, and its stream eventually times out.
+
+use std::pin::pin;
+
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, FuturesUnordered};
+use quorate_auth::QuotaKind;
+use quorate_broker::AccountedBy;
+use quorate_gateway::{Caller, Route};
+use quorate_proto::v1;
+use quorate_types::ErrorCode;
+use quorate_wire::ErrorInfo;
+use tokio::sync::mpsc;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::time::{Instant, sleep};
+use tonic::{Status, Streaming};
+
+use crate::convert::status::stream_error;
+use crate::producer::forwarding::{ProduceForwarder, ProduceResult};
+use crate::producer::requests::produced_to_proto;
+use crate::services::GrpcServices;
+use crate::stream_responses::serve_on_task;
+
+/// Maximum number of requests in flight on one stream. A client uses one stream for all partitions that this node
+/// leads, with up to five requests each, and partitions that wait for their followers must not block the others. With
+/// the default settings, the produce memory is exhausted before this limit.
+const MAX_IN_FLIGHT: usize = 32_768;
+/// The lower limit that applies while the client is not reading its responses.
+const MAX_IN_FLIGHT_UNREAD: usize = 1_024;
+/// Maximum number of buffered responses that the client has not read, in addition to one for each request in flight.
+const MAX_UNREAD: usize = 64;
+
+pub(crate) type ProduceResponses = BoxStream<'static, Result<v1::ProduceStreamResponse, Status>>;
+
+/// Serves one stream on a task of its own. The task ends when the client has closed its side and
+/// has all responses, when the client disconnects, or when it has read no response for
+/// [`GrpcConfig::client_read_timeout`](crate::GrpcConfig::client_read_timeout). If a request cannot be
+/// received (too large, too slow), the status of the stream says so, after the responses to earlier
+/// requests.
+pub(crate) fn serve(
+    services: GrpcServices,
+    requests: Streaming<v1::ProduceStreamRequest>,
+    caller: Caller,
+) -> ProduceResponses {
+    let serve = async move |responses| services.serve_requests(requests, &caller, &responses).await;
+    serve_on_task(MAX_UNREAD, serve).boxed()
+}
+
+impl GrpcServices {
+    async fn serve_requests(
+        &self,
+        mut requests: Streaming<v1::ProduceStreamRequest>,
+        caller: &Caller,
+        responses: &mpsc::Sender<v1::ProduceStreamResponse>,
+    ) -> Result<(), Status> {
+        let forwarder = ProduceForwarder::default();
+        let mut pending: FuturesUnordered<BoxFuture<'static, _>> = FuturesUnordered::new();
+        // The request that is waiting for memory. No further requests are read until it has started.
+        let mut starting: Option<BoxFuture<'_, _>> = None;
+        // The response that did not fit into the channel.
+        let mut unread = None;
+
+        let read_timeout = self.config().client_read_timeout;
+        let mut read_deadline = pin!(sleep(read_timeout));
+        let mut is_open = true;
+        let mut end = Ok(());
+
+        while is_open || starting.is_some() || !pending.is_empty() || unread.is_some() {
+            let limit = unread
+                .as_ref()
+                .map_or(MAX_IN_FLIGHT, |_| MAX_IN_FLIGHT_UNREAD);
+            let response = tokio::select! {
+                biased;
+                reservation = responses.reserve(), if unread.is_some() => {
+                    let Ok(slot) = reservation else { return Ok(()) };
+                    if let Some(response) = unread.take() {
+                        slot.send(response);
+                    }
+                    continue;
+                }
+                Some(response) = pending.next(), if unread.is_none() => response,
+                Some(response) = maybe(&mut starting) => {
+                    starting = None;
+                    pending.push(response);
+                    continue;
+                }
+                message = requests.message(),
+                    if is_open && starting.is_none() && pending.len() < limit =>
+                {
+                    match message {
+                        Ok(Some(v1::ProduceStreamRequest { request_id, request })) => {
+                            let produce = request.unwrap_or_default();
+                            let start = self.start_request(request_id, produce, caller, &forwarder);
+                            starting = Some(Box::pin(start));
+                        }
+                        Ok(None) => is_open = false,
+                        Err(status) => { is_open = false; end = Err(status); }
+                    }
+                    continue;
+                }
+                () = &mut read_deadline, if unread.is_some() => {
+                    let message = format!("the client has not read a response for {read_timeout:?}");
+                    return Err(Status::deadline_exceeded(message));
+                }
+                () = responses.closed() => return Ok(()),
+            };
+
+            match responses.try_send(response) {
+                Ok(()) => {}
+                Err(TrySendError::Full(response)) => {
+                    unread = Some(response);
+                    read_deadline.as_mut().reset(Instant::now() + read_timeout);
+                }
+                Err(TrySendError::Closed(_)) => return Ok(()),
+            }
+        }
+        end
+    }
+
+    /// Submits a request to its leader, on this node or another. The returned future waits for the result.
+    async fn start_request(
+        &self,
+        request_id: u64,
+        request: v1::ProduceRequest,
+        caller: &Caller,
+        forwarder: &ProduceForwarder,
+    ) -> BoxFuture<'static, v1::ProduceStreamResponse> {
+        match caller
+            .quotas()
+            .metered(self.start_produce(request, caller, forwarder))
+            .await
+        {
+            Ok(pending) => Box::pin(async move { stream_response(request_id, pending.await) }),
+            Err(error) => Box::pin(std::future::ready(stream_response(request_id, Err(error)))),
+        }
+    }
+
+    pub(crate) async fn start_produce(
+        &self,
+        mut request: v1::ProduceRequest,
+        caller: &Caller,
+        forwarder: &ProduceForwarder,
+    ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
+        caller
+            .quotas()
+            .throttle(QuotaKind::ProducerByteRate)
+            .await?;
+        let partition = self.choose_partition(&mut request, caller).await?;
+        let logs = caller.logs();
+        let accounted_by = AccountedBy::Connection;
+
+        if let Route::Remote(leader) = logs.leader(&partition)? {
+            let reservation = self.reserve_memory(&mut request, accounted_by, caller);
+            let (memory, timeout) = reservation.await?;
+            let pending = forwarder
+                .send(self.peers(), leader, request, timeout, memory, caller)
+                .await;
+            return Ok(Box::pin(async move {
+                pending.await.unwrap_or_else(|_ended| {
+                    let message = "the stream to the leader ended without a response";
+                    Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
+                })
+            }));
+        }
+
+        let call = self.read_produce(&request, &partition, caller)?;
+        let number = partition.id.partition;
+        drop(request);
+        let submission = logs.produce(partition, call, accounted_by).await?;
+        Ok(Box::pin(async move {
+            Ok(produced_to_proto(number, &submission.wait().await.0?))
+        }))
+    }
+}
+
+/// Awaits the future if there is one, and otherwise returns `None` immediately.
+async fn maybe<T>(pending: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
+    match pending {
+        Some(future) => Some(future.await),
+        None => None,
+    }
+}
+
+fn stream_response(request_id: u64, result: ProduceResult) -> v1::ProduceStreamResponse {
+    use v1::produce_stream_response::Result as Outcome;
+    let outcome = match result {
+        Ok(response) => Outcome::Response(response),
+        Err(error) => Outcome::Error(stream_error(error)),
+    };
+    v1::ProduceStreamResponse {
+        request_id,
+        result: Some(outcome),
+    }
+}

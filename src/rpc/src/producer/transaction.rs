@@ -1,0 +1,276 @@
+//! `ProduceTransaction`: runs a whole transaction in one call, with this node acting as the producer (TX-14).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use prost::Message;
+use quorate_gateway::{Caller, NodeProducer};
+use quorate_metadata::TransactionOffsets;
+use quorate_proto::v1;
+use quorate_record::{Batch, ProducerTag};
+use quorate_types::{Acks, ErrorCode, Sequence, TopicPartition, TransactionKey};
+use quorate_wire::ErrorInfo;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::convert::status::invalid_request;
+use crate::forwarding::peers::milliseconds;
+use crate::forwarding::retry::with_retries;
+use crate::services::GrpcServices;
+
+/// Maximum number of writes in one call.
+pub(crate) const MAX_WRITES: usize = 10_000;
+
+/// A validated write, with its position in the call.
+struct Write {
+    index: usize,
+    /// The original request, without its records.
+    request: v1::ProduceRequest,
+    batch: Batch,
+}
+
+/// A call that has passed all checks that this node can make.
+struct CheckedCall {
+    writes: BTreeMap<TopicPartition, Vec<Write>>,
+    offsets: Option<TransactionOffsets>,
+    number: Option<u64>,
+    deadline: Instant,
+    /// Cancelled when the client stops waiting.
+    cancel: CancellationToken,
+}
+
+/// The response to a writer whose transaction number has already been committed.
+fn already_committed() -> v1::ProduceTransactionResponse {
+    v1::ProduceTransactionResponse {
+        writes: Vec::new(),
+        repeated: true,
+    }
+}
+
+fn timed_out(why: &str) -> ErrorInfo {
+    ErrorInfo::new(ErrorCode::RequestTimedOut, why)
+}
+
+impl GrpcServices {
+    /// Runs a transaction on behalf of a client. If the call is cancelled, the transaction is still ended, so that it
+    /// does not block readers.
+    pub(crate) async fn produce_in_transaction(
+        &self,
+        request: v1::ProduceTransactionRequest,
+        caller: &Caller,
+    ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
+        let max_timeout = self.gateway().config().max_transaction_timeout;
+        let timeout = self
+            .gateway()
+            .request_timeout(request.timeout_ms)
+            .min(max_timeout);
+        let name = request.writer.clone();
+        let bytes = request.encoded_len();
+        let writer = (!name.is_empty()).then_some(name.as_str());
+        let number = request.number;
+
+        let call = match self.check_call(request, timeout, caller).await {
+            // If the first attempt committed, the member may have lost its partitions since then.
+            Err(_) if caller.transactions().has_written(&name, number).await => {
+                return Ok(already_committed());
+            }
+            result => result?,
+        };
+
+        // The timeout is rounded up to whole minutes, because changing it requires initializing the producer again.
+        let producer_timeout =
+            Duration::from_secs(timeout.as_secs() / 60 * 60 + 60).min(max_timeout);
+        let acquisition =
+            caller
+                .transactions()
+                .node_producer(writer, milliseconds(producer_timeout), bytes);
+        let busy_error = |_| match writer {
+            Some(_) => timed_out("an earlier transaction of this writer has not ended; try again"),
+            None => ErrorInfo::new(
+                ErrorCode::ThrottlingQuotaExceeded,
+                "the node has too many transactions in progress; try again",
+            ),
+        };
+        let producer = timeout_at(call.deadline, acquisition)
+            .await
+            .map_err(busy_error)??;
+
+        let services = self.clone();
+        let _cancel_on_drop = call.cancel.clone().drop_guard();
+        let task = tokio::spawn(async move { services.transact(&call, &producer).await });
+        task.await.map_err(|_| {
+            timed_out(
+                "the node is shutting down, and the transaction may or may not have been committed",
+            )
+        })?
+    }
+
+    async fn check_call(
+        &self,
+        request: v1::ProduceTransactionRequest,
+        timeout: Duration,
+        caller: &Caller,
+    ) -> Result<CheckedCall, ErrorInfo> {
+        let deadline = Instant::now() + timeout;
+        if request.writer.is_empty() != (request.number == 0) {
+            return Err(invalid_request(
+                "`writer` and `number` must be set together, and numbers start at 1",
+            ));
+        }
+        if request.writes.len() > MAX_WRITES
+            || request.writes.is_empty() && request.offsets.is_none()
+        {
+            return Err(invalid_request(format!(
+                "a transaction needs offsets, or 1 to {MAX_WRITES} writes"
+            )));
+        }
+
+        let mut writes = BTreeMap::<_, Vec<_>>::new();
+        for (index, mut write) in request.writes.into_iter().enumerate() {
+            let partition = self.choose_partition(&mut write, caller).await?;
+            let call = self.read_produce(&write, &partition, caller)?;
+            if call.acks != Acks::All
+                || call.batch.header().producer.is_some()
+                || write.transactional
+            {
+                return Err(invalid_request(
+                    "the writes of a transaction must use ACKS_ALL and must not set a producer id, because the \
+                     node acts as their producer",
+                ));
+            }
+            write.payload = None;
+            write.current_leader_epoch = None;
+            writes.entry(partition.id).or_default().push(Write {
+                index,
+                request: write,
+                batch: call.batch,
+            });
+        }
+
+        let offsets = self
+            .transaction_offsets(request.offsets.as_ref(), caller)
+            .await?;
+        let number = (request.number > 0).then_some(request.number);
+        Ok(CheckedCall {
+            writes,
+            offsets,
+            number,
+            deadline,
+            cancel: CancellationToken::new(),
+        })
+    }
+
+    async fn transact(
+        &self,
+        call: &CheckedCall,
+        producer: &NodeProducer,
+    ) -> Result<v1::ProduceTransactionResponse, ErrorInfo> {
+        loop {
+            if call
+                .number
+                .is_some_and(|number| producer.has_written(number))
+            {
+                return Ok(already_committed());
+            }
+
+            let key =
+                with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
+            let writer = producer.writer();
+            let writes = self.write_all(call, key, &writer);
+            let result = call.cancel.run_until_cancelled(writes).await;
+            let error = match result.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
+                Ok(writes) => {
+                    let commit = async || {
+                        Ok(producer
+                            .commit(key, call.offsets.clone(), call.number)
+                            .await?)
+                    };
+                    match with_retries(Some(call.deadline), commit).await {
+                        Ok(true) => {
+                            return Ok(v1::ProduceTransactionResponse {
+                                writes,
+                                repeated: false,
+                            });
+                        }
+                        Ok(false) => return Ok(already_committed()),
+                        Err(error) => error,
+                    }
+                }
+                Err(error) => error,
+            };
+
+            // These errors mean that the cluster aborted the transaction, because this node was fenced or another node
+            // has taken over the writer.
+            let was_aborted = matches!(
+                error.code,
+                ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
+            );
+            producer.abort(key).await;
+            if !producer.has_aborted(key) {
+                return Err(timed_out(&format!(
+                    "the outcome of the transaction is unknown: {}",
+                    error.message
+                )));
+            }
+
+            if !was_aborted || Instant::now() >= call.deadline {
+                return Err(error);
+            }
+            // If two nodes both started over, they would fence each other forever.
+            if producer.is_used_by_another_node() {
+                return Err(timed_out(
+                    "another node is running a transaction for this writer; try again",
+                ));
+            }
+        }
+    }
+
+    /// Writes to all partitions concurrently, and to each partition in order.
+    async fn write_all(
+        &self,
+        call: &CheckedCall,
+        key: TransactionKey,
+        writer: &Caller,
+    ) -> Result<Vec<v1::ProduceResponse>, ErrorInfo> {
+        let partition_writes = call.writes.values().map(async |writes| {
+            let mut sequence = Sequence::ZERO;
+            let mut responses = Vec::with_capacity(writes.len());
+            for write in writes {
+                let batch = write
+                    .batch
+                    .clone()
+                    .in_transaction(ProducerTag::of(key, sequence));
+                sequence = sequence.plus(batch.header().offset_count());
+
+                let attempt = || {
+                    let request = v1::ProduceRequest {
+                        payload: Some(v1::produce_request::Payload::Batch(batch.bytes().clone())),
+                        timeout_ms: milliseconds(
+                            call.deadline.saturating_duration_since(Instant::now()),
+                        )
+                        .max(1),
+                        ..write.request.clone()
+                    };
+                    async {
+                        self.start_produce(request, writer, self.transaction_writes())
+                            .await?
+                            .await
+                    }
+                };
+                responses.push((
+                    write.index,
+                    with_retries(Some(call.deadline), attempt).await?,
+                ));
+            }
+            Ok::<_, ErrorInfo>(responses)
+        });
+
+        let by_index: BTreeMap<_, _> = try_join_all(partition_writes)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect();
+        Ok(by_index.into_values().collect())
+    }
+}

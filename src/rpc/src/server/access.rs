@@ -1,0 +1,207 @@
+//! Authenticates each call and applies its method's rule. A method without a rule is rejected (SEC-16, SEC-22).
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use http::header::AUTHORIZATION;
+use quorate_auth::{Operation, QuotaKind, Resource, Tenant};
+use quorate_gateway::{Caller, Gateway, Logins};
+use quorate_net::Peer;
+use quorate_types::{ErrorCode, RequestError};
+use quorate_wire::{FORWARDED, FORWARDED_LOGIN, FORWARDED_TENANT, NO_FORWARD};
+use tonic::Status;
+
+use crate::convert::status::into_status;
+use crate::metrics::Method;
+use crate::server::admission::Admission;
+use crate::server::body::AdmittedBody;
+
+/// The header in which a client may send its client ID, for quotas and the audit log.
+const CLIENT_ID: &str = "client-id";
+/// Client IDs are truncated to this many bytes.
+const MAX_CLIENT_ID: usize = 255;
+
+/// The check that a call must pass before its method runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MethodRule {
+    /// The gateway authorizes each resource that the request names. The call first waits for this quota, or is
+    /// throttled as urgent if there is none.
+    Named(Option<QuotaKind>),
+    /// The caller needs this permission on the cluster.
+    Cluster(Operation),
+}
+
+fn rule_of(path: &str) -> Option<MethodRule> {
+    use MethodRule::{Cluster, Named};
+
+    if path.starts_with("/grpc.reflection.") {
+        return Some(Named(None));
+    }
+
+    Some(match path.strip_prefix("/quorate.v1.")? {
+        "Producer/Produce" => Named(Some(QuotaKind::ProducerByteRate)),
+        // Streams and fetches wait for their quotas later, as they read. Requests of group members and leaders are
+        // urgent.
+        "Producer/ProduceStream"
+        | "Consumer/Fetch"
+        | "Consumer/FetchStream"
+        | "Consumer/Consume"
+        | "Groups/Subscribe"
+        | "Groups/Heartbeat"
+        | "Groups/CommitOffsets"
+        | "Transactions/ProduceTransaction"
+        | "Transactions/EndTransaction"
+        | "Cluster/Describe"
+        | "Security/Alter" => Named(None),
+        "Admin/CreateTopic" | "Admin/AddPartitions" | "Admin/DeleteTopic" => {
+            Named(Some(QuotaKind::ControllerMutationRate))
+        }
+        "Producer/InitProducer"
+        | "Consumer/ListOffsets"
+        | "Groups/FetchOffsets"
+        | "Groups/List"
+        | "Groups/Describe"
+        | "Groups/Delete"
+        | "Transactions/List"
+        | "Transactions/Abort"
+        | "Admin/AlterTopic"
+        | "Admin/DeleteRecords"
+        | "Admin/ListTopics"
+        | "Admin/DescribeTopic"
+        | "Cluster/DescribePartitions"
+        | "Cluster/DescribeLog" => Named(Some(QuotaKind::RequestPercentage)),
+        "Cluster/DescribeNode"
+        | "Cluster/ReadHistory"
+        | "Cluster/ListIncidents"
+        | "Cluster/WatchEvents"
+        | "Replicas/ListMoves"
+        | "Replicas/DescribeBalance"
+        | "Replicas/DescribeLoad"
+        | "Security/Describe" => Cluster(Operation::Describe),
+        "Cluster/LogLevel" | "Replicas/Settings" => Cluster(Operation::DescribeConfigs),
+        "Cluster/SetFeature"
+        | "Replicas/Reassign"
+        | "Replicas/SetReplicationFactor"
+        | "Replicas/MarkBroker" => Cluster(Operation::Alter),
+        _ => return None,
+    })
+}
+
+/// Puts authentication, admission control and authorization in front of the client services, in that order.
+pub(crate) fn with_access_control(
+    services: Router,
+    gateway: Gateway,
+    admission: Admission,
+) -> Router {
+    let state = (gateway, Arc::new(admission));
+    services.route_layer(from_fn_with_state(state, check_access))
+}
+
+/// Returns the authenticated caller of a request.
+pub(crate) fn caller_of<T>(request: &tonic::Request<T>) -> Result<Caller, Status> {
+    let caller = request.extensions().get::<Caller>().cloned();
+    caller.ok_or_else(|| Status::internal("the service runs without access control"))
+}
+
+async fn check_access(
+    State((gateway, admission)): State<(Gateway, Arc<Admission>)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let result = serve(&gateway, &admission, request, next).await;
+    result.unwrap_or_else(Status::into_http)
+}
+
+async fn serve(
+    gateway: &Gateway,
+    admission: &Admission,
+    request: Request,
+    next: Next,
+) -> Result<Response, Status> {
+    let (mut head, body) = request.into_parts();
+    let (Some(rule), Some(method), Some(peer)) = (
+        rule_of(head.uri.path()),
+        head.extensions.get::<Arc<Method>>(),
+        head.extensions.get::<Peer>(),
+    ) else {
+        let why = "this node has no such method";
+        return Err(into_status(RequestError::new(
+            ErrorCode::UnsupportedVersion,
+            why,
+        )));
+    };
+
+    let identification = admission.log_in(peer, identify(gateway, peer, &head));
+    let (caller, tenant) = identification.await?.map_err(into_status)?;
+    let (permit, body) = admission.admit(tenant, method, body)?;
+    // A forwarded stream needs no watch, because the forwarding node ends it together with the client's stream.
+    let login = (method.streams && !peer.is_internal).then(|| caller.on(peer).watch_login());
+
+    apply_rule(&caller, rule).await.map_err(into_status)?;
+
+    head.extensions.insert(caller.clone());
+    let response = caller
+        .quotas()
+        .metered(next.run(Request::from_parts(head, body)))
+        .await;
+    Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
+}
+
+/// Returns the caller, and the tenant that the call is charged to. A caller without any permission has no tenant.
+async fn identify(
+    gateway: &Gateway,
+    peer: &Peer,
+    head: &http::request::Parts,
+) -> Result<(Caller, Option<Tenant>), RequestError> {
+    let header = |name: &str| head.headers.get(name).map(http::HeaderValue::as_bytes);
+    let logins = Logins::new(gateway, peer);
+    let is_forwarded = peer.is_internal && header(FORWARDED).is_some();
+
+    let login = match header(FORWARDED_LOGIN) {
+        Some(forwarded_login) if peer.is_internal => {
+            quorate_wire::parse_forwarded_login(forwarded_login)?
+        }
+        Some(_) => {
+            return Err(logins.refuse(
+                None,
+                "only nodes may send the header `quorate-forwarded-bin`",
+            ));
+        }
+        None => {
+            let mut login = logins
+                .by_header(peer, header(AUTHORIZATION.as_str()))
+                .await?;
+            if let Some(name) = header(CLIENT_ID) {
+                login.client_id =
+                    String::from_utf8_lossy(&name[..name.len().min(MAX_CLIENT_ID)]).into();
+            }
+            login
+        }
+    };
+
+    let mut caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
+    if let Some(tenant) = header(FORWARDED_TENANT) {
+        let charged_caller = caller
+            .on(peer)
+            .charged_to(quorate_wire::parse_forwarded_tenant(tenant)?);
+        let why = "only nodes may send the header `quorate-tenant-bin`";
+        caller = charged_caller.ok_or_else(|| logins.refuse(None, why))?;
+    }
+
+    caller.check_login().await?;
+    let tenant = caller.on(peer).arrive_confirmed().await?;
+    Ok((caller, tenant))
+}
+
+async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {
+    match rule {
+        MethodRule::Named(None) => caller.quotas().throttle_urgent().await?,
+        MethodRule::Named(Some(quota)) => caller.quotas().throttle(quota).await?,
+        MethodRule::Cluster(operation) => caller.authorize(operation, Resource::CLUSTER).await?,
+    }
+    Ok(())
+}

@@ -1,0 +1,193 @@
+//! The `Admin` service: creates, alters, deletes and describes topics.
+
+use quorate_auth::Operation;
+use quorate_gateway::{Caller, NewTopic, Route, TopicKey};
+use quorate_proto::v1;
+use quorate_proto::v1::admin_server::Admin;
+use quorate_types::{Offset, PartitionId, TopicPartition};
+use quorate_wire::ErrorInfo;
+use tonic::{Request, Response, Status};
+
+use crate::convert::describe;
+use crate::convert::status::{into_status, invalid_request};
+use crate::forwarding::peers::milliseconds;
+use crate::forwarding::topic_id_of;
+use crate::server::access::caller_of;
+use crate::services::GrpcServices;
+
+const DELETE_RECORDS: &str = "/quorate.v1.Admin/DeleteRecords";
+
+impl GrpcServices {
+    async fn create_and_describe_topic(
+        &self,
+        request: v1::CreateTopicRequest,
+        caller: &Caller,
+    ) -> Result<v1::TopicDescription, ErrorInfo> {
+        let if_positive = |number: u32| (number > 0).then_some(number);
+        let new = NewTopic {
+            name: request.name,
+            partitions: if_positive(request.partitions),
+            replication_factor: if_positive(request.replication_factor),
+            config: request.config.into_iter().collect(),
+            ..NewTopic::default()
+        };
+
+        let topic = caller.topics().create(new, false).await?;
+        let description = topic.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
+        Ok(description.unwrap_or_default())
+    }
+
+    async fn delete_records_before(
+        &self,
+        mut request: v1::DeleteRecordsRequest,
+        caller: &Caller,
+    ) -> Result<v1::DeleteRecordsResponse, ErrorInfo> {
+        let topics = caller.topics().for_operation(Operation::Delete);
+        let partition = self
+            .find_partition(
+                topics,
+                &request.topic,
+                request.topic_id.as_deref(),
+                request.partition,
+            )
+            .await?;
+        let before = request.before.map(Offset::from_signed);
+        let before = before.transpose().map_err(invalid_request)?;
+        let timeout = self.gateway().request_timeout(request.timeout_ms);
+
+        let logs = caller.logs();
+        if let Route::Remote(leader) = logs.leader(&partition)? {
+            request.topic_id = topic_id_of(&partition);
+            request.timeout_ms = milliseconds(timeout).max(1);
+            return self
+                .to_leader(&leader, DELETE_RECORDS, request, timeout, caller)
+                .await;
+        }
+
+        let deletion = logs.delete_records(&partition, before, timeout);
+        Ok(v1::DeleteRecordsResponse {
+            log_start_offset: deletion.await?.to_signed(),
+        })
+    }
+
+    /// Describes a topic, including the log of each partition whose leader responds.
+    async fn topic_with_logs(
+        &self,
+        name: &str,
+        caller: &Caller,
+    ) -> Result<v1::TopicDescription, ErrorInfo> {
+        let topic = caller.topics().find(TopicKey::Name(name)).await?;
+        let image = caller.metadata();
+        let mut description = describe::topic(caller, &image, &topic);
+
+        let numbers: Vec<_> = (0..topic.partitions).map(PartitionId::new).collect();
+        for (number, partition) in numbers.iter().zip(&mut description.partitions) {
+            if let Some(registration) = image.partition(&TopicPartition::new(topic.id, *number)) {
+                *partition = describe::partition(
+                    *number,
+                    &self.insight().effective_registration(registration),
+                );
+            }
+        }
+
+        let logs = caller.logs().describe_logs(&topic, &numbers).await;
+        for (partition, log) in description.partitions.iter_mut().zip(&logs) {
+            partition.high_watermark = log.map(|log| log.high_watermark.to_signed());
+            partition.log = log.as_ref().map(describe::log);
+        }
+        Ok(description)
+    }
+}
+
+#[tonic::async_trait]
+impl Admin for GrpcServices {
+    async fn create_topic(
+        &self,
+        request: Request<v1::CreateTopicRequest>,
+    ) -> Result<Response<v1::CreateTopicResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let creation = self.create_and_describe_topic(request.into_inner(), &caller);
+        let topic = creation.await.map_err(into_status)?;
+        Ok(Response::new(v1::CreateTopicResponse {
+            topic: Some(topic),
+        }))
+    }
+
+    async fn alter_topic(
+        &self,
+        request: Request<v1::AlterTopicRequest>,
+    ) -> Result<Response<v1::AlterTopicResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let v1::AlterTopicRequest { name, set, unset } = request.into_inner();
+        let values = set.into_iter().collect();
+        let result = caller.topics().alter(&name, values, unset, false).await;
+        let topic = describe::topic(&caller, &caller.metadata(), &result.map_err(into_status)?);
+        Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
+    }
+
+    async fn add_partitions(
+        &self,
+        request: Request<v1::AddPartitionsRequest>,
+    ) -> Result<Response<v1::AddPartitionsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
+        let topics = caller.topics();
+        let addition = topics.add_partitions(&name, partitions, Vec::new(), false);
+        let topic = addition.await.map_err(into_status)?;
+        // Read the image only now, because an earlier one would lack the new partitions.
+        let topic = describe::topic(&caller, &caller.metadata(), &topic);
+        Ok(Response::new(v1::AddPartitionsResponse {
+            topic: Some(topic),
+        }))
+    }
+
+    async fn delete_topic(
+        &self,
+        request: Request<v1::DeleteTopicRequest>,
+    ) -> Result<Response<v1::DeleteTopicResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let name = TopicKey::Name(&request.get_ref().name);
+        let result = caller.topics().delete(name).await;
+        result.map_err(into_status)?;
+        Ok(Response::new(v1::DeleteTopicResponse {}))
+    }
+
+    async fn delete_records(
+        &self,
+        request: Request<v1::DeleteRecordsRequest>,
+    ) -> Result<Response<v1::DeleteRecordsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.delete_records_before(request.into_inner(), &caller);
+        result.await.map(Response::new).map_err(into_status)
+    }
+
+    async fn list_topics(
+        &self,
+        request: Request<v1::ListTopicsRequest>,
+    ) -> Result<Response<v1::ListTopicsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        caller.authorize_list().await.map_err(into_status)?;
+
+        let image = caller.metadata();
+        let mut topics: Vec<_> = image
+            .topics()
+            .values()
+            .filter(|topic| caller.topics().is_visible(topic))
+            .map(|topic| describe::topic_summary(&image, topic))
+            .collect();
+        topics.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Response::new(v1::ListTopicsResponse { topics }))
+    }
+
+    async fn describe_topic(
+        &self,
+        request: Request<v1::DescribeTopicRequest>,
+    ) -> Result<Response<v1::DescribeTopicResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = self.topic_with_logs(&request.get_ref().name, &caller).await;
+        let topic = result.map_err(into_status)?;
+        Ok(Response::new(v1::DescribeTopicResponse {
+            topic: Some(topic),
+        }))
+    }
+}

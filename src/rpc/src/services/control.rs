@@ -1,0 +1,292 @@
+//! Both ends of a broker's session with the active controller, and the probe that checks whether a process is alive.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::stream::FuturesOrdered;
+use futures::{Stream, StreamExt};
+use quorate_broker::{
+    ControllerLink, ControllerSession, Heartbeat, HeartbeatReply, ImageDifference, TransportError,
+};
+use quorate_controller::{ControllerHandle, ProbeResult, Prober};
+use quorate_net::tls::NodeTls;
+use quorate_net::{Conn, Connector, Reached};
+use quorate_proto::internal as proto;
+use quorate_proto::internal::controller_client::ControllerClient;
+use quorate_proto::internal::controller_server::Controller;
+use quorate_proto::internal::raft_client::RaftClient;
+use quorate_quorum::QuorumHandle;
+use quorate_types::{BrokerEpoch, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::server::cluster_check::ClusterHeader;
+
+/// A probe takes three round trips, and nodes may be far apart.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Opening a session takes two round trips.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of queued heartbeats, and of queued answers.
+const QUEUE_LENGTH: usize = 16;
+
+/// Serves `quorate.internal.v1.Controller`.
+#[derive(Clone)]
+pub struct ControllerService {
+    controller: ControllerHandle,
+}
+
+impl ControllerService {
+    /// Serves the sessions of this node's controller.
+    pub fn new(controller: ControllerHandle) -> Self {
+        Self { controller }
+    }
+
+    async fn answer(
+        &self,
+        connection: quorate_controller::ConnectionId,
+        message: proto::Heartbeat,
+    ) -> Option<proto::HeartbeatAnswer> {
+        let number = message.number;
+        let hash = message.image_hash;
+        let heartbeat = quorate_controller::Heartbeat {
+            node: NodeId::new(message.node_id),
+            incarnation: Incarnation {
+                start: message.incarnation_start,
+                random: message.incarnation_random,
+            },
+            broker_epoch: message.broker_epoch.map(BrokerEpoch::new),
+            applied: RaftIndex::new(message.applied_index),
+            wants_shutdown: message.wants_shutdown,
+            ready: message.ready,
+            stalled_for: Duration::from_millis(message.stalled_ms),
+            wall: (message.wall_ms != 0).then(|| Timestamp::from_millis(message.wall_ms)),
+        };
+
+        let answer = match self.controller.heartbeat(connection, heartbeat, hash).await {
+            Ok(reply) => {
+                let reply = reply?;
+                let image_differs = reply
+                    .image_differs
+                    .map(|difference| proto::ImageDifference {
+                        index: difference.index.get(),
+                        controller_hash: difference.controller,
+                        broker_hash: difference.broker,
+                    });
+                proto::HeartbeatAnswer {
+                    number,
+                    may_stop: reply.answer.may_stop,
+                    stays_fenced: reply.answer.stays_fenced.map(|why| why.to_string()),
+                    applied_index: reply.applied.get(),
+                    cluster_time_ms: reply.answer.cluster_time.map(Timestamp::millis),
+                    image_differs,
+                    ..proto::HeartbeatAnswer::default()
+                }
+            }
+            Err(not_active) => proto::HeartbeatAnswer {
+                number,
+                refused: true,
+                reason: not_active.to_string(),
+                not_controller: not_active.leader.map(NodeId::get),
+                ..proto::HeartbeatAnswer::default()
+            },
+        };
+        Some(answer)
+    }
+}
+
+#[tonic::async_trait]
+impl Controller for ControllerService {
+    type SessionStream = Pin<Box<dyn Stream<Item = Result<proto::HeartbeatAnswer, Status>> + Send>>;
+
+    async fn session(
+        &self,
+        request: Request<Streaming<proto::Heartbeat>>,
+    ) -> Result<Response<Self::SessionStream>, Status> {
+        let mut heartbeats = request.into_inner();
+        let connection = self.controller.open_session();
+        let (answers, outgoing) = mpsc::channel(QUEUE_LENGTH);
+        let service = self.clone();
+
+        // The task ends with the broker's side of the stream, and tells the controller whether the stream was reset.
+        tokio::spawn(async move {
+            // An answer takes a round trip to the other voters, which may take longer than the
+            // interval between two heartbeats.
+            let mut pending = FuturesOrdered::new();
+            let was_reset = loop {
+                tokio::select! {
+                    message = heartbeats.message(), if pending.len() < QUEUE_LENGTH => match message {
+                        Ok(Some(heartbeat)) => pending.push_back(service.answer(connection, heartbeat)),
+                        Ok(None) => break false,
+                        Err(_reset) => break true,
+                    },
+                    Some(answer) = pending.next() => {
+                        if let Some(answer) = answer && answers.send(Ok(answer)).await.is_err() {
+                            break true;
+                        }
+                    }
+                }
+            };
+
+            drop(pending);
+            service
+                .controller
+                .session_ended(connection, was_reset)
+                .await;
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
+    }
+}
+
+/// Opens sessions with the controller, on a connection that carries nothing else.
+pub struct ControlLink {
+    quorum: QuorumHandle,
+    connector: Connector,
+}
+
+impl ControlLink {
+    /// Creates a link that connects with this node's certificate, if it has one.
+    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
+        let connector = Connector::between_nodes(tls);
+        Self { quorum, connector }
+    }
+}
+
+#[async_trait]
+impl ControllerLink for ControlLink {
+    async fn open(
+        &self,
+        to: NodeId,
+        endpoint: &Endpoint,
+    ) -> Result<ControllerSession, TransportError> {
+        let transport_error = |reason: String| TransportError { to, reason };
+        let channel = self
+            .connector
+            .channel(endpoint)
+            .map_err(|error| transport_error(error.to_string()))?;
+
+        let (outgoing, mut heartbeats) = mpsc::channel::<Heartbeat>(QUEUE_LENGTH);
+        let (to_connection, requests) = mpsc::channel(QUEUE_LENGTH);
+        let mut request = Request::new(ReceiverStream::new(requests));
+        ClusterHeader::new(&self.quorum).add_to(&mut request);
+        let mut client = ControllerClient::new(channel);
+        let answer = timeout(OPEN_TIMEOUT, client.session(request))
+            .await
+            .map_err(|_| transport_error("no response in time".to_owned()))?
+            .map_err(|status| transport_error(status.message().to_owned()))?;
+        let mut answers = answer.into_inner();
+
+        // Both tasks end when the broker drops its ends of the channels, or when the connection closes.
+        tokio::spawn(async move {
+            while let Some(heartbeat) = heartbeats.recv().await {
+                if to_connection.send(to_proto(&heartbeat)).await.is_err() {
+                    return;
+                }
+            }
+        });
+
+        let (sender, incoming) = mpsc::channel(QUEUE_LENGTH);
+        tokio::spawn(async move {
+            loop {
+                let message = tokio::select! {
+                    answer = answers.message() => answer,
+                    () = sender.closed() => return,
+                };
+                let Ok(Some(answer)) = message else { return };
+                if sender.send(from_proto(answer)).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(ControllerSession { outgoing, incoming })
+    }
+}
+
+fn to_proto(heartbeat: &Heartbeat) -> proto::Heartbeat {
+    proto::Heartbeat {
+        node_id: heartbeat.node.get(),
+        incarnation_start: heartbeat.incarnation.start,
+        incarnation_random: heartbeat.incarnation.random,
+        broker_epoch: heartbeat.broker_epoch.map(BrokerEpoch::get),
+        applied_index: heartbeat.applied.get(),
+        wants_shutdown: heartbeat.wants_shutdown,
+        ready: heartbeat.ready,
+        number: heartbeat.number,
+        led: heartbeat.led,
+        image_hash: Some(heartbeat.image_hash),
+        stalled_ms: u64::try_from(heartbeat.stalled_for.as_millis()).unwrap_or(u64::MAX),
+        wall_ms: heartbeat.wall.millis(),
+    }
+}
+
+fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
+    HeartbeatReply {
+        number: answer.number,
+        may_stop: answer.may_stop,
+        not_controller: answer.not_controller.map(NodeId::new),
+        refused: answer.refused.then_some(answer.reason),
+        applied: RaftIndex::new(answer.applied_index),
+        image_differs: answer.image_differs.map(|difference| ImageDifference {
+            index: RaftIndex::new(difference.index),
+            controller: difference.controller_hash,
+            broker: difference.broker_hash,
+        }),
+        stays_fenced: answer.stays_fenced,
+        cluster_time: answer.cluster_time_ms.map(Timestamp::from_millis),
+    }
+}
+
+/// Checks whether a process answers at a node's internal address.
+#[derive(Debug)]
+pub struct TcpProber {
+    connector: Connector,
+}
+
+#[async_trait]
+impl Prober for TcpProber {
+    async fn probe(&self, to: &Endpoint) -> ProbeResult {
+        match timeout(PROBE_TIMEOUT, self.identify(to)).await {
+            Ok(result) => result,
+            Err(_) => ProbeResult::Silent,
+        }
+    }
+}
+
+impl TcpProber {
+    /// Creates a prober that connects with this node's certificate, if it has one.
+    pub fn new(tls: &NodeTls) -> Self {
+        let connector = Connector::between_nodes(tls);
+        Self { connector }
+    }
+
+    async fn identify(&self, to: &Endpoint) -> ProbeResult {
+        match Conn::probe(to, PROBE_TIMEOUT).await {
+            Reached::Accepted => {}
+            Reached::Refused => return ProbeResult::Refused,
+            Reached::Silent => return ProbeResult::Silent,
+        }
+
+        // Use a new connection, because an error on an existing one may come from the node's previous process.
+        let Ok(channel) = self.connector.connect(to).await else {
+            return ProbeResult::Silent;
+        };
+        let mut client = RaftClient::new(channel);
+        let Ok(answer) = client.identify(proto::IdentifyRequest::default()).await else {
+            return ProbeResult::Silent;
+        };
+
+        let identity = answer.into_inner();
+        match identity.id {
+            Some(id) => ProbeResult::Alive {
+                node: NodeId::new(id.node_id),
+                incarnation: Incarnation {
+                    start: identity.incarnation_start,
+                    random: identity.incarnation_random,
+                },
+            },
+            None => ProbeResult::Silent,
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The options of a `Subscribe` call.
+
+use std::time::Duration;
+
+use quorate_gateway::Caller;
+use quorate_proto::v1;
+use quorate_types::Isolation;
+use quorate_wire::ErrorInfo;
+
+use super::credit::Credit;
+use crate::consumer::consume::{max_fetch_bytes, response_limit};
+use crate::consumer::starts::Start;
+use crate::convert::status::invalid_request;
+use crate::groups::heartbeat::check_profile;
+
+/// The validated `join` message of a call.
+pub(super) struct SubscribeOptions {
+    pub(super) group: String,
+    pub(super) profile: v1::MemberProfile,
+    /// The start position for partitions without a committed offset.
+    pub(super) start: Start,
+    pub(super) isolation: Isolation,
+    pub(super) auto_commit: bool,
+    /// The call ends if the client takes longer than this to return credit or release partitions.
+    pub(super) rebalance_timeout: Duration,
+    /// Maximum size of one fetch in bytes.
+    pub(super) max_fetch_bytes: u32,
+    /// Maximum bytes of records in one response.
+    pub(super) response_limit: usize,
+}
+
+impl SubscribeOptions {
+    pub(super) fn parse(
+        join: v1::subscribe_request::Join,
+        caller: &Caller,
+    ) -> Result<(Self, Credit), ErrorInfo> {
+        quorate_wire::group_id(&join.group)?;
+        let requested_profile = join.profile.ok_or_else(|| {
+            invalid_request("join requires a profile that lists the topics to read")
+        })?;
+        let profile = check_profile(
+            caller.groups().timing(),
+            &requested_profile,
+            &caller.login().host.to_string(),
+        )?;
+
+        let position = v1::Position::try_from(join.start);
+        let start = position.map_err(|_| invalid_request("start is not a valid position"))?;
+        let credit = Credit::new(join.credit_bytes);
+        let credit =
+            credit.ok_or_else(|| invalid_request("credit_bytes must be at most 64 MiB"))?;
+
+        let options = Self {
+            group: join.group,
+            profile: requested_profile,
+            start: Start::Position(start),
+            isolation: quorate_wire::isolation(join.isolation).map_err(invalid_request)?,
+            auto_commit: join.auto_commit,
+            rebalance_timeout: Duration::from_millis(profile.rebalance_timeout_ms.into()),
+            max_fetch_bytes: max_fetch_bytes(join.max_bytes),
+            response_limit: response_limit(join.receive_limit_bytes),
+        };
+        Ok((options, credit))
+    }
+
+    pub(super) fn is_static(&self) -> bool {
+        self.profile.instance_id.is_some()
+    }
+
+    /// Returns how the member leaves if the call ends without a `leave` message. A static member may come back.
+    pub(super) fn implicit_leave(&self) -> v1::Leave {
+        if self.is_static() {
+            v1::Leave::ForNow
+        } else {
+            v1::Leave::ForGood
+        }
+    }
+}
