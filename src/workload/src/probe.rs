@@ -507,5 +507,4 @@ async fn read(
 }
 
 #[cfg(test)]
-#[path = "probe_tests.rs"]
 mod tests;

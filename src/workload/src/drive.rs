@@ -5,6 +5,10 @@
 //! Latency is measured from a record's intended send time (open loop) or actual send time (closed loop) until its
 //! acknowledgment arrives.
 
+pub(crate) mod batch_sink;
+pub(crate) mod request_sink;
+pub(crate) mod schedule;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,11 +21,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::drive::schedule::{ProducerSchedule, Schedule};
 use crate::latencies::Latencies;
 use crate::monitor::Monitor;
 use crate::payload::Payload;
 use crate::report::LoadFailed;
-use crate::schedule::{ProducerSchedule, Schedule};
 
 /// The maximum time to wait for pending deliveries after the schedule has ended.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -561,5 +565,4 @@ async fn record_deliveries<D: PendingDelivery>(
 }
 
 #[cfg(test)]
-#[path = "drive_tests.rs"]
 mod tests;

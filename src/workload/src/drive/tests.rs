@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use super::*;
-use crate::schedule::Plan;
+use crate::drive::schedule::Plan;
 
 /// Accepts everything at once, but stalls for one record: in the send, or in the acknowledgment.
 struct StallingSink {

@@ -14,14 +14,14 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::drive::schedule::Schedule;
 use crate::drive::{Tally, drive};
-use crate::monitor::Monitor;
-use crate::payload::{Payload, Stamp};
-use crate::produce_load::{
+use crate::loads::produce::{
     CpuMeter, ProduceOptions, batch_sinks, find_processes, partitions_of, report,
 };
+use crate::monitor::Monitor;
+use crate::payload::{Payload, Stamp};
 use crate::report::{LoadFailed, Report};
-use crate::schedule::Schedule;
 
 /// The maximum time for the consumers to receive the last acknowledged records.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(10);

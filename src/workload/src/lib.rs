@@ -7,37 +7,30 @@
 //!   loops, latency histograms and a warm-up that is not measured. Their [`Report`] shows when the
 //!   load generator itself could not keep up.
 
-mod batch_sink;
-mod consume_load;
 mod cpu;
 mod drive;
-mod end_to_end;
-mod failover;
 mod gaps;
 mod history;
 mod latencies;
+mod loads;
 mod monitor;
 mod payload;
 mod probe;
-mod produce_load;
 mod reader;
 mod report;
-mod request_sink;
-mod schedule;
-mod transaction_load;
 mod writer;
 
-pub use consume_load::{ConsumeOptions, consume};
-pub use end_to_end::end_to_end;
-pub use failover::{FailoverOptions, KillPlan, Nodes, failover, watch_failovers};
+pub use drive::schedule::Plan;
 pub use gaps::longest_gap;
 pub use history::{History, SentRecord, StoredRecord, Violation, check};
 pub use latencies::{Latencies, Percentiles};
+pub use loads::consume::{ConsumeOptions, consume};
+pub use loads::end_to_end::end_to_end;
+pub use loads::failover::{FailoverOptions, KillPlan, Nodes, failover, watch_failovers};
+pub use loads::produce::{ProduceOptions, produce};
+pub use loads::transactions::transactions;
 pub use monitor::Monitor;
 pub use probe::{Fault, ProbeReport, ProbedFault, WriteProbe};
-pub use produce_load::{ProduceOptions, produce};
 pub use reader::{ReadFailed, read_all, read_from};
 pub use report::{FailoverReport, Gap, LoadFailed, Report};
-pub use schedule::Plan;
-pub use transaction_load::transactions;
 pub use writer::{LeaderChange, Writer, WriterFailed, WriterOptions};

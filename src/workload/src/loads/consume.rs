@@ -12,11 +12,11 @@ use quorate_types::{Offset, PartitionId};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
+use crate::drive::schedule::Plan;
 use crate::latencies::Latencies;
+use crate::loads::produce::{CpuMeter, find_processes, partitions_of};
 use crate::monitor::Monitor;
-use crate::produce_load::{CpuMeter, find_processes, partitions_of};
 use crate::report::{LoadFailed, Report};
-use crate::schedule::Plan;
 
 /// Options of a load that reads.
 #[derive(Debug, Clone)]

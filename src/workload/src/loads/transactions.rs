@@ -13,10 +13,10 @@ use quorate_proto::v1;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::drive::{PendingDelivery, Sink};
-use crate::end_to_end::assignments;
 use crate::latencies::Latencies;
+use crate::loads::end_to_end::assignments;
+use crate::loads::produce::{ProduceOptions, find_processes, partitions_of, run};
 use crate::monitor::Monitor;
-use crate::produce_load::{ProduceOptions, find_processes, partitions_of, run};
 use crate::report::{LoadFailed, Report};
 
 /// The maximum number of records that have been either committed or read, but not both. Further records are not

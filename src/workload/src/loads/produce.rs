@@ -8,14 +8,14 @@ use quorate_macros::boxed;
 use tokio::task::JoinHandle;
 use tokio::time::sleep_until;
 
-use crate::batch_sink::BatchSink;
 use crate::cpu::{CpuTime, Processes};
+use crate::drive::batch_sink::BatchSink;
+use crate::drive::request_sink::{RequestOptions, RequestSink};
+use crate::drive::schedule::{Plan, Schedule};
 use crate::drive::{SendStats, Sink, Tally, drive};
 use crate::monitor::Monitor;
 use crate::payload::Payload;
 use crate::report::{LoadFailed, Report, millis};
-use crate::request_sink::{RequestOptions, RequestSink};
-use crate::schedule::{Plan, Schedule};
 
 /// Options of a load that writes.
 #[derive(Debug, Clone)]
