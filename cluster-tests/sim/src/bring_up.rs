@@ -5,9 +5,9 @@ use std::time::Duration;
 use quorate_metadata::{BrokerState, Command, Outcome};
 use quorate_types::TopicName;
 
-use super::clock::ms;
 use super::events::SimEvent;
 use super::world::World;
+use crate::environment::clock::ms;
 
 /// All brokers must be active within this time.
 const UP: Duration = ms(6_000);

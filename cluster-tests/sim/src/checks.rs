@@ -1,14 +1,21 @@
 //! Running the checkers of a partition after every step that touches it.
 
+mod final_answers;
+mod latest_values;
+pub(crate) mod monitor;
+pub(crate) mod observation;
+pub(crate) mod observed_batch;
+mod originals;
+
 use quorate_metadata::{Delta, MetadataImage};
 use quorate_types::{NodeId, TopicPartition};
 
-use super::clock::true_time;
 use super::invariants::i27_settings_protect;
-use super::monitor::PartitionMonitor;
-use super::observation::{Observation, ObservedReplica, StepEvent, UnreportedLoss};
 use super::trace::note;
 use super::world::World;
+use crate::environment::clock::true_time;
+use monitor::PartitionMonitor;
+use observation::{Observation, ObservedReplica, StepEvent, UnreportedLoss};
 
 impl World {
     /// The quorum has applied an entry: updates the monitors of the changed partitions and checks them.

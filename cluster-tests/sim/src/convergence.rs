@@ -6,14 +6,15 @@ use std::time::Duration;
 use quorate_replication::Status;
 use quorate_types::{NodeId, TopicPartition};
 
-use super::clock::ms;
 use super::events::SimEvent;
 use super::invariants::Violation;
-use super::invariants::{g02_groups_converge as groups_converge, i09_liveness as liveness};
-use super::network::{Rule, Traffic};
 use super::plan::{LastingFault, Plan};
 use super::trace::note;
 use super::world::World;
+use crate::environment::clock::ms;
+use crate::environment::network::{Rule, Traffic};
+use crate::invariants::groups::g02_groups_converge as groups_converge;
+use crate::invariants::i09_liveness as liveness;
 
 /// The cluster must converge within this time.
 const SETTLE: Duration = ms(20_000);

@@ -10,11 +10,11 @@ use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
 use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicName, TopicPartition};
 
-use super::disk::SimDisk;
 use super::groups::GroupEvent;
-use super::observation::UnconfirmedAnswer;
-use super::quorum::Election;
 use super::transactions::TransactionEvent;
+use crate::checks::observation::UnconfirmedAnswer;
+use crate::cluster::quorum::Election;
+use crate::environment::disk::SimDisk;
 
 /// An event with a `life` is for the process of that number only.
 pub(super) enum SimEvent {

@@ -1,6 +1,10 @@
 //! Injecting faults. Each run has only a few kinds, drawn from its seed, so that frequent faults do not
 //! drown a rare combination (swarm testing).
 
+mod blocked;
+mod disk;
+mod duplicates;
+
 use std::time::Duration;
 
 use quorate_metadata::Command;
@@ -9,12 +13,12 @@ use quorate_types::{NodeId, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::clock::{ms, us};
 use super::events::SimEvent;
-use super::network::{Rule, Traffic};
 use super::plan::Fault;
 use super::trace::note;
 use super::world::World;
+use crate::environment::clock::{ms, us};
+use crate::environment::network::{Rule, Traffic};
 
 impl World {
     pub(super) fn inject_fault(&mut self) {

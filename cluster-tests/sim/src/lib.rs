@@ -11,58 +11,27 @@
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
 
-mod blocked;
 mod bring_up;
 mod checks;
-mod clients;
-mod clock;
-mod consume;
-mod controller;
+mod cluster;
 mod convergence;
 mod counts;
-mod disk;
-mod disk_faults;
-#[cfg(test)]
-mod disk_tests;
-mod disk_work;
-mod duplicates;
+mod environment;
 mod events;
 mod faults;
-mod final_answers;
 mod groups;
-mod hosted_replica;
-mod hosting;
 mod invariants;
-mod latest_values;
-mod monitor;
-mod moves;
-mod network;
-mod node;
-mod observation;
-mod observed_batch;
-mod originals;
 mod outcomes;
 mod plan;
-mod planning;
-mod process;
-mod produce;
-mod proposals;
-mod pulses;
-mod quorum;
-mod replica;
 mod run;
 mod seeds;
-mod session;
-mod settings;
-mod settings_plan;
-mod streams;
-mod topics;
 mod trace;
 mod transactions;
+mod workload;
 mod world;
 
 pub use counts::Counts;
-pub use disk::SimDisk;
+pub use environment::disk::SimDisk;
 pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_duplicates,

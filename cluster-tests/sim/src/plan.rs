@@ -9,7 +9,7 @@ use quorate_types::{NodeId, TopicId, TopicName};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::clock::{ms, us};
+use crate::environment::clock::{ms, us};
 
 /// The controller fences a broker after this time without a heartbeat.
 pub(super) const SESSION: Duration = ms(150);

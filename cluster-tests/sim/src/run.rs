@@ -8,9 +8,9 @@ use quorate_types::NodeId;
 use rand::Rng;
 
 use super::events::SimEvent;
-use super::quorum::concerns_only_groups;
 use super::trace::note;
 use super::world::World;
+use crate::cluster::quorum::concerns_only_groups;
 
 impl World {
     /// Runs until the cluster has converged or an invariant breaks. Faults strike during the first `steps`.

@@ -14,10 +14,10 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::Plan;
-use super::settings_plan::has_setting_changes;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
+use crate::workload::settings_plan::has_setting_changes;
 
 /// Steps of a run while faults strike, unless `STEPS` says otherwise.
 const STEPS: u64 = 500;

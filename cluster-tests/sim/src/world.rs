@@ -9,22 +9,22 @@ use quorate_types::{NodeId, TopicPartition};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::clients::Clients;
-use super::clock::{NodeClock, ms, us};
 use super::counts::Counts;
-use super::disk::SimDisk;
 use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, Silences, Violation};
-use super::monitor::PartitionMonitor;
-use super::network::{SimNetwork, Streams};
-use super::node::{Node, Process};
-use super::observation::StepEvent;
 use super::plan::{Plan, SimTopic};
-use super::quorum::Quorum;
-use super::settings_plan::SettingChanges;
 use super::trace::{Trace, note};
 use super::transactions::Transactions;
+use crate::checks::monitor::PartitionMonitor;
+use crate::checks::observation::StepEvent;
+use crate::cluster::node::{Node, Process};
+use crate::cluster::quorum::Quorum;
+use crate::environment::clock::{NodeClock, ms, us};
+use crate::environment::disk::SimDisk;
+use crate::environment::network::{SimNetwork, Streams};
+use crate::workload::clients::Clients;
+use crate::workload::settings_plan::SettingChanges;
 
 pub(super) struct World {
     pub(super) rng: StdRng,

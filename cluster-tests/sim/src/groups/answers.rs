@@ -9,9 +9,9 @@ use rand::Rng;
 
 use super::calls::CallBody;
 use super::{Call, CallId, GroupEvent, Groups, Reply, partition_names};
-use crate::clock::us;
+use crate::environment::clock::us;
 use crate::events::SimEvent;
-use crate::invariants::g01_single_ownership as single_ownership;
+use crate::invariants::groups::g01_single_ownership as single_ownership;
 use crate::trace::note;
 use crate::world::World;
 

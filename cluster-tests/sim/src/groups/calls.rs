@@ -9,7 +9,7 @@ use quorate_types::{NodeId, TopicPartition};
 use rand::Rng;
 
 use super::Groups;
-use crate::clock::us;
+use crate::environment::clock::us;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CallId(pub(super) u64);

@@ -9,7 +9,7 @@ use rand::Rng;
 use super::calls::{Call, CallBody};
 use super::classic_program::ClassicProgram;
 use super::{CallId, Groups};
-use crate::clock::us;
+use crate::environment::clock::us;
 use crate::world::World;
 
 impl Groups {

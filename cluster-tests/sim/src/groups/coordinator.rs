@@ -15,10 +15,10 @@ use rand::Rng;
 
 use super::calls::CallBody;
 use super::{CallId, GroupEvent, GroupHost, GroupProposal, Reply};
-use crate::clock::{ms, us};
+use crate::checks::observation::FinalAnswer;
+use crate::cluster::node::ProposalPurpose;
+use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
-use crate::node::ProposalPurpose;
-use crate::observation::FinalAnswer;
 use crate::outcomes::refused_items;
 use crate::trace::note;
 use crate::world::World;

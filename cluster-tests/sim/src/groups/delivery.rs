@@ -4,7 +4,7 @@ use quorate_types::NodeId;
 
 use super::GroupEvent;
 use super::calls::{Call, CallBody, CallId, Reply, Route};
-use crate::clock::us;
+use crate::environment::clock::us;
 use crate::events::SimEvent;
 use crate::world::World;
 

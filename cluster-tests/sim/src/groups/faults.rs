@@ -9,9 +9,9 @@ use rand::seq::IndexedRandom;
 
 use super::calls::CallBody;
 use super::{CallId, GroupEvent};
-use crate::clock::us;
+use crate::environment::clock::us;
+use crate::environment::network::{Rule, Traffic};
 use crate::events::SimEvent;
-use crate::network::{Rule, Traffic};
 use crate::trace::note;
 use crate::world::World;
 

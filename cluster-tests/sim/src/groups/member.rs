@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 
 use super::classic_program::ClassicProgram;
 use super::plan::{GroupPlan, GroupsPlan};
-use crate::clock::{NodeClock, ms};
+use crate::environment::clock::{NodeClock, ms};
 
 /// A place in a group that one program after another takes, like the slot of a worker process.
 pub(crate) struct Seat {

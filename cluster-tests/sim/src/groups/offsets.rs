@@ -7,9 +7,9 @@ use quorate_types::NodeId;
 
 use super::calls::CallBody;
 use super::{CallId, GroupEvent, Reply};
+use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::invariants::committed_offset;
-use crate::network::Traffic;
 use crate::outcomes::refused_items;
 use crate::world::World;
 

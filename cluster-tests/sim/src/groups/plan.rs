@@ -7,7 +7,7 @@ use quorate_types::Assignor;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::clock::ms;
+use crate::environment::clock::ms;
 use crate::plan::SESSION;
 
 /// One run in `ONE_IN` has groups. One in `ONE_IN` of these deletes them, another one has a classic group, and a

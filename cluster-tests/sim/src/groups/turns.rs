@@ -10,7 +10,7 @@ use rand::Rng;
 
 use super::calls::CallBody;
 use super::{GroupEvent, Groups};
-use crate::clock::{ms, us};
+use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::trace::note;
 use crate::world::World;

@@ -3,7 +3,7 @@
 use quorate_metadata::{Envelope, LogId, MetadataImage, Outcome};
 use quorate_types::TopicPartition;
 
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 /// Checks a partition after each step that touches it. May keep state between steps.
 pub trait Checker {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_types::{LeaderEpoch, NodeId};
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct OneLeaderAnEpoch {

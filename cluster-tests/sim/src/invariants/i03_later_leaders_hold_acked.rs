@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_types::{LeaderEpoch, NodeId};
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 /// Process number, log generation, leader epoch, `acked_version`.
 type LeaderVersion = (u64, u64, LeaderEpoch, u64);

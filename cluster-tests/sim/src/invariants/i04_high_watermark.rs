@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use quorate_types::LeaderEpoch;
 
 use super::checker::Checker;
-use crate::observation::{Observation, StepEvent};
+use crate::checks::observation::{Observation, StepEvent};
 
 #[derive(Default)]
 pub(super) struct HighWatermark {

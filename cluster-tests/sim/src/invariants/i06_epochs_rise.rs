@@ -5,7 +5,7 @@
 use quorate_replication::Status;
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 pub(super) struct EpochsRise;
 

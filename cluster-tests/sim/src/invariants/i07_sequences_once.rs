@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_types::NodeId;
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 /// Producer id, epoch, base sequence.
 type SequenceStart = (u64, u16, u32);

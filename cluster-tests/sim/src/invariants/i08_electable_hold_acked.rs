@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use quorate_types::NodeId;
 
 use super::checker::Checker;
-use crate::observation::{AckedBatch, Observation};
+use crate::checks::observation::{AckedBatch, Observation};
 
 /// Process number, log generation, `acked_version`.
 type ReplicaVersion = (u64, u64, u64);

@@ -15,8 +15,8 @@ use quorate_metadata::Registration;
 use quorate_types::{Durability, NodeId, TopicPartition};
 
 use super::checker::Violation;
-use crate::monitor::PartitionMonitor;
-use crate::observation::{AckedBatch, ObservedReplica};
+use crate::checks::monitor::PartitionMonitor;
+use crate::checks::observation::{AckedBatch, ObservedReplica};
 use crate::plan::LastingFault;
 use crate::world::World;
 

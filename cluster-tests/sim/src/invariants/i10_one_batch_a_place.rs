@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_types::LeaderEpoch;
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct OneBatchAPlace {

@@ -3,7 +3,7 @@
 //! Not verified: disks that lie about a sync.
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 pub(super) struct FlushedIsOnDisk;
 

@@ -3,7 +3,7 @@
 use quorate_types::LeaderEpoch;
 
 use super::checker::Checker;
-use crate::observation::Observation;
+use crate::checks::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct DeletedStaysDeleted {

@@ -12,7 +12,7 @@ use quorate_record::Batch;
 use quorate_replication::{Replica, Status};
 use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp};
 
-use crate::disk::SimDisk;
+use crate::environment::disk::SimDisk;
 use crate::plan::SESSION;
 
 pub(crate) const NAME: &str = "I27 only the settings remove records";

@@ -1,4 +1,4 @@
-//! I30 and I33: what a fencing for silence needs. `pulses.rs` checks I31 and I32.
+//! I30 and I33: what a fencing for silence needs. `cluster/pulses.rs` checks I31 and I32.
 //!
 //! Does not check fencings that the controller proposed before the broker was last unfenced. The simulated network
 //! delivers them, but a Raft leader appends its own proposals in their order.

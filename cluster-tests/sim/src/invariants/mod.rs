@@ -2,11 +2,7 @@
 //! rules whose violation would break an invariant only much later.
 
 mod checker;
-pub(super) mod g01_single_ownership;
-pub(super) mod g02_groups_converge;
-mod g03_coordinator_epochs;
-mod g04_deletions;
-mod g05_classic_generations;
+pub(crate) mod groups;
 mod i01_one_leader_an_epoch;
 mod i02_replicas_agree;
 mod i03_later_leaders_hold_acked;
@@ -23,19 +19,11 @@ mod i17_moves_harm_nothing;
 mod i21_deleted_stays_deleted;
 pub(super) mod i27_settings_protect;
 mod i30_silences;
-mod k903_members;
-mod q01_named_term;
-mod r01_by_epoch;
-mod r03_success_is_committed;
-mod r04_subscriptions;
-mod r07_readers_are_told;
-mod r08_registration;
-mod r17_established;
-pub(super) mod r18_final_answers;
+pub(crate) mod rules;
 
 pub(super) use checker::{AppliedEntry, Checker, EntryChecker, Violation};
-pub(super) use g04_deletions::Deletions;
-pub(super) use g05_classic_generations::Generations;
+pub(super) use groups::g04_deletions::Deletions;
+pub(super) use groups::g05_classic_generations::Generations;
 pub(super) use i12_committed_offsets::{CommittedOffsets, committed_offset};
 pub(super) use i30_silences::Silences;
 
@@ -53,22 +41,22 @@ pub fn all() -> Vec<Box<dyn Checker>> {
         Box::new(i10_one_batch_a_place::OneBatchAPlace::default()),
         Box::new(i11_flushed_is_on_disk::FlushedIsOnDisk),
         Box::new(i21_deleted_stays_deleted::DeletedStaysDeleted::default()),
-        Box::new(r01_by_epoch::ByEpoch),
-        Box::new(r03_success_is_committed::SuccessIsCommitted),
-        Box::new(r04_subscriptions::Subscriptions),
-        Box::new(r07_readers_are_told::ReadersAreTold),
+        Box::new(rules::r01_by_epoch::ByEpoch),
+        Box::new(rules::r03_success_is_committed::SuccessIsCommitted),
+        Box::new(rules::r04_subscriptions::Subscriptions),
+        Box::new(rules::r07_readers_are_told::ReadersAreTold),
     ]
 }
 
 /// New checkers for the entries of a run.
 pub fn entries() -> Vec<Box<dyn EntryChecker>> {
     vec![
-        Box::new(q01_named_term::NamedTerm),
-        Box::new(k903_members::MembersAreCurrent),
-        Box::new(r08_registration::RegistrationIsSound),
+        Box::new(rules::q01_named_term::NamedTerm),
+        Box::new(rules::k903_members::MembersAreCurrent),
+        Box::new(rules::r08_registration::RegistrationIsSound),
         Box::new(i17_moves_harm_nothing::MovesHarmNothing),
-        Box::new(r17_established::EstablishedUnderFsync),
-        Box::new(g01_single_ownership::OneOwner),
-        Box::new(g03_coordinator_epochs::CoordinatorEpochs),
+        Box::new(rules::r17_established::EstablishedUnderFsync),
+        Box::new(groups::g01_single_ownership::OneOwner),
+        Box::new(groups::g03_coordinator_epochs::CoordinatorEpochs),
     ]
 }

@@ -11,7 +11,7 @@ use rand::seq::IteratorRandom;
 
 use super::oracle::{Attempt, Written, group};
 use super::{Answer, Kind, Request, TransactionEvent, TxnCall};
-use crate::clock::{ms, us};
+use crate::environment::clock::{ms, us};
 use crate::trace::note;
 use crate::world::World;
 

@@ -17,8 +17,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use self::oracle::Oracle;
-use super::clock::ms;
 use super::plan::Plan;
+use crate::environment::clock::ms;
 
 /// The timeout of every transaction.
 const TIMEOUT_MS: u32 = 90;

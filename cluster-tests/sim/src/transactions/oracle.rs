@@ -13,7 +13,7 @@ use quorate_types::{
     GroupId, LeaderEpoch, Offset, TopicPartition, TransactionKey, TransactionalId,
 };
 
-use crate::disk::SimDisk;
+use crate::environment::disk::SimDisk;
 
 /// The group that reads the input of the chain.
 pub(super) fn group() -> GroupId {

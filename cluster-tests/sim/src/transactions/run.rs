@@ -6,7 +6,7 @@ use rand::Rng;
 
 use super::oracle::group;
 use super::{TransactionEvent, Transactions, init_of};
-use crate::clock::{ms, us};
+use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::world::World;
 

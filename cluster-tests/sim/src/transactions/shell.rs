@@ -10,8 +10,8 @@ use quorate_types::{Acks, Bug, ErrorCode, NodeId, TransactionKey, is_injected};
 use rand::Rng;
 
 use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
-use crate::clock::ms;
-use crate::node::ProposalPurpose;
+use crate::cluster::node::ProposalPurpose;
+use crate::environment::clock::ms;
 use crate::trace::note;
 use crate::world::World;
 

@@ -1,0 +1,203 @@
+//! I23: a consumer that reads a compacted partition on, over changes of leaders, ends with the same values as one that
+//! begins now. So would one that read another in-sync replica, since that may be the next leader.
+//!
+//! A consumer that misses tombstones, because it took longer than `delete.retention.ms`, must begin anew. Consumers don't
+//! ask former leaders here: that setting is longer than one may go on unnoticed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_record::Batch;
+use quorate_replication::{Replica, Status};
+use quorate_types::{NodeId, Offset, TopicPartition};
+
+use crate::environment::disk::SimDisk;
+use crate::world::World;
+
+const NAME: &str = "I23 a consumer ends with the last values";
+
+/// The most bytes that a consumer reads at a time.
+const AT_A_TIME: usize = 500;
+
+/// What a consumer has read of a compacted partition.
+#[derive(Default)]
+pub(crate) struct LatestValues {
+    next: u64,
+    /// The tombstone horizon when it began, or when it was last beyond it.
+    horizon: u64,
+    /// The highest log start so far. After a failover, expired records may be there again.
+    log_start: u64,
+    /// The last record of each key: its offset, and its value unless it deletes the key.
+    last: BTreeMap<Bytes, (u64, Option<Bytes>)>,
+}
+
+impl LatestValues {
+    /// Everything that a replica has of the committed records.
+    fn all(core: &Replica<SimDisk>, horizon: u64, high_watermark: u64) -> Self {
+        let mut values = Self::default();
+        while values.read(core, horizon, high_watermark, usize::MAX) {}
+        values
+    }
+
+    /// Reads on, below the high watermark. Returns whether there was something to read.
+    fn read(
+        &mut self,
+        core: &Replica<SimDisk>,
+        horizon: u64,
+        high_watermark: u64,
+        max: usize,
+    ) -> bool {
+        if horizon > self.horizon && self.next < horizon {
+            *self = Self {
+                log_start: self.log_start,
+                ..Self::default()
+            };
+        }
+        // An unclean election sets it to 0 for a moment.
+        if horizon > 0 {
+            self.horizon = horizon;
+        }
+        let exact_start = core.log().log_start().get();
+        self.log_start = self.log_start.max(exact_start);
+        let from = self.next.max(exact_start);
+        let (start, end) = (Offset::new(from), Offset::new(high_watermark));
+        let Some(read) = (start < end)
+            .then(|| core.log().reader().read(start, end, max).ok())
+            .flatten()
+        else {
+            return false;
+        };
+        for batch in Batch::split(read.bytes).expect("a log holds batches") {
+            for record in batch.records().expect("producers send valid records") {
+                if let Some(key) = record.key.filter(|_| record.offset >= start) {
+                    self.last.insert(key, (record.offset.get(), record.value));
+                }
+            }
+        }
+        self.next = read.to.get();
+        self.next > from
+    }
+
+    /// How the last values differ from those of the leader, if they do.
+    fn differs(&self, leader: &Self) -> Option<String> {
+        let log_start = self.log_start.max(leader.log_start);
+        let (read, stored) = (self.values(log_start), leader.values(log_start));
+        (read != stored).then(|| format!("it has {read:?}, and the leader {stored:?}"))
+    }
+
+    /// The keys that are not deleted, if their last record has not expired.
+    fn values(&self, log_start: u64) -> BTreeMap<&Bytes, &Bytes> {
+        let known = self.last.iter().filter(|(_, (at, _))| *at >= log_start);
+        let values = known.filter_map(|(key, (_, value))| Some((key, value.as_ref()?)));
+        values.collect()
+    }
+}
+
+/// Whether a leader knows how far its log is committed (R10). Until then, former leaders may have compacted more: records
+/// that replace others can lie above its high watermark.
+fn knows_committed(leader: &Replica<SimDisk>) -> bool {
+    leader.read_view().latest().is_ok()
+}
+
+impl World {
+    /// The current leader of a compacted partition, and the tombstone horizon.
+    fn leader_of_compacted(&self, id: TopicPartition) -> Option<(&Replica<SimDisk>, u64)> {
+        let registration = self.quorum.latest().partition(&id)?;
+        let process = self.process(registration.leader?)?;
+        let core = &process.replicas.get(&id)?.core;
+        let leads = matches!(core.status(), Status::Leader { epoch, .. } if epoch == registration.leader_epoch);
+        leads.then_some((core, registration.tombstone_horizon.get()))
+    }
+
+    /// A consumer of a compacted partition reads some records, if this node leads it.
+    pub(crate) fn read_latest_values(&mut self, id: TopicPartition, node: NodeId) {
+        let registration = self.quorum.latest().partition(&id);
+        let leads = registration.is_some_and(|known| known.leader == Some(node));
+        let monitor = self.partitions.get_mut(&id);
+        let Some(kept) = monitor.and_then(|known| known.latest_values.as_mut()) else {
+            return;
+        };
+        let mut values = std::mem::take(kept);
+        if leads && let Some((core, horizon)) = self.leader_of_compacted(id) {
+            values.read(core, horizon, core.log().high_watermark().get(), AT_A_TIME);
+        }
+        if let Some(monitor) = self.partitions.get_mut(&id) {
+            monitor.latest_values = Some(values);
+        }
+    }
+
+    /// What a replica has of the committed records.
+    fn values_of(
+        &self,
+        id: TopicPartition,
+        node: NodeId,
+        horizon: u64,
+        end: u64,
+    ) -> Option<LatestValues> {
+        let state = self.nodes.get(&node)?;
+        let replica = state.process.as_ref()?.replicas.get(&id)?;
+        let all = || LatestValues::all(&replica.core, horizon, end);
+        (replica.core.log().log_end().get() >= end).then(|| state.disk.without_rot(all))
+    }
+
+    /// Compares the last values of the in-sync replicas of a compacted partition.
+    pub(crate) fn check_replicas_values(&mut self, id: TopicPartition) {
+        let Some((core, horizon)) = self.leader_of_compacted(id) else {
+            return;
+        };
+        if !knows_committed(core) {
+            return;
+        }
+        let Some(registration) = self.quorum.latest().partition(&id) else {
+            return;
+        };
+        let each = registration.isr.iter().filter_map(|node| {
+            let replica = self.process(*node)?.replicas.get(&id)?;
+            let log = replica.core.log();
+            let compared_end = log.reader().compacted().compared_end.min(log.log_end());
+            Some((*node, log.high_watermark().max(compared_end).get()))
+        });
+        let replicas: Vec<_> = each.collect();
+        // A new leader may not know yet how much is committed, and a restarted replica may have known more.
+        let highest = replicas.iter().map(|(_, committed)| *committed).max();
+        let end = highest.unwrap_or_default();
+        let leader = registration
+            .leader
+            .and_then(|leader| self.values_of(id, leader, horizon, end));
+        let Some(stored) = leader else {
+            return;
+        };
+        let violation = replicas.into_iter().find_map(|(node, _)| {
+            let replica = self.values_of(id, node, horizon, end)?;
+            replica
+                .differs(&stored)
+                .map(|how| format!("replica {node}: {how}"))
+        });
+        if let Some(how) = violation {
+            self.report_violation(Some(id), format!("{NAME}: {how}"));
+        }
+    }
+
+    /// At the end of a run, compares what each consumer has with what the leader has now, and the replicas with each other.
+    pub(crate) fn check_latest_values(&mut self) {
+        let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
+        for id in ids {
+            let monitor = self.partitions.get_mut(&id);
+            let Some(mut reader) = monitor.and_then(|known| known.latest_values.take()) else {
+                continue;
+            };
+            let Some((core, horizon)) = self.leader_of_compacted(id) else {
+                continue;
+            };
+            let high_watermark = core.log().high_watermark().get();
+            while reader.read(core, horizon, high_watermark, usize::MAX) {}
+            if knows_committed(core) {
+                let stored = LatestValues::all(core, horizon, high_watermark);
+                if let Some(how) = reader.differs(&stored) {
+                    return self.report_violation(Some(id), format!("{NAME}: a consumer: {how}"));
+                }
+            }
+            self.check_replicas_values(id);
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! What the checkers know of a partition: its replicas, and the batches that clients rely on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_replication::{FetchPosition, Status};
+use quorate_types::{LeaderEpoch, NodeId};
+
+use crate::checks::latest_values::LatestValues;
+use crate::checks::observation::{AckedBatch, ObservedReplica, UncleanElection};
+use crate::checks::originals::Originals;
+use crate::invariants::i27_settings_protect::SettingsProtect;
+use crate::invariants::{self, Checker};
+
+pub(crate) struct PartitionMonitor {
+    pub(crate) replicas: BTreeMap<NodeId, ObservedReplica>,
+    /// Batches acknowledged with `acks=all` that no later leader may lack.
+    pub(crate) acked: Vec<AckedBatch>,
+    /// Changes whenever batches are taken out of `acked`.
+    pub(crate) acked_version: u64,
+    pub(crate) unclean: Option<UncleanElection>,
+    /// Acknowledged batches that an unclean election may have lost, with the election's epoch.
+    pub(crate) doubtful: Vec<(LeaderEpoch, AckedBatch)>,
+    pub(crate) checkers: Vec<Box<dyn Checker>>,
+    /// Acknowledged batches may be in page caches only.
+    pub(crate) page_cache: bool,
+    /// A replica was damaged or its disk replaced, so that nobody may know all of its losses.
+    pub(crate) damaged: bool,
+    /// The highest start of any replica's log; retention may have deleted all records below.
+    pub(crate) highest_log_start: u64,
+    /// Replicas whose logs have begun empty, and that were not in sync since (I26).
+    pub(crate) copies: BTreeSet<NodeId>,
+    /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
+    pub(crate) has_lost_witness: bool,
+    /// The topic is compacted, or may be at some time.
+    pub(crate) compacts: bool,
+    /// Used only in runs that change all settings.
+    pub(crate) protection: SettingsProtect,
+    /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
+    pub(crate) originals: Option<Originals>,
+    /// What a consumer has read of a compacted partition.
+    pub(crate) latest_values: Option<LatestValues>,
+    /// Where the partition's consumer reads on, and what it knows.
+    pub(crate) reader: FetchPosition,
+    /// Its positions so far.
+    pub(crate) read_positions: Vec<FetchPosition>,
+}
+
+impl PartitionMonitor {
+    /// The checkers of batches cannot explain what compaction makes of transactions. Their own oracle takes over there.
+    pub(crate) fn new(compacts: bool, has_transactions: bool) -> Self {
+        let is_explained = compacts && !has_transactions;
+        Self {
+            replicas: BTreeMap::new(),
+            acked: Vec::new(),
+            acked_version: 0,
+            unclean: None,
+            doubtful: Vec::new(),
+            compacts,
+            protection: SettingsProtect::default(),
+            checkers: if compacts == is_explained {
+                invariants::all()
+            } else {
+                Vec::new()
+            },
+            page_cache: false,
+            damaged: false,
+            highest_log_start: 0,
+            copies: BTreeSet::new(),
+            has_lost_witness: false,
+            originals: is_explained.then(Originals::default),
+            latest_values: is_explained.then(LatestValues::default),
+            reader: FetchPosition::default(),
+            read_positions: Vec::new(),
+        }
+    }
+}
+
+impl PartitionMonitor {
+    /// Whether replicas with the same records may hold different batches: compaction has removed some, and after an
+    /// unclean election nobody can tell why.
+    pub(crate) fn may_lack_batches(&self) -> bool {
+        self.compacts && self.originals.is_none()
+    }
+
+    pub(crate) fn acknowledge(&mut self, acked: AckedBatch) {
+        match self.unclean {
+            // A former leader acknowledged it and does not know of the unclean election yet.
+            Some(unclean) if acked.epoch < unclean.epoch => {
+                self.doubtful.push((unclean.epoch, acked));
+            }
+            _ => self.acked.push(acked),
+        }
+    }
+
+    /// All acknowledged batches are in doubt until the elected leader is observed.
+    pub(crate) fn on_unclean_election(&mut self, epoch: LeaderEpoch) {
+        let before = std::mem::take(&mut self.acked);
+        self.doubtful
+            .extend(before.into_iter().map(|acked| (epoch, acked)));
+        self.acked_version += 1;
+        if self.latest_values.is_some() {
+            // Consumers are told of the loss, and begin anew.
+            self.latest_values = Some(LatestValues::default());
+            // Compaction may have removed records because of later ones that are lost now. So from here on, only the
+            // last values are checked.
+            self.originals = None;
+            self.checkers.clear();
+        }
+        self.unclean = Some(UncleanElection {
+            epoch,
+            lost_from: None,
+        });
+    }
+
+    /// If the node leads since the unclean election, the doubtful batches that it holds count as
+    /// acknowledged again.
+    pub(crate) fn confirm_doubtful(&mut self, node: NodeId) {
+        let (Some(unclean), Some(replica)) = (&mut self.unclean, self.replicas.get(&node)) else {
+            return;
+        };
+        if unclean.lost_from.is_some() || replica.leads_at() < Some(unclean.epoch) {
+            return;
+        }
+        let started = match replica.status {
+            Status::Leader { epoch_start, .. } => epoch_start.get(),
+            _ => replica.log_end,
+        };
+        let mut from = started;
+        for (election, acked) in std::mem::take(&mut self.doubtful) {
+            // If its disk fails now, unsynced batches are lost.
+            if replica.holds(&acked) && acked.end <= replica.flushed {
+                self.acked.push(acked);
+            } else {
+                from = from.min(acked.base);
+                self.doubtful.push((election, acked));
+            }
+        }
+        self.acked.sort_by_key(|acked| acked.base);
+        unclean.lost_from = Some(from);
+        self.acked_version += 1;
+    }
+}

@@ -1,0 +1,192 @@
+//! The state of a node: its disk and clocks, which outlive its processes, and the running process.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_liveness::{ConnectionId, Liveness, Pulses};
+use quorate_log::DirectoryState;
+use quorate_metadata::{AlterPartition, DamagedReplica};
+use quorate_replication::{
+    Beats, Event, Hosting, KeptEpochs, NodeCounters, ProposalId, RequestId, Settlement,
+};
+use quorate_types::{
+    BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
+};
+
+use crate::cluster::hosted_replica::HostedReplica;
+use crate::cluster::planning::Planning;
+use crate::cluster::quorum::Election;
+use crate::environment::clock::NodeClock;
+use crate::environment::disk::SimDisk;
+use crate::events::SimEvent;
+use crate::groups::{GroupHost, GroupProposal};
+
+pub(crate) struct Node {
+    pub(crate) disk: SimDisk,
+    pub(crate) directory: DirectoryId,
+    pub(crate) process: Option<Process>,
+    /// Number of processes started so far; the running one's `life`.
+    pub(crate) lives: u64,
+    pub(crate) boots: u64,
+    /// The index of the metadata log that the last process had applied.
+    pub(crate) last_image: usize,
+    /// Connections to the machine are not refused but time out.
+    pub(crate) powered_off: bool,
+    /// A sync failed since the process started.
+    pub(crate) disk_failed: bool,
+    /// A sync failed, and a log may have been marked as damaged because of it.
+    pub(crate) may_be_marked: bool,
+    /// A bit has flipped, and no start has read the disk since.
+    pub(crate) flipped: bool,
+    /// No sync completes before this time.
+    pub(crate) stalled_until: Duration,
+    pub(crate) clock: NodeClock,
+    /// The node never starts again.
+    pub(crate) lost: bool,
+    /// The disk was replaced by an empty one or by a backup, and the node has not registered since.
+    pub(crate) replaced: bool,
+    /// The highest metadata index that the directory has recorded.
+    pub(crate) seen: RaftIndex,
+    pub(crate) backup: Option<Backup>,
+}
+
+pub(crate) struct Backup {
+    pub(crate) disk: SimDisk,
+    pub(crate) directory: DirectoryId,
+    pub(crate) seen: RaftIndex,
+    pub(crate) image: usize,
+}
+
+impl Node {
+    pub(crate) fn new(id: NodeId, clock: NodeClock) -> Self {
+        let mut node = Self {
+            disk: SimDisk::default(),
+            directory: DirectoryId::from_bytes([0; 16]),
+            process: None,
+            lives: 0,
+            boots: 1,
+            last_image: 0,
+            powered_off: false,
+            disk_failed: false,
+            may_be_marked: false,
+            flipped: false,
+            stalled_until: Duration::ZERO,
+            clock,
+            lost: false,
+            replaced: false,
+            seen: RaftIndex::ZERO,
+            backup: None,
+        };
+        node.take_new_disk(id, 1);
+        node
+    }
+
+    /// Replaces the disk by an empty one with a new directory id.
+    pub(crate) fn take_new_disk(&mut self, id: NodeId, number: u64) {
+        self.disk = SimDisk::default();
+        DirectoryState::begin(&self.disk).expect("a disk that does not fail");
+        self.seen = RaftIndex::ZERO;
+        self.flipped = false;
+        self.take_new_id(id, number);
+    }
+
+    pub(crate) fn take_new_id(&mut self, id: NodeId, number: u64) {
+        let mut directory = [id.get() as u8; 16];
+        directory[8..].copy_from_slice(&number.to_be_bytes());
+        self.directory = DirectoryId::from_bytes(directory);
+    }
+
+    /// The id of the machine's current boot.
+    pub(crate) fn boot(&self, id: NodeId) -> BootId {
+        let mut boot = [id.get() as u8; 16];
+        boot[..8].copy_from_slice(&self.boots.to_be_bytes());
+        BootId::from_bytes(boot)
+    }
+}
+
+pub(crate) struct Process {
+    pub(crate) life: u64,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) directory: DirectoryId,
+    pub(crate) directory_state: DirectoryState<SimDisk>,
+    pub(crate) replicas: BTreeMap<TopicPartition, HostedReplica>,
+    pub(crate) beats: Beats,
+    pub(crate) hosting: Hosting,
+    pub(crate) kept_epochs: KeptEpochs,
+    pub(crate) settlement: Option<Settlement>,
+    /// Replicas that recovery found damaged, until the registration that reports them is applied.
+    pub(crate) damaged: Vec<DamagedReplica>,
+    /// Index of the metadata log that the process has applied.
+    pub(crate) image: usize,
+    pub(crate) epoch: Option<BrokerEpoch>,
+    pub(crate) next_sequence: u64,
+    pub(crate) proposals: BTreeMap<u64, ProposalPurpose>,
+    /// Changes of ISRs that wait for the proposal that they share.
+    pub(crate) isr_changes: Vec<(TopicPartition, ProposalId, AlterPartition)>,
+    /// When the last heartbeat that the controller answered was sent, by the node's clock.
+    pub(crate) controller_contact: Duration,
+    /// When answered heartbeats were sent, and the index that the image must reach for them to count (M16).
+    pub(crate) early_answers: VecDeque<(Duration, usize)>,
+    pub(crate) pulses: Pulses,
+    pub(crate) wants_shutdown: bool,
+    /// Stopped by a signal: events wait in `stash`.
+    pub(crate) paused: bool,
+    pub(crate) stash: VecDeque<SimEvent>,
+    pub(crate) blocked: Option<BlockedReplicaLoop>,
+    pub(crate) counters: Arc<NodeCounters>,
+    /// The latest election of the quorum that the process has heard of.
+    pub(crate) known_election: Election,
+    pub(crate) session: Option<ControllerSession>,
+    /// Present while the process believes that it is the active controller.
+    pub(crate) controller: Option<ActiveController>,
+    /// None in runs without consumer groups.
+    pub(crate) groups: Option<Box<GroupHost>>,
+    pub(crate) next_tick: Duration,
+    pub(crate) tick_number: u64,
+}
+
+/// The recipient of a proposal's outcome.
+pub(crate) enum ProposalPurpose {
+    /// A change of a transaction, with the request that waits for it.
+    Transaction(Option<RequestId>),
+    Registration,
+    /// The planner waits for no outcome.
+    Plan,
+    Replica(TopicPartition, ProposalId),
+    /// Changes of ISRs that share a proposal.
+    Isrs(Vec<(TopicPartition, ProposalId)>),
+    /// Reports a replica that is not hosted.
+    OfflineReplica(TopicPartition, ProposalId),
+    /// By the controller of this term, about this node.
+    Controller(Term, Option<NodeId>),
+    Groups(GroupProposal),
+}
+
+/// A broker's connection to the controller, which carries its heartbeats.
+#[derive(Clone, Copy)]
+pub(crate) struct ControllerSession {
+    pub(crate) controller: NodeId,
+    pub(crate) controller_life: u64,
+    pub(crate) connection: ConnectionId,
+}
+
+pub(crate) struct ActiveController {
+    pub(crate) term: Term,
+    pub(crate) liveness: Liveness,
+    pub(crate) planning: Planning,
+}
+
+/// A replica loop whose thread stands still, and the work that waits for it.
+pub(crate) struct BlockedReplicaLoop {
+    /// By the node's clock.
+    pub(crate) since: Duration,
+    /// Events by replica; none stands for a call to settle.
+    pub(crate) mail: VecDeque<(TopicPartition, Option<Event>)>,
+}
+
+impl BlockedReplicaLoop {
+    pub(crate) fn push(&mut self, id: TopicPartition, event: Option<Event>) {
+        self.mail.push_back((id, event));
+    }
+}

@@ -1,0 +1,380 @@
+//! Proposals on their way to the quorum, late, twice or never; their outcomes on the way back; and the
+//! new images, which reach each node after its own delay.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_metadata::{Command, Delta, Envelope, MetadataImage, Origin, Outcome};
+use quorate_replication::{ProposalId, ProposalResult};
+use quorate_types::{DirectoryId, ErrorCode, Incarnation, NodeId, Term, Timestamp, TopicPartition};
+use rand::Rng;
+
+use crate::cluster::node::ProposalPurpose;
+use crate::cluster::quorum::describe_proposal;
+use crate::environment::clock::{ms, us};
+use crate::environment::network::Traffic;
+use crate::events::SimEvent;
+use crate::invariants::AppliedEntry;
+use crate::outcomes::refused_items;
+use crate::trace::note;
+use crate::world::World;
+
+/// How long a node waits for the outcome of a proposal.
+const PROPOSAL_TIMEOUT: Duration = ms(40);
+
+/// The origin of an operator's commands.
+const OUTSIDE: Origin = Origin {
+    node: NodeId::new(100),
+    directory: DirectoryId::from_bytes([9; 16]),
+    incarnation: Incarnation {
+        start: 1,
+        random: 1,
+    },
+};
+
+impl World {
+    /// Time until the quorum is available.
+    pub(crate) fn quorum_wait(&self) -> Duration {
+        self.quorum.available_at.saturating_sub(self.now)
+    }
+
+    /// Sends a proposal from a node's process to the quorum. With `required`, it is applied in that term
+    /// only.
+    pub(crate) fn propose(
+        &mut self,
+        node: NodeId,
+        purpose: ProposalPurpose,
+        required: Option<Term>,
+        command: Command,
+    ) {
+        if self.is_dying(node) {
+            return;
+        }
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        process.next_sequence += 1;
+        let (life, sequence) = (process.life, process.next_sequence);
+        process.proposals.insert(sequence, purpose);
+        let origin = Origin {
+            node,
+            directory: process.directory,
+            incarnation: process.incarnation,
+        };
+        let envelope = self.envelope(origin, sequence, required, command);
+        self.after(
+            PROPOSAL_TIMEOUT,
+            SimEvent::ProposalTimeout {
+                node,
+                life,
+                sequence,
+            },
+        );
+        let leader = self.quorum.election.leader;
+        let reached = leader.is_some_and(|id| {
+            self.network
+                .blocked(node, id, Traffic::Control, self.now)
+                .is_none()
+        });
+        if reached {
+            self.send_proposal(envelope);
+        }
+    }
+
+    /// Proposes what a replica wants. Changes of ISRs wait a moment for others of the same node.
+    pub(crate) fn propose_for_replica(
+        &mut self,
+        node: NodeId,
+        id: TopicPartition,
+        number: ProposalId,
+        command: Command,
+    ) {
+        let Command::AlterPartition(change) = command else {
+            return self.propose(node, ProposalPurpose::Replica(id, number), None, command);
+        };
+        let wait = self.delay();
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        process.isr_changes.push((id, number, change));
+        if process.isr_changes.len() == 1 {
+            let life = process.life;
+            self.after(wait, SimEvent::ProposeIsrChanges { node, life });
+        }
+    }
+
+    pub(crate) fn propose_isr_changes(&mut self, node: NodeId) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        let gathered = std::mem::take(&mut process.isr_changes).into_iter();
+        let (changed, changes) = gathered
+            .map(|(id, number, change)| ((id, number), change))
+            .unzip();
+        let command = Command::AlterPartitions { changes };
+        self.propose(node, ProposalPurpose::Isrs(changed), None, command);
+    }
+
+    /// Sends an operator's proposal; a `late` one takes up to 40 ms longer.
+    pub(crate) fn propose_from_outside(&mut self, command: Command, late: bool) {
+        self.quorum.next_sequence += 1;
+        let sequence = self.quorum.next_sequence;
+        let envelope = self.envelope(OUTSIDE, sequence, None, command);
+        let extra = if late {
+            ms(self.rng.random_range(0..40))
+        } else {
+            Duration::ZERO
+        };
+        let wait = extra + self.delay();
+        self.after(wait, SimEvent::ProposalArrives(Box::new(envelope)));
+    }
+
+    fn envelope(
+        &self,
+        origin: Origin,
+        sequence: u64,
+        required_term: Option<Term>,
+        command: Command,
+    ) -> Envelope {
+        Envelope {
+            origin,
+            sequence,
+            required_term,
+            time: Timestamp::from_millis(self.now.as_millis() as i64),
+            commands: vec![command],
+        }
+    }
+
+    fn send_proposal(&mut self, envelope: Envelope) {
+        let lossy = !self.settling;
+        if lossy && self.rng.random_bool(0.05) {
+            note!(
+                self,
+                None,
+                "proposal lost: {}",
+                describe_proposal(&envelope)
+            );
+            return;
+        }
+        if lossy && self.rng.random_bool(0.1) {
+            let later = self.delay() + us(self.rng.random_range(0..150_000));
+            let again = SimEvent::ProposalArrives(Box::new(envelope.clone()));
+            self.after(later, again);
+        }
+        let slow = lossy && self.rng.random_bool(0.08);
+        let late = us(if slow {
+            self.rng.random_range(0..80_000)
+        } else {
+            0
+        });
+        let delay = late + self.delay();
+        self.after(delay, SimEvent::ProposalArrives(Box::new(envelope)));
+    }
+
+    /// A proposal reaches the leader of the quorum.
+    pub(crate) fn proposal_arrives(&mut self, envelope: Box<Envelope>) {
+        let quorum_wait = self.quorum_wait();
+        if quorum_wait > Duration::ZERO {
+            let wait = quorum_wait + self.delay();
+            return self.after(wait, SimEvent::ProposalArrives(envelope));
+        }
+        let outcome = self.apply(&envelope);
+        if self.settling || !self.rng.random_bool(0.05) {
+            let delay = self.delay();
+            let Origin {
+                node, incarnation, ..
+            } = envelope.origin;
+            let answered = SimEvent::ProposalAnswered {
+                node,
+                incarnation,
+                sequence: envelope.sequence,
+                outcome: Box::new(outcome),
+            };
+            self.after(delay, answered);
+        }
+    }
+
+    fn apply(&mut self, envelope: &Envelope) -> Outcome {
+        let before = Arc::clone(self.quorum.latest());
+        let mut image = MetadataImage::clone(&before);
+        let at = self.quorum.next_log_id();
+        let Incarnation { start, random } = envelope.origin.incarnation;
+        let Origin {
+            node, directory, ..
+        } = envelope.origin;
+        let proposed = (node, directory, start, random, envelope.sequence);
+        let repeat = !self.quorum.applied.insert(proposed);
+        let mut applied = image.apply(envelope, at);
+        let outcome = applied.outcomes.pop().unwrap_or(Outcome::Done);
+        note!(
+            self,
+            None,
+            "quorum applies {}/{}: {} -> {}",
+            at.index,
+            at.term,
+            describe_proposal(envelope),
+            match &outcome {
+                Outcome::Refused(refusal) => refusal.code.to_string(),
+                other => format!("{other:?}"),
+            }
+        );
+        let entry = AppliedEntry {
+            before: &before,
+            after: &image,
+            envelope,
+            at,
+            outcome: &outcome,
+            repeat,
+        };
+        for checker in &mut self.entry_checkers {
+            if let Err((partition, why)) = checker.check(&entry) {
+                let what = format!("{}: {why}", checker.name());
+                self.violation.get_or_insert((partition, what));
+            }
+        }
+        if let Some(groups) = &mut self.groups {
+            let deleted = groups.deletions.check_entry(&entry);
+            let offsets = groups.offsets.check_entry(&entry);
+            match deleted.and_then(|topic| offsets.map(|()| topic)) {
+                Ok(count) => self.counts.groups_deleted += count,
+                Err(found) => {
+                    self.violation.get_or_insert(found);
+                }
+            }
+        }
+        let found = self.silences.on_entry(&entry, self.now);
+        self.counts.vanished = self.silences.fencings();
+        if let Err(why) = found {
+            self.report_violation(None, why);
+        }
+        if let Command::FenceBroker { node: fenced, .. } = envelope.commands[0] {
+            self.check_lease(fenced);
+        }
+        self.check_transactions_of_entry(&image);
+        self.publish(image);
+        outcome
+    }
+
+    /// Appends the image after the next entry and sends it to every node.
+    pub(crate) fn publish(&mut self, applied: MetadataImage) {
+        let before = Arc::clone(self.quorum.latest());
+        let image = Arc::new(applied);
+        self.quorum.images.push(Arc::clone(&image));
+        let index = self.quorum.index();
+        let leader = self.quorum.election.leader;
+        for node in self.node_ids() {
+            let life = self.life(node);
+            if life == 0 {
+                continue;
+            }
+            let blocked_until =
+                leader.and_then(|id| self.network.blocked(id, node, Traffic::Control, self.now));
+            let blocked = blocked_until.unwrap_or_default().saturating_sub(self.now);
+            let lag = blocked + self.image_lag(node);
+            self.after(lag, SimEvent::ImageArrives { node, life, index });
+        }
+        self.on_committed(&before, &image, &Delta::between(&before, &image));
+    }
+
+    /// Passes an outcome to the process that proposed, unless another one runs by now.
+    pub(crate) fn proposal_answered(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        sequence: u64,
+        outcome: Outcome,
+    ) {
+        let found = self.process_mut(node);
+        let Some(process) = found.filter(|p| p.incarnation == incarnation) else {
+            return;
+        };
+        match process.proposals.remove(&sequence) {
+            None | Some(ProposalPurpose::Plan) => {}
+            Some(ProposalPurpose::Registration) => match outcome {
+                Outcome::Registered { epoch } => self.on_registered(node, epoch),
+                Outcome::Refused(why) if why.code == ErrorCode::StaleBrokerEpoch => {
+                    self.restart_with_new_directory_id(node);
+                }
+                // A restored backup counts fewer starts than the quorum has seen: start it once more.
+                Outcome::Refused(why) if why.code == ErrorCode::StaleProposal => {
+                    self.kill(node);
+                    self.start_later(node);
+                }
+                refused => {
+                    note!(self, None, "node {node}: not registered: {refused:?}");
+                    let life = self.life(node);
+                    self.after(ms(10), SimEvent::Register { node, life });
+                }
+            },
+            Some(ProposalPurpose::Replica(id, number)) => {
+                let result = match outcome {
+                    Outcome::Refused(refusal) => ProposalResult::Refused(refusal.code),
+                    _ => ProposalResult::Applied,
+                };
+                self.replica_proposal_done(node, id, number, result);
+            }
+            Some(ProposalPurpose::Isrs(changes)) => {
+                for (at, (id, number)) in (0..).zip(changes) {
+                    let refused = refused_items(&outcome, at).next();
+                    let result = refused.map_or(ProposalResult::Applied, |(_, code)| {
+                        ProposalResult::Refused(code)
+                    });
+                    self.replica_proposal_done(node, id, number, result);
+                }
+            }
+            Some(ProposalPurpose::OfflineReplica(id, number)) => {
+                let result = ProposalResult::Applied;
+                process.hosting.on_proposal_ended(&id, number, &result);
+            }
+            Some(ProposalPurpose::Transaction(request)) => {
+                self.transaction_proposal_done(request, &outcome)
+            }
+            Some(ProposalPurpose::Groups(proposed)) => {
+                self.groups_proposal_done(node, proposed, Some(&outcome))
+            }
+            Some(ProposalPurpose::Controller(term, about)) => {
+                self.controller_proposal_done(node, term, about)
+            }
+        }
+    }
+
+    /// Gives up waiting for an outcome; false if it had come already.
+    pub(crate) fn proposal_timed_out(&mut self, node: NodeId, sequence: u64) -> bool {
+        let Some(process) = self.process_mut(node) else {
+            return false;
+        };
+        let life = process.life;
+        match process.proposals.remove(&sequence) {
+            None | Some(ProposalPurpose::Transaction(_) | ProposalPurpose::Plan) => return false,
+            Some(ProposalPurpose::Registration) => {
+                self.after(ms(2), SimEvent::Register { node, life })
+            }
+            Some(ProposalPurpose::Replica(id, number)) => {
+                self.replica_proposal_done(node, id, number, ProposalResult::Unknown);
+            }
+            Some(ProposalPurpose::Isrs(changes)) => {
+                for (id, number) in changes {
+                    self.replica_proposal_done(node, id, number, ProposalResult::Unknown);
+                }
+            }
+            Some(ProposalPurpose::OfflineReplica(id, number)) => {
+                let result = ProposalResult::Unknown;
+                process.hosting.on_proposal_ended(&id, number, &result);
+            }
+            Some(ProposalPurpose::Groups(proposed)) => {
+                self.groups_proposal_done(node, proposed, None)
+            }
+            Some(ProposalPurpose::Controller(term, about)) => {
+                self.controller_proposal_done(node, term, about)
+            }
+        }
+        true
+    }
+
+    /// Applies a command at once, without the network.
+    pub(crate) fn apply_now(&mut self, command: Command) -> Outcome {
+        self.quorum.next_sequence += 1;
+        let envelope = self.envelope(OUTSIDE, self.quorum.next_sequence, None, command);
+        self.apply(&envelope)
+    }
+}

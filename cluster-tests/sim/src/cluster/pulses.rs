@@ -1,0 +1,284 @@
+//! Pulses between the nodes: every process runs the shipped `Pulses`. Also the faults that silence a node, and I32.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_liveness::{Pulse, Pulses};
+use quorate_metadata::{Broker, BrokerState, Command};
+use quorate_replication::RequestId;
+use quorate_types::{Incarnation, NodeId, TopicPartition};
+use rand::Rng;
+
+use crate::cluster::controller::{CONTROLLERS, TICK};
+use crate::environment::clock::{ms, us};
+use crate::environment::network::{Rule, Traffic};
+use crate::events::SimEvent;
+use crate::plan::{LastingFault, PULSES, SESSION};
+use crate::trace::note;
+use crate::world::World;
+
+/// After this time without a change of the brokers, all of them are witnesses (M28).
+const CALM: Duration = ms(SESSION.as_millis() as u64 * 4 / 3);
+
+pub(crate) fn new_pulses(node: NodeId, incarnation: Incarnation, clock: Duration) -> Pulses {
+    let mut pulses = Pulses::new(node, incarnation, PULSES, clock);
+    let voters: Vec<NodeId> = (1..=CONTROLLERS).map(NodeId::new).collect();
+    pulses.set_voters(&voters, clock);
+    pulses
+}
+
+impl World {
+    pub(crate) fn schedule_pulses(&mut self, node: NodeId) {
+        if self.plan.has_pulses {
+            let life = self.life(node);
+            self.after(PULSES.interval, SimEvent::SendPulses { node, life });
+        }
+    }
+
+    /// Gives a node's pulses its newest image.
+    pub(crate) fn update_pulses(&mut self, node: NodeId) -> Option<&mut Pulses> {
+        let clock = self.clock_of(node);
+        let process = self.nodes.get_mut(&node)?.process.as_mut()?;
+        process
+            .pulses
+            .take_image(&self.quorum.images[process.image], clock);
+        Some(&mut process.pulses)
+    }
+
+    pub(crate) fn send_pulses(&mut self, node: NodeId) {
+        let clock = self.clock_of(node);
+        let Some(due) = self.update_pulses(node).map(|pulses| pulses.tick(clock)) else {
+            return;
+        };
+        self.silences.on_running(node, self.now);
+        let Some(process) = self.process(node) else {
+            return;
+        };
+        let (from, known) = ((node, process.incarnation), process.known_election);
+        let has_vanished = |leader| process.pulses.has_leader_vanished(leader, clock);
+        if known.term == self.quorum.election.term && known.leader.is_some_and(has_vanished) {
+            self.schedule_election();
+        }
+        for (to, pulse) in due {
+            let blocked = self.network.blocked(node, to, Traffic::Control, self.now);
+            let late = blocked.map_or(Duration::ZERO, |until| until - self.now);
+            // A blocked connection delivers late, unless it ends before.
+            if late < SESSION {
+                let wait = late + self.stream_delay();
+                let arrives = SimEvent::PulseArrives {
+                    node: to,
+                    life: self.life(to),
+                    from,
+                    pulse: Box::new(pulse),
+                };
+                self.after(wait, arrives);
+            }
+        }
+    }
+
+    pub(crate) fn pulse_arrives(
+        &mut self,
+        node: NodeId,
+        (from, life): (NodeId, Incarnation),
+        pulse: Pulse,
+    ) {
+        let clock = self.clock_of(node);
+        let Some(pulses) = self.update_pulses(node) else {
+            return;
+        };
+        let sent = (life, pulse.sent);
+        let was_silent = pulses.silent_for(from, clock).is_some();
+        let Ok(has_new_echo) = pulses.on_pulse(from, life, pulse, clock) else {
+            return;
+        };
+        self.silences.on_pulse(node, from, sent, self.now);
+        if was_silent {
+            note!(self, None, "node {node} hears node {from} again");
+        }
+        self.check_lease(node);
+        if has_new_echo {
+            self.send_heartbeat(node);
+        }
+    }
+
+    /// Lets the brokers become witnesses before the faults begin.
+    pub(crate) fn warm_up_pulses(&mut self) {
+        if self.plan.has_pulses {
+            self.run_until(self.now + CALM);
+        }
+    }
+
+    fn run_until(&mut self, end: Duration) {
+        while self.violation.is_none() && self.run_next_event(end) {}
+    }
+
+    /// Freezes a node or cuts links, often for about as long as it takes to be fenced for it.
+    pub(crate) fn silence(&mut self, node: NodeId) {
+        let time = us(self.rng.random_range(30_000..100_000));
+        let until = self.now + time;
+        let other = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
+        let kind = self.rng.random_range(0..5);
+        let silenced = match kind {
+            0 => return self.pause(node, time),
+            1 => return self.disconnect(node, until),
+            2 => vec![node, other],
+            _ => vec![node],
+        };
+        note!(self, None, "nobody hears {silenced:?} for {time:?}");
+        for from in silenced {
+            let (to, traffic) = (None, None);
+            self.network.add(Rule {
+                from: Some(from),
+                to,
+                traffic,
+                until,
+            });
+            if kind == 3 {
+                self.network.add(Rule {
+                    from: None,
+                    to: Some(from),
+                    traffic,
+                    until,
+                });
+            }
+        }
+    }
+
+    /// I30, for a command that a controller proposes.
+    pub(crate) fn check_witnesses(&mut self, controller: NodeId, command: &Command) {
+        let Some(process) = self.process(controller) else {
+            return;
+        };
+        let image = Arc::clone(&self.quorum.images[process.image]);
+        self.silences.on_running(controller, self.now);
+        if let Err(why) = self
+            .silences
+            .check_witnesses(controller, &image, command, self.now)
+        {
+            self.report_violation(None, why);
+        }
+    }
+
+    /// I31: a broker that does not know of its fencing for silence has no lease. Call it whenever either may have changed.
+    pub(crate) fn check_lease(&mut self, node: NodeId) {
+        let Some(index) = self.process(node).and_then(|process| {
+            let image = &self.quorum.images[process.image];
+            let own = image
+                .broker(node)
+                .filter(|broker| broker.incarnation == process.incarnation)?;
+            let fenced = self.silences.last_fencing(node)?;
+            (own.state == BrokerState::Active && image.applied().index < fenced).then_some(fenced)
+        }) else {
+            return;
+        };
+        let clock = self.clock_of(node);
+        let contact = self
+            .process(node)
+            .map_or(clock, |process| process.controller_contact);
+        if self
+            .update_pulses(node)
+            .is_some_and(|pulses| clock <= pulses.leased_until(contact))
+        {
+            let what = format!(
+                "I31: node {node} has a lease, but entry {index} has fenced it for silence"
+            );
+            self.report_violation(None, what);
+        }
+    }
+
+    /// M29: whether a node takes a write that does not wait for the followers. If not, it holds or refuses the request.
+    pub(crate) fn admits_without_followers(
+        &mut self,
+        node: NodeId,
+        to: TopicPartition,
+        id: RequestId,
+    ) -> bool {
+        let clock = self.clock_of(node);
+        self.update_pulses(node);
+        let Some(process) = self.process(node) else {
+            return false;
+        };
+        let (contact, image) = (
+            process.controller_contact,
+            &self.quorum.images[process.image],
+        );
+        let leads = image
+            .partition(&to)
+            .is_some_and(|known| known.leader == Some(node));
+        let lease_end = if self.plan.has_pulses {
+            process.pulses.leased_until(contact)
+        } else {
+            contact + PULSES.session
+        };
+        if leads && clock <= lease_end {
+            return true;
+        }
+        let next = if leads && clock <= contact + SESSION {
+            SimEvent::RequestArrives { id }
+        } else {
+            SimEvent::ProduceAnswered { id, ok: false }
+        };
+        self.made_progress = false;
+        self.after(ms(2), next);
+        false
+    }
+
+    fn lives(&self) -> Vec<u64> {
+        self.nodes.keys().map(|node| self.life(*node)).collect()
+    }
+
+    /// I32: in a cluster that is well, a machine vanishes. It must lose its roles as soon as its observers miss it.
+    pub(crate) fn check_failover_time(&mut self) {
+        if !self.plan.has_pulses || self.plan.lasting_fault != LastingFault::Nothing {
+            return;
+        }
+        // Late commands may still change the brokers.
+        self.run_until(self.now + SESSION);
+        let before = Arc::clone(self.quorum.latest());
+        self.run_until(self.now + CALM);
+        let brokers = self.quorum.latest().brokers();
+        let is_well = brokers.ptr_eq(before.brokers())
+            && brokers
+                .values()
+                .all(|broker| broker.state == BrokerState::Active);
+        if self.violation.is_some() || !is_well {
+            return;
+        }
+        let node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
+        let limits = self
+            .nodes
+            .values()
+            .filter_map(|other| other.process.as_ref()?.pulses.limit(node));
+        let limit = limits.max().unwrap_or(SESSION);
+        note!(self, None, "node {node} vanishes");
+        let was_controller = self.quorum.election.leader == Some(node);
+        self.plan.lasting_fault = LastingFault::CutOff(node);
+        self.cut_off(node, None);
+        // The simulated quorum would apply its proposals, although it reaches no other voter.
+        if let Some(process) = self.process_mut(node) {
+            process.controller = None;
+        }
+        // By the slowest clock, the observers miss it, and their next pulses say so.
+        let missed_at = self.now + limit * 9 / 8 + PULSES.interval * 2;
+        let (began, lives) = (self.now, self.lives());
+        while was_controller
+            && self.quorum.election.leader == Some(node)
+            && self.run_next_event(missed_at + SESSION)
+        {}
+        // The pulses of the new term arrive, and the controller decides.
+        self.run_until(missed_at.max(self.now + PULSES.interval) + TICK + ms(8));
+        let is_fenced = self
+            .quorum
+            .latest()
+            .broker(node)
+            .is_none_or(Broker::is_gone);
+        // A process may still have been due to die at its next write.
+        if !is_fenced && self.lives() == lives {
+            let what = format!(
+                "I32: node {node} vanished {:?} ago with a limit of {limit:?}, and is not fenced",
+                self.now - began
+            );
+            self.report_violation(None, what);
+        }
+    }
+}

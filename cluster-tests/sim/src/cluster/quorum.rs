@@ -1,0 +1,119 @@
+//! The metadata quorum as one log that all nodes agree on, with the shipped image and commands.
+//! `cluster/proposals.rs` delays, repeats and loses what goes to it and comes from it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_metadata::{AlterPartition, Command, Envelope, LogId, MetadataImage};
+use quorate_types::{DirectoryId, NodeId, RaftIndex, Term};
+
+/// The outcome of an election.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Election {
+    pub(crate) term: Term,
+    pub(crate) leader: Option<NodeId>,
+}
+
+pub(crate) struct Quorum {
+    /// The image after each entry; the first one is empty.
+    pub(crate) images: Vec<Arc<MetadataImage>>,
+    /// The latest election; nodes hear of it later.
+    pub(crate) election: Election,
+    /// Proposals are not applied before this time.
+    pub(crate) available_at: Duration,
+    /// Origin and sequence of every applied proposal, to recognise repeats.
+    pub(crate) applied: BTreeSet<(NodeId, DirectoryId, u64, u64, u64)>,
+    pub(crate) next_sequence: u64,
+}
+
+impl Quorum {
+    pub(crate) fn new() -> Self {
+        Self {
+            images: vec![Arc::new(MetadataImage::new())],
+            election: Election::default(),
+            available_at: Duration::ZERO,
+            applied: BTreeSet::new(),
+            next_sequence: 0,
+        }
+    }
+
+    /// The image after the last entry.
+    pub(crate) fn latest(&self) -> &Arc<MetadataImage> {
+        self.images.last().expect("there is always an image")
+    }
+
+    /// The index of the last entry.
+    pub(crate) fn index(&self) -> usize {
+        self.images.len() - 1
+    }
+
+    pub(crate) fn concerns_only_groups(&self, index: usize) -> bool {
+        let (before, after) = (&self.images[index - 1], &self.images[index]);
+        let groups = !before.groups().ptr_eq(after.groups());
+        let rest = before.partitions().ptr_eq(after.partitions())
+            && before.topics().ptr_eq(after.topics())
+            && before.brokers().ptr_eq(after.brokers());
+        rest && (groups || before.applied().term == after.applied().term)
+    }
+
+    pub(crate) fn next_log_id(&self) -> LogId {
+        LogId {
+            term: self.election.term,
+            index: RaftIndex::new(self.images.len() as u64),
+        }
+    }
+}
+
+pub(crate) fn concerns_only_groups(envelope: &Envelope) -> bool {
+    let commands = &envelope.commands[..];
+    matches!(
+        commands,
+        [Command::AlterGroups { .. } | Command::CommitOffsets { .. }]
+    )
+}
+
+fn describe_isr_change(change: &AlterPartition) -> String {
+    let isr = change.isr.iter().map(|(node, _)| node.get());
+    format!(
+        "alter {} by node {} at {}/{} to {:?}{}",
+        crate::trace::short_name(change.partition),
+        change.leader,
+        change.leader_epoch,
+        change.partition_epoch,
+        isr.collect::<Vec<_>>(),
+        if change.fsync_established {
+            " on disks"
+        } else {
+            ""
+        }
+    )
+}
+
+pub(crate) fn describe_proposal(envelope: &Envelope) -> String {
+    let command = match &envelope.commands[0] {
+        Command::RegisterBroker(register) => format!(
+            "register node {} ({}) damaged {:?}",
+            register.node,
+            register.incarnation,
+            register.damaged.len()
+        ),
+        Command::AlterPartition(change) => describe_isr_change(change),
+        Command::AlterPartitions { changes } => {
+            let described: Vec<_> = changes.iter().map(describe_isr_change).collect();
+            described.join(", ")
+        }
+        Command::AlterGroups { changes } => crate::groups::describe_changes(changes),
+        Command::CommitOffsets { commits } => crate::groups::describe_commits(commits),
+        other => format!("{other:?}"),
+    };
+    let required = envelope
+        .required_term
+        .map(|term| format!(" for term {term}"));
+    format!(
+        "{command} [{}#{}]{}",
+        envelope.origin.node,
+        envelope.sequence,
+        required.unwrap_or_default()
+    )
+}

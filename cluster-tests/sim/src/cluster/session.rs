@@ -1,0 +1,254 @@
+//! A broker's side of its session with the controller: registration, heartbeats, controlled shutdown.
+
+use std::time::Duration;
+
+use quorate_liveness::{ConnectionId, Heartbeat};
+use quorate_metadata::{Command, RegisterBroker};
+use quorate_types::{BrokerEpoch, Endpoint, NodeId, RaftIndex};
+use rand::Rng;
+
+use crate::cluster::node::{ControllerSession, Process, ProposalPurpose};
+use crate::environment::clock::ms;
+use crate::environment::network::Traffic;
+use crate::events::SimEvent;
+use crate::trace::note;
+use crate::world::World;
+
+impl World {
+    /// Proposes the node's registration; a timeout or a refusal schedules the next try.
+    pub(crate) fn register(&mut self, node: NodeId) {
+        if let Some(register) = self.registration_of(node) {
+            let command = Command::RegisterBroker(register);
+            self.propose(node, ProposalPurpose::Registration, None, command);
+        }
+    }
+
+    /// The registration of a process that has none yet.
+    pub(crate) fn registration_of(&self, node: NodeId) -> Option<RegisterBroker> {
+        let state = self.node(node);
+        let process = self.process(node).filter(|p| p.epoch.is_none())?;
+        let endpoint = Endpoint {
+            host: "node".into(),
+            port: node.get() as u16,
+        };
+        Some(RegisterBroker {
+            boot: process.directory_state.boot_id(),
+            clean_epoch: process.directory_state.clean_epoch(),
+            seen: process.directory_state.seen(),
+            was_older_copy: process.directory_state.was_older_copy(),
+            damaged: process.damaged.clone(),
+            ..RegisterBroker::new(node, state.directory, process.incarnation, endpoint)
+        })
+    }
+
+    pub(crate) fn on_registered(&mut self, node: NodeId, epoch: BrokerEpoch) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        let (life, seen) = (process.life, RaftIndex::new(epoch.get()));
+        if let Err(error) = process.directory_state.note_seen(seen) {
+            note!(self, None, "node {node} takes no part yet: {error}");
+            return self.after(ms(10), SimEvent::Register { node, life });
+        }
+        process.epoch = Some(epoch);
+        let told = std::mem::take(&mut process.damaged);
+        for id in told.into_iter().map(|replica| replica.partition) {
+            let hosted = self.process(node).and_then(|p| p.replicas.get(&id));
+            if hosted.is_none() && self.quorum.latest().partition(&id).is_none() {
+                // The topic was deleted, but a power loss may bring the directory back with its mark.
+                continue;
+            }
+            match hosted.map_or(Ok(()), |replica| replica.core.log().clear_damage_mark()) {
+                Ok(()) => {
+                    self.damage_marks.remove(&(node, id));
+                }
+                Err(error) => {
+                    note!(
+                        self,
+                        Some(id),
+                        "node {node}: the next start reports it again: {error}"
+                    );
+                    self.damage_marks.insert((node, id));
+                }
+            }
+        }
+        let state = self.node_mut(node);
+        state.seen = seen;
+        state.replaced = false;
+        state.may_be_marked = state.disk_failed;
+        self.replica_loop_catches_up(node);
+    }
+
+    pub(crate) fn schedule_heartbeat(&mut self, node: NodeId) {
+        let life = self.life(node);
+        let pause = self.plan.heartbeat.as_micros() as u64;
+        let wait = Duration::from_micros(self.rng.random_range(pause / 2..pause));
+        self.after(wait, SimEvent::SendHeartbeat { node, life });
+    }
+
+    /// Sends a heartbeat to the node that the process believes to be the active controller.
+    pub(crate) fn send_heartbeat(&mut self, node: NodeId) {
+        let Some(process) = self.process(node) else {
+            return;
+        };
+        let (Some(epoch), Some(controller)) = (process.epoch, process.known_election.leader) else {
+            return;
+        };
+        let controller_life = self.life(controller);
+        let same = |session: &ControllerSession| {
+            session.controller == controller && session.controller_life == controller_life
+        };
+        let existing = process.session.filter(same);
+        if controller_life == 0
+            || existing.is_none()
+                && !self
+                    .network
+                    .connects(node, controller, Traffic::Control, self.now)
+        {
+            return;
+        }
+        let session = existing.unwrap_or_else(|| {
+            self.last_connection += 1;
+            ControllerSession {
+                controller,
+                controller_life,
+                connection: ConnectionId(self.last_connection),
+            }
+        });
+        let (now, sent) = (self.now, self.clock_of(node));
+        let stalled_for = self.stalled_for(node);
+        let blocked = self
+            .network
+            .blocked(node, controller, Traffic::Control, now);
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        process.session = Some(session);
+        let applied = process.image as u64;
+        let beat = Heartbeat {
+            node,
+            incarnation: process.incarnation,
+            broker_epoch: Some(epoch),
+            applied: RaftIndex::new(applied),
+            wants_shutdown: process.wants_shutdown,
+            ready: applied >= epoch.get(),
+            stalled_for,
+            wall: None,
+        };
+        let sender_life = process.life;
+        // A blocked connection delivers late, unless it ends before.
+        let wait = blocked.map_or(Duration::ZERO, |until| until - now) + self.delay();
+        let arrives = SimEvent::HeartbeatArrives {
+            controller,
+            life: controller_life,
+            connection: session.connection,
+            sent,
+            sender_life,
+            beat,
+        };
+        self.after(wait, arrives);
+    }
+
+    pub(crate) fn heartbeat_answered(
+        &mut self,
+        node: NodeId,
+        sent: Duration,
+        may_stop: bool,
+        applied: usize,
+    ) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        process.early_answers.push_back((sent, applied));
+        let stops = may_stop && process.wants_shutdown;
+        self.count_contact(node);
+        if stops {
+            if self.is_blocked(node) {
+                // A blocked replica loop cannot close its logs.
+                self.kill(node);
+                self.start_later(node);
+            } else {
+                self.stop_cleanly(node);
+            }
+        }
+    }
+
+    /// As in the shipped shell, an answer counts as contact only once the node's image has reached the one
+    /// that the controller had.
+    pub(crate) fn count_contact(&mut self, node: NodeId) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        while let Some((sent, needed)) = process.early_answers.front().copied()
+            && needed <= process.image
+        {
+            process.controller_contact = process.controller_contact.max(sent);
+            process.early_answers.pop_front();
+            if let Some(host) = &mut process.groups {
+                host.record_contact(sent);
+            }
+        }
+        self.check_lease(node);
+    }
+
+    /// Sends a heartbeat at once when the image reaches the registration, and after each image while a
+    /// shutdown waits.
+    pub(crate) fn report_progress(&mut self, node: NodeId) {
+        let Some(process) = self.process(node) else {
+            return;
+        };
+        let reached = process.epoch.map(BrokerEpoch::get) == Some(process.image as u64);
+        if reached || process.wants_shutdown {
+            self.send_heartbeat(node);
+        }
+    }
+
+    /// Closes the connection of a process that has ended. After a power loss the controller hears nothing.
+    pub(crate) fn end_session(&mut self, node: NodeId, process: &Process) {
+        if let Some(session) = process.session
+            && !self.node(node).powered_off
+        {
+            self.connection_breaks(node, session, true);
+        }
+    }
+
+    fn connection_breaks(&mut self, node: NodeId, session: ControllerSession, reset: bool) {
+        let controller = session.controller;
+        let reaches = self
+            .network
+            .connects(node, controller, Traffic::Control, self.now);
+        if reaches {
+            let wait = self.delay();
+            let ends = SimEvent::ConnectionEnds {
+                controller,
+                life: session.controller_life,
+                connection: session.connection,
+                reset,
+            };
+            self.after(wait, ends);
+        }
+    }
+
+    /// Resets a node's connection to the controller while both ends live.
+    pub(crate) fn reset_session(&mut self, node: NodeId) {
+        let taken = self.process_mut(node).and_then(|p| p.session.take());
+        if let Some(session) = taken {
+            note!(
+                self,
+                None,
+                "node {node}: the connection to its controller is reset"
+            );
+            self.connection_breaks(node, session, true);
+        }
+    }
+
+    pub(crate) fn begin_shutdown(&mut self, node: NodeId) {
+        let Some(process) = self.process_mut(node).filter(|p| p.epoch.is_some()) else {
+            return;
+        };
+        process.wants_shutdown = true;
+        let life = process.life;
+        note!(self, None, "node {node} wishes to stop");
+        self.after(ms(1), SimEvent::SendHeartbeat { node, life });
+    }
+}

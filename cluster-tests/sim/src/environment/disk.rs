@@ -1,0 +1,581 @@
+//! An in-memory disk that fails like a real one. A kill loses nothing. A power loss may lose any part of
+//! the unsynced writes, tear one in the middle, and lose names apart from contents.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use quorate_log::{Dir, DirFile, DiskFull, Entry, OpenMode};
+use rand::Rng;
+use rand::rngs::StdRng;
+
+/// Bytes that reach the disk together or not at all. Smaller than a real page, like the files.
+const PAGE: usize = 64;
+
+type InodeNumber = usize;
+
+enum Write {
+    At(usize, Vec<u8>),
+    Cut(usize),
+}
+
+#[derive(Default)]
+struct InodeData {
+    /// As processes read it.
+    cached: Vec<u8>,
+    /// As a power loss would leave it at least.
+    durable: Vec<u8>,
+    /// Writes since the last sync, in order.
+    pending: Vec<Write>,
+}
+
+enum NameChange {
+    Folder(String),
+    Link(String, InodeNumber),
+    Unlink(String),
+    Rename(String, String),
+    RenameFolder(String, String),
+}
+
+#[derive(Clone, Default)]
+struct DirectoryTree {
+    folders: BTreeSet<String>,
+    files: BTreeMap<String, InodeNumber>,
+}
+
+#[derive(Default)]
+struct DiskState {
+    contents: Vec<InodeData>,
+    cached: DirectoryTree,
+    durable: DirectoryTree,
+    /// Changes of names whose folder was not synced since, in order.
+    pending: Vec<NameChange>,
+    failing_syncs: u32,
+    /// Only the reserve is free.
+    full: bool,
+    /// How many more changes the process makes before it is killed.
+    changes_left: Option<u32>,
+    /// The process was killed: nothing changes any more.
+    killed: bool,
+    /// See [`SimDisk::take_syncs`].
+    syncs: u32,
+    rot: Option<FlippedBit>,
+}
+
+/// A bit that has flipped while the process runs.
+#[derive(Clone, Copy)]
+struct FlippedBit {
+    inode: InodeNumber,
+    byte: usize,
+    bit: u32,
+    /// It has flipped on the disk, too, and not only in the page cache.
+    is_durable: bool,
+}
+
+impl DiskState {
+    fn flip(&mut self, flipped: FlippedBit) {
+        let content = &mut self.contents[flipped.inode];
+        let durable = flipped.is_durable.then_some(&mut content.durable);
+        for bytes in [&mut content.cached].into_iter().chain(durable) {
+            if let Some(byte) = bytes.get_mut(flipped.byte) {
+                *byte ^= 1 << flipped.bit;
+            }
+        }
+    }
+}
+
+/// A machine's disk. Clones share its state.
+#[derive(Clone, Default)]
+pub struct SimDisk(Arc<Mutex<DiskState>>);
+
+/// A file on a [`SimDisk`].
+pub struct SimFile {
+    disk: SimDisk,
+    inode: InodeNumber,
+}
+
+/// Normalises a path: `./a` to `a`, `.` to the root.
+fn plain(path: &str) -> &str {
+    match path.strip_prefix("./") {
+        Some(rest) => rest,
+        None if path == "." => "",
+        None => path,
+    }
+}
+
+fn folder_of(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(folder, _)| folder)
+}
+
+fn is_within(path: &str, folder: &str) -> bool {
+    path.strip_prefix(folder)
+        .is_some_and(|rest| rest.starts_with('/'))
+}
+
+fn apply(content: &mut Vec<u8>, write: &Write) {
+    match write {
+        Write::Cut(len) => content.truncate(*len),
+        Write::At(at, bytes) => {
+            let end = at + bytes.len();
+            if content.len() < end {
+                content.resize(end, 0);
+            }
+            content[*at..end].copy_from_slice(bytes);
+        }
+    }
+}
+
+impl NameChange {
+    fn is_in(&self, folder: &str) -> bool {
+        let path = match self {
+            Self::Folder(path)
+            | Self::Link(path, _)
+            | Self::Unlink(path)
+            | Self::Rename(path, _)
+            | Self::RenameFolder(path, _) => path,
+        };
+        folder_of(path) == folder
+    }
+
+    fn apply(&self, names: &mut DirectoryTree) {
+        match self {
+            Self::Folder(path) => {
+                names.folders.insert(path.clone());
+            }
+            Self::Link(path, inode) => {
+                names.files.insert(path.clone(), *inode);
+            }
+            Self::Unlink(path) => {
+                names.files.remove(path);
+            }
+            Self::Rename(from, to) => {
+                if let Some(inode) = names.files.remove(from) {
+                    names.files.insert(to.clone(), inode);
+                }
+            }
+            Self::RenameFolder(from, to) => {
+                if names.folders.remove(from) {
+                    names.folders.insert(to.clone());
+                }
+                let within: Vec<String> = names
+                    .files
+                    .keys()
+                    .filter(|path| is_within(path, from))
+                    .cloned()
+                    .collect();
+                for path in within {
+                    if let Some(inode) = names.files.remove(&path) {
+                        names.files.insert(moved(&path, from, to), inode);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Adapts a pending change to a renamed folder.
+    fn move_to(&mut self, from: &str, to: &str) {
+        let paths: &mut [&mut String] = match self {
+            Self::Folder(a) | Self::Link(a, _) | Self::Unlink(a) => &mut [a],
+            Self::Rename(a, b) => &mut [a, b],
+            Self::RenameFolder(..) => &mut [],
+        };
+        for path in paths {
+            if is_within(path, from) {
+                **path = moved(path, from, to);
+            }
+        }
+    }
+}
+
+fn moved(path: &str, from: &str, to: &str) -> String {
+    format!("{to}{}", &path[from.len()..])
+}
+
+impl DiskState {
+    fn change(&mut self, change: NameChange) {
+        change.apply(&mut self.cached);
+        self.pending.push(change);
+    }
+
+    fn may_change(&mut self) -> io::Result<()> {
+        self.killed |= self.changes_left == Some(0);
+        if self.killed {
+            return Err(io::Error::other("the process was killed"));
+        }
+        self.changes_left = self.changes_left.map(|left| left - 1);
+        Ok(())
+    }
+
+    fn may_sync(&mut self) -> io::Result<()> {
+        self.may_change()?;
+        self.syncs += 1;
+        if self.failing_syncs > 0 {
+            self.failing_syncs -= 1;
+            return Err(io::Error::other("simulated failure of a sync"));
+        }
+        Ok(())
+    }
+}
+
+impl SimDisk {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets the next `count` syncs fail. Like the kernel, a failed sync drops the dirty pages.
+    pub fn fail_syncs(&self, count: u32) {
+        self.state().failing_syncs = count;
+    }
+
+    /// Kills the process that uses the disk at the change after the next `changes`.
+    pub fn kill_after(&self, changes: u32) {
+        self.state().changes_left = Some(changes);
+    }
+
+    /// Whether the process was killed by [`Self::kill_after`].
+    pub fn is_killed(&self) -> bool {
+        self.state().killed
+    }
+
+    /// Another process uses the disk.
+    pub fn revive(&self) {
+        let mut state = self.state();
+        (state.killed, state.changes_left) = (false, None);
+    }
+
+    /// How many syncs there were since the last call.
+    pub fn take_syncs(&self) -> u32 {
+        std::mem::take(&mut self.state().syncs)
+    }
+
+    /// Fills the disk, or frees space again.
+    pub fn set_full(&self, full: bool) {
+        self.state().full = full;
+    }
+
+    /// An independent copy, like a backup of a stopped machine.
+    pub fn copy(&self) -> Self {
+        let state = self.state();
+        let copied = |content: &InodeData| InodeData {
+            cached: content.cached.clone(),
+            durable: content.cached.clone(),
+            pending: Vec::new(),
+        };
+        Self(Arc::new(Mutex::new(DiskState {
+            contents: state.contents.iter().map(copied).collect(),
+            cached: state.cached.clone(),
+            durable: state.cached.clone(),
+            pending: Vec::new(),
+            ..DiskState::default()
+        })))
+    }
+
+    /// Cuts the power: keeps a random part of the unsynced writes, of which one may be torn at any page.
+    pub fn lose_power(&self, rng: &mut StdRng) {
+        let mut state = self.state();
+        state.failing_syncs = 0;
+        let pending = std::mem::take(&mut state.pending);
+        let kept = rng.random_range(0..=pending.len());
+        for change in &pending[..kept] {
+            change.apply(&mut state.durable);
+        }
+        let folders = state.durable.folders.clone();
+        state.durable.files.retain(|path, _| {
+            let folder = folder_of(path);
+            folder.is_empty() || folders.contains(folder)
+        });
+        state.cached = state.durable.clone();
+        for content in &mut state.contents {
+            let pending = std::mem::take(&mut content.pending);
+            if pending.is_empty() {
+                // After a failed sync the dropped pages are in the cache only.
+                if content.cached != content.durable {
+                    content.cached.clone_from(&content.durable);
+                }
+                continue;
+            }
+            let kept = rng.random_range(0..=pending.len());
+            for write in &pending[..kept] {
+                apply(&mut content.durable, write);
+            }
+            if let Some(Write::At(at, bytes)) = pending.get(kept) {
+                // The write in progress: any of its pages may have reached the disk.
+                let size = rng.random_range(0..=bytes.len());
+                for (page, written) in bytes[..size].chunks(PAGE).enumerate() {
+                    let place = at + page * PAGE;
+                    let reached = if rng.random_bool(0.7) { written } else { &[] };
+                    apply(&mut content.durable, &Write::At(place, reached.to_vec()));
+                }
+            }
+            content.cached.clone_from(&content.durable);
+        }
+    }
+
+    /// Passes name and content of a folder's files as a power loss would leave them at least, in the order
+    /// of their names, beginning with `from`.
+    pub fn look_at_durable(&self, folder: &str, from: &str, mut look: impl FnMut(&str, &[u8])) {
+        let state = self.state();
+        if !state.durable.folders.contains(folder) {
+            return;
+        }
+        let first = format!("{folder}/{from}");
+        for (path, inode) in state.durable.files.range(first..) {
+            if !is_within(path, folder) {
+                return;
+            }
+            look(&path[folder.len() + 1..], &state.contents[*inode].durable);
+        }
+    }
+
+    /// The files of [`Self::look_at_durable`], copied.
+    pub fn durable_files(&self, folder: &str) -> Vec<(String, Vec<u8>)> {
+        let mut files = Vec::new();
+        self.look_at_durable(folder, "", |name, bytes| {
+            files.push((name.to_owned(), bytes.to_vec()));
+        });
+        files
+    }
+
+    /// A file's bytes as processes read them.
+    pub fn bytes_of(&self, path: &str) -> Vec<u8> {
+        let state = self.state();
+        let inode = state.cached.files.get(path);
+        inode.map_or_else(Vec::new, |number| state.contents[*number].cached.clone())
+    }
+
+    /// Flips one bit of a file, on the disk and in the page cache.
+    pub fn flip(&self, path: &str, byte: usize, bit: u32) {
+        let mut state = self.state();
+        if let Some(inode) = state.cached.files.get(path).copied() {
+            let flipped = FlippedBit {
+                inode,
+                byte,
+                bit,
+                is_durable: byte < state.contents[inode].durable.len(),
+            };
+            state.flip(flipped);
+            state.rot = Some(flipped);
+        }
+    }
+
+    /// Looks at the disk as if the last flipped bit had not flipped: the replica still counts as having the records, since it
+    /// can get them back.
+    pub(crate) fn without_rot<T>(&self, look: impl FnOnce() -> T) -> T {
+        let flip = || {
+            let mut state = self.state();
+            if let Some(rot) = state.rot {
+                state.flip(rot);
+            }
+        };
+        flip();
+        let seen = look();
+        flip();
+        seen
+    }
+
+    /// Flips the bit back.
+    pub(crate) fn heal_rot(&self) {
+        let mut state = self.state();
+        if let Some(rot) = state.rot.take() {
+            state.flip(rot);
+        }
+    }
+
+    /// The flipped bit is repaired, or counts as damage that the next start finds.
+    pub(crate) fn forget_rot(&self) {
+        self.state().rot = None;
+    }
+}
+
+impl Dir for SimDisk {
+    type File = SimFile;
+
+    fn open(&self, given: &str, mode: OpenMode) -> io::Result<SimFile> {
+        let path = plain(given);
+        let mut state = self.state();
+        let inode = match (state.cached.files.get(path).copied(), mode) {
+            (Some(inode), _) => inode,
+            (None, OpenMode::Read | OpenMode::Overwrite) => {
+                return Err(io::ErrorKind::NotFound.into());
+            }
+            (None, OpenMode::Append) => {
+                let folder = folder_of(path);
+                if !folder.is_empty() && !state.cached.folders.contains(folder) {
+                    return Err(io::ErrorKind::NotFound.into());
+                }
+                state.may_change()?;
+                let inode = state.contents.len();
+                state.contents.push(InodeData::default());
+                state.change(NameChange::Link(path.to_owned(), inode));
+                inode
+            }
+        };
+        drop(state);
+        Ok(SimFile {
+            disk: self.clone(),
+            inode,
+        })
+    }
+
+    fn create_dir(&self, given: &str) -> io::Result<()> {
+        let path = plain(given);
+        let mut state = self.state();
+        state.may_change()?;
+        for (at, _) in path.match_indices('/').chain([(path.len(), "")]) {
+            if !state.cached.folders.contains(&path[..at]) {
+                state.change(NameChange::Folder(path[..at].to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    fn sync_dir(&self, given: &str) -> io::Result<()> {
+        let path = plain(given);
+        let mut state = self.state();
+        state.may_sync()?;
+        let pending = std::mem::take(&mut state.pending);
+        // This model knows folders by their names. A folder that has had this name must first lose it.
+        let had_name =
+            |it: &NameChange| matches!(it, NameChange::RenameFolder(from, _) if from == path);
+        let parent = path
+            .rsplit_once('/')
+            .filter(|_| pending.iter().any(had_name));
+        for change in pending {
+            if change.is_in(path) || parent.is_some_and(|(folder, _)| change.is_in(folder)) {
+                change.apply(&mut state.durable);
+            } else {
+                state.pending.push(change);
+            }
+        }
+        Ok(())
+    }
+
+    fn rename(&self, old: &str, new: &str) -> io::Result<()> {
+        let (from, to) = (plain(old), plain(new));
+        let mut state = self.state();
+        state.may_change()?;
+        if state.cached.folders.contains(from) {
+            for change in &mut state.pending {
+                change.move_to(from, to);
+            }
+            state.change(NameChange::RenameFolder(from.to_owned(), to.to_owned()));
+        } else if state.cached.files.contains_key(from) {
+            state.change(NameChange::Rename(from.to_owned(), to.to_owned()));
+        } else {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        Ok(())
+    }
+
+    fn remove_file(&self, given: &str) -> io::Result<()> {
+        let path = plain(given);
+        let mut state = self.state();
+        if !state.cached.files.contains_key(path) {
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        state.may_change()?;
+        state.change(NameChange::Unlink(path.to_owned()));
+        Ok(())
+    }
+
+    fn remove_dir_all(&self, _path: &str) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn list(&self, given: &str) -> io::Result<Vec<Entry>> {
+        let path = plain(given);
+        let state = self.state();
+        let prefix = match path {
+            "" => String::new(),
+            _ => format!("{path}/"),
+        };
+        let child = |full: &str| {
+            let name = full.strip_prefix(&prefix)?;
+            (!name.is_empty() && !name.contains('/')).then(|| name.to_owned())
+        };
+        let later_folders = state.cached.folders.range(prefix.clone()..);
+        let folders = later_folders.take_while(|full| full.starts_with(&prefix));
+        let later_files = state.cached.files.range(prefix.clone()..);
+        let files = later_files.take_while(|(full, _)| full.starts_with(&prefix));
+        let mut entries: Vec<Entry> = folders
+            .map(|full| (full, true))
+            .chain(files.map(|(full, _)| (full, false)))
+            .filter_map(|(full, is_dir)| child(full).map(|name| Entry { name, is_dir }))
+            .collect();
+        entries.sort();
+        Ok(entries)
+    }
+
+    fn claim_space(&self, _bytes: u64) -> Result<(), DiskFull> {
+        let (free, reserve) = (1, 1);
+        if self.state().full {
+            Err(DiskFull { free, reserve })
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl DirFile for SimFile {
+    fn append(&self, parts: &[&[u8]]) -> io::Result<()> {
+        let mut state = self.disk.state();
+        state.may_change()?;
+        let content = &mut state.contents[self.inode];
+        let write = Write::At(content.cached.len(), parts.concat());
+        apply(&mut content.cached, &write);
+        content.pending.push(write);
+        Ok(())
+    }
+
+    fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        let mut state = self.disk.state();
+        state.may_change()?;
+        let content = &mut state.contents[self.inode];
+        let write = Write::At(at as usize, bytes.to_vec());
+        apply(&mut content.cached, &write);
+        content.pending.push(write);
+        Ok(())
+    }
+
+    fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
+        let state = self.disk.state();
+        let cached = &state.contents[self.inode].cached;
+        let from = cached.len().min(at as usize);
+        let len = buf.len().min(cached.len() - from);
+        buf[..len].copy_from_slice(&cached[from..from + len]);
+        Ok(len)
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.disk.state().contents[self.inode].cached.len() as u64)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        let mut state = self.disk.state();
+        let synced = state.may_sync();
+        if state.killed {
+            return synced;
+        }
+        let content = &mut state.contents[self.inode];
+        let pending = std::mem::take(&mut content.pending);
+        if synced.is_ok() {
+            for write in &pending {
+                apply(&mut content.durable, write);
+            }
+        }
+        synced
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        let mut state = self.disk.state();
+        state.may_change()?;
+        let content = &mut state.contents[self.inode];
+        let write = Write::Cut(len as usize);
+        apply(&mut content.cached, &write);
+        content.pending.push(write);
+        let is_cut =
+            |flipped: &FlippedBit| flipped.inode == self.inode && flipped.byte >= len as usize;
+        state.rot = state.rot.filter(|flipped| !is_cut(flipped));
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! Connectivity between nodes: rules that block one kind of traffic in one direction, and the state of
+//! the replication streams.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use quorate_replication::{Beats, Peer, StreamId, ToLeader};
+use quorate_types::{LeaderEpoch, NodeId, SubscriptionId};
+
+/// Kinds of traffic; each has its own connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Traffic {
+    /// Between followers and leaders.
+    Replication,
+    /// Heartbeats, probes, proposals, metadata.
+    Control,
+}
+
+/// Blocks matching traffic until a time. `None` matches everything.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rule {
+    pub(crate) from: Option<NodeId>,
+    pub(crate) to: Option<NodeId>,
+    pub(crate) traffic: Option<Traffic>,
+    pub(crate) until: Duration,
+}
+
+impl Rule {
+    fn blocks(&self, from: NodeId, to: NodeId, traffic: Traffic) -> bool {
+        self.from.is_none_or(|node| node == from)
+            && self.to.is_none_or(|node| node == to)
+            && self.traffic.is_none_or(|kind| kind == traffic)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct SimNetwork {
+    rules: Vec<Rule>,
+}
+
+impl SimNetwork {
+    pub(crate) fn add(&mut self, rule: Rule) {
+        self.rules.push(rule);
+    }
+
+    pub(crate) fn heal(&mut self) {
+        self.rules.clear();
+    }
+
+    /// The time until which this traffic is blocked, if it is. A node always reaches itself.
+    pub(crate) fn blocked(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        traffic: Traffic,
+        now: Duration,
+    ) -> Option<Duration> {
+        if from == to || self.rules.is_empty() {
+            return None;
+        }
+        let current = self.rules.iter().filter(|rule| rule.until > now);
+        let blocking = current.filter(|rule| rule.blocks(from, to, traffic));
+        blocking.map(|rule| rule.until).max()
+    }
+
+    /// Whether a connection can be opened: traffic must pass both ways.
+    pub(crate) fn connects(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        traffic: Traffic,
+        now: Duration,
+    ) -> bool {
+        self.blocked(from, to, traffic, now).is_none()
+            && self.blocked(to, from, traffic, now).is_none()
+    }
+}
+
+/// A replication stream, until both ends have closed it.
+pub(crate) struct Stream {
+    pub(crate) follower: NodeId,
+    pub(crate) follower_life: u64,
+    pub(crate) leader: NodeId,
+    pub(crate) leader_life: u64,
+    /// When the last message to the leader arrives; later messages must not overtake it.
+    pub(crate) up_at: Duration,
+    /// When the last message to the follower arrives.
+    pub(crate) down_at: Duration,
+    pub(crate) follower_has_it: bool,
+    /// Messages to the leader that are held back until the follower's next subscription on another
+    /// stream, so that they arrive after it.
+    pub(crate) held: Option<VecDeque<ToLeader>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamToLeader {
+    Opening,
+    Open(StreamId),
+}
+
+#[derive(Default)]
+pub(crate) struct Streams {
+    pub(crate) open: BTreeMap<StreamId, Stream>,
+    pub(crate) to_leaders: BTreeMap<(NodeId, NodeId), StreamToLeader>,
+    pub(crate) next_stream: u64,
+    /// The leader epoch that each subscription was requested at.
+    pub(crate) asked: BTreeMap<(NodeId, SubscriptionId), LeaderEpoch>,
+    /// Streams whose send buffer is full.
+    pub(crate) congested: BTreeSet<StreamId>,
+}
+
+/// The streams as a node's replicas see them.
+pub(crate) struct NodeStreams<'a> {
+    pub(crate) all: &'a Streams,
+    pub(crate) beats: &'a Beats,
+    /// Whether pulses show that the link to a node is cut.
+    pub(crate) is_link_cut: &'a dyn Fn(NodeId) -> bool,
+}
+
+impl quorate_replication::Streams for NodeStreams<'_> {
+    fn free_bytes(&self, stream: StreamId) -> usize {
+        if self.all.congested.contains(&stream) {
+            0
+        } else {
+            1 << 20
+        }
+    }
+
+    fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
+        self.beats.confirmed_at(peer)
+    }
+
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        (self.is_link_cut)(node)
+    }
+}

@@ -1,0 +1,3 @@
+//! Tests of the `environment` module.
+
+mod disk;

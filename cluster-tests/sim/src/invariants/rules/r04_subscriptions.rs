@@ -1,0 +1,30 @@
+//! R4: a leader accepts a subscription only if it names the leader's current epoch.
+//!
+//! Not verified: the offset from which the follower continues.
+
+use crate::checks::observation::{Observation, StepEvent};
+use crate::invariants::checker::Checker;
+
+pub(crate) struct Subscriptions;
+
+impl Checker for Subscriptions {
+    fn name(&self) -> &'static str {
+        "R4 subscriptions are of the leader's epoch"
+    }
+
+    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
+        let StepEvent::SubscriptionAccepted(accepted) = &observed.event else {
+            return Ok(());
+        };
+        let Some(replica) = observed.replicas.get(&accepted.node) else {
+            return Ok(());
+        };
+        match replica.leads_at() {
+            Some(epoch) if epoch != accepted.asked_epoch => Err(format!(
+                "node {} leads at epoch {epoch} and accepts a subscription of epoch {}",
+                accepted.node, accepted.asked_epoch
+            )),
+            _ => Ok(()),
+        }
+    }
+}

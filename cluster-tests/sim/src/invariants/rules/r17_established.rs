@@ -1,0 +1,26 @@
+//! R17: a registration says `fsync_established` only while the topic's durability is `fsync`.
+//!
+//! Not verified: that acknowledged records are on the disks (see I8).
+
+use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
+use quorate_types::Durability;
+
+pub(crate) struct EstablishedUnderFsync;
+
+impl EntryChecker for EstablishedUnderFsync {
+    fn name(&self) -> &'static str {
+        "R17 on the disks only with fsync"
+    }
+
+    fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
+        for (id, registration) in entry.after.partitions() {
+            let topic = entry.after.topic(id.topic_id);
+            let page_cache =
+                topic.is_some_and(|known| known.settings.durability == Durability::PageCache);
+            if page_cache && registration.fsync_established {
+                return Err((Some(*id), format!("{registration:?}")));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,9 @@
+//! The simulated clients and the operator.
+
+pub(crate) mod clients;
+mod consume;
+mod moves;
+mod produce;
+mod settings;
+pub(crate) mod settings_plan;
+mod topics;

@@ -1,0 +1,140 @@
+//! Consumers: they read from any node that believes to lead, former leaders included. The shipped code decides what they may
+//! read. Like the project's own client, they name the leader epochs that they know, and forget them when they must read on
+//! elsewhere.
+
+use std::sync::Arc;
+
+use quorate_log::{LogSlice, ReadError};
+use quorate_replication::{Event, FetchError, FetchPosition, ReadHistory, Readable};
+use quorate_types::{NodeId, Offset, TopicPartition};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use crate::checks::observation::{ConsumerRead, FinalAnswer, StepEvent};
+use crate::environment::clock::us;
+use crate::events::SimEvent;
+use crate::world::World;
+
+/// The most bytes that a consumer reads at a time.
+const AT_A_TIME: usize = 2_000;
+
+impl World {
+    /// Reads from one leader, drawn at random; returns whether there was anything to read.
+    pub(crate) fn consumer_turn(&mut self) -> bool {
+        if !self.settling {
+            let wait = us(self.rng.random_range(2_000..20_000));
+            self.after(wait, SimEvent::ConsumerTurn);
+        }
+        let mut leaders = Vec::new();
+        for (id, monitor) in &self.partitions {
+            let theirs = monitor
+                .replicas
+                .iter()
+                .filter(|(_, s)| s.leads_at().is_some());
+            leaders.extend(theirs.map(|(node, _)| (*id, *node)));
+        }
+        let Some((id, node)) = leaders.choose(&mut self.rng).copied() else {
+            return false;
+        };
+        self.read_latest_values(id, node);
+        self.read_transactions(id, node);
+        self.consume(node, id)
+    }
+
+    /// At the end of a run, a consumer reads on at each position at which one may have stopped.
+    pub(crate) fn resume_consumers(&mut self) {
+        let image = Arc::clone(self.quorum.latest());
+        let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
+        for id in ids {
+            let leader = image.partition(&id).and_then(|known| known.leader);
+            let monitor = self.partitions.get_mut(&id);
+            let positions = monitor.map(|known| std::mem::take(&mut known.read_positions));
+            for position in positions.unwrap_or_default() {
+                if let (Some(node), Some(monitor)) = (leader, self.partitions.get_mut(&id)) {
+                    monitor.reader = position;
+                    self.consume(node, id);
+                }
+            }
+        }
+    }
+
+    /// Reads on at one node; returns whether there was anything to read.
+    fn consume(&mut self, node: NodeId, id: TopicPartition) -> bool {
+        let process = self.nodes.get(&node).and_then(|host| host.process.as_ref());
+        let replica = process.and_then(|running| running.replicas.get(&id));
+        let (Some(monitor), Some(core)) = (
+            self.partitions.get_mut(&id),
+            replica.map(|hosted| &hosted.core),
+        ) else {
+            return false;
+        };
+        let (view, history) = (core.read_view(), core.read_history());
+        // Its metadata never goes back, so a former leader refuses it once it has heard of a later one.
+        let known = monitor.reader.current_epoch;
+        monitor.reader.current_epoch = known.max(Some(view.leader_epoch));
+        let position = monitor.reader;
+        let offset = position.offset;
+        let next = match view.readable(&position, || &history) {
+            Ok(Readable::UpTo(end)) => {
+                monitor.reader.seen_epoch.get_or_insert(view.leader_epoch);
+                if offset < end {
+                    let read = core.log().reader().read(offset, end, AT_A_TIME);
+                    self.take_records(node, id, position, history, read);
+                    return true;
+                }
+                // A client may look up the end of the log, and begin there.
+                view.latest().ok().filter(|latest| *latest < offset)
+            }
+            Ok(Readable::Diverging(_, end)) => Some(end),
+            Err(FetchError::DataLoss { from, .. }) => Some(from),
+            Err(FetchError::OutOfRange {
+                log_start, log_end, ..
+            }) => Some(offset.min(log_end).max(log_start)),
+            // The client tries again.
+            Err(_) => None,
+        };
+        if let Some(read_on_at) = next {
+            let answer = FinalAnswer::Reader {
+                id,
+                position,
+                read_on_at,
+            };
+            self.answer_as_leader(node, id, answer);
+        }
+        false
+    }
+
+    fn take_records(
+        &mut self,
+        node: NodeId,
+        id: TopicPartition,
+        position: FetchPosition,
+        history: ReadHistory,
+        read: Result<LogSlice, ReadError>,
+    ) {
+        match read {
+            Ok(slice) if slice.to > position.offset => {
+                if let Some(monitor) = self.partitions.get_mut(&id) {
+                    let last = Offset::new(slice.to.get() - 1);
+                    monitor.reader.offset = slice.to;
+                    monitor.reader.last_fetched_epoch = history.epochs.epoch_at(last);
+                    monitor.read_positions.push(monitor.reader);
+                }
+                let consumed = ConsumerRead {
+                    node,
+                    position,
+                    end: slice.to.get(),
+                    losses: history.losses,
+                };
+                self.check_partition(id, None, StepEvent::RecordsConsumed(consumed));
+            }
+            Ok(_) => {}
+            // As in the broker, the reader reports it to the replica.
+            Err(error) => {
+                if let Some(damage) = error.damage() {
+                    self.step_replica(node, id, Event::Unreadable(damage));
+                }
+            }
+        }
+    }
+}

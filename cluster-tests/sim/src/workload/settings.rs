@@ -1,0 +1,212 @@
+//! Changes every topic setting at random and in both directions, in every third run. Some changes happen while a node is
+//! down, and replicas learn of all of them late. The choices come from a random stream of their own.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_log::LogOptions;
+use quorate_metadata::{AlterTopic, Command, Outcome, Registration, Tenant};
+use quorate_record::Batch;
+use quorate_replication::{PartitionView, log_options};
+use quorate_types::{NodeId, Timestamp, TopicId, TopicPartition};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use crate::checks::observed_batch::MAX_BATCH_BYTES;
+use crate::environment::clock::{ms, true_time};
+use crate::events::SimEvent;
+use crate::trace::note;
+use crate::workload::settings_plan::POLICY;
+use crate::world::World;
+
+impl World {
+    pub(crate) fn schedule_setting_change(&mut self) {
+        if let Some(changes) = &mut self.setting_changes {
+            let wait = ms(changes.rng.random_range(5..changes.longest_pause_ms));
+            self.after(wait, SimEvent::ChangeSettings);
+        }
+    }
+
+    /// Changes some settings of a topic. Sometimes it also kills a node, which then misses the next changes.
+    pub(crate) fn change_settings(&mut self) {
+        let nodes = self.node_ids();
+        let Some(changes) = self.setting_changes.as_mut().filter(|_| !self.settling) else {
+            return;
+        };
+        let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
+        let values = changes.draw_values();
+        let victim = nodes.choose(&mut changes.rng).copied();
+
+        if changes.rng.random_bool(0.1)
+            && let Some(node) = victim
+        {
+            self.kill_for_a_while(node);
+        }
+        if let Some(topic_id) = topic_id {
+            self.alter_topic(topic_id, values, Vec::new());
+        }
+        self.schedule_setting_change();
+    }
+
+    /// Often stops compaction soon after the tombstone horizon has passed a replica that is away. That replica must still
+    /// compact, but only up to the horizon (R20).
+    pub(crate) fn on_horizon_raised(&mut self, id: TopicPartition, registration: &Registration) {
+        note!(
+            self,
+            Some(id),
+            "tombstone horizon {}",
+            registration.tombstone_horizon
+        );
+        if let Some(changes) = &mut self.setting_changes
+            && registration.out_of_sync().next().is_some()
+            && changes.rng.random_bool(0.7)
+        {
+            let topic_id = id.topic_id;
+            self.after(ms(1), SimEvent::StopCompaction { topic_id });
+        }
+    }
+
+    pub(crate) fn stop_compaction(&mut self, topic_id: TopicId) {
+        let exists = self.quorum.latest().topic(topic_id).is_some();
+        let Some(changes) = self.setting_changes.as_mut().filter(|_| exists) else {
+            return;
+        };
+
+        let (name, value) = if changes.rng.random_bool(0.7) {
+            (POLICY, "delete")
+        } else {
+            ("min.compaction.lag.ms", "3600000")
+        };
+        self.alter_topic(
+            topic_id,
+            [(name.to_owned(), value.to_owned())].into(),
+            Vec::new(),
+        );
+    }
+
+    /// Kills a node and starts it again later, unless another node is down.
+    pub(crate) fn kill_for_a_while(&mut self, node: NodeId) {
+        let are_all_up = self.nodes.values().all(|node| node.process.is_some());
+        if let Some(changes) = &mut self.setting_changes
+            && are_all_up
+            && !self.settling
+        {
+            let downtime = ms(changes.rng.random_range(20..100));
+            self.kill(node);
+            self.after(downtime, SimEvent::Start { node });
+        }
+    }
+
+    /// Resets the limits by which leaders refuse batches, so that every producer can finish.
+    pub(crate) fn lift_produce_limits(&mut self) {
+        if self.setting_changes.is_none() {
+            return;
+        }
+
+        let topic_ids: Vec<TopicId> = self.topics.iter().map(|topic| topic.id).collect();
+        for topic_id in topic_ids {
+            let limits = ["max.message.bytes", "message.timestamp.after.max.ms"];
+            self.alter_topic(topic_id, BTreeMap::new(), limits.map(str::to_owned).into());
+        }
+    }
+
+    fn alter_topic(
+        &mut self,
+        topic_id: TopicId,
+        set: BTreeMap<String, String>,
+        unset: Vec<String>,
+    ) {
+        note!(
+            self,
+            None,
+            "settings of {topic_id}: {set:?}, default {unset:?}"
+        );
+        let outcome = self.apply_now(Command::AlterTopic(AlterTopic {
+            topic_id,
+            set,
+            unset,
+            tenant: Tenant::Privileged,
+        }));
+        assert_eq!(outcome, Outcome::Done, "the settings are valid");
+    }
+
+    /// The cluster's time as nodes know it. Other runs leave it unknown, so that nothing expires by age.
+    pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
+        self.setting_changes.as_ref().map(|_| true_time(self.now))
+    }
+
+    /// The timestamp of a new record, which is sometimes in the future.
+    pub(crate) fn record_time(&mut self) -> Timestamp {
+        let Some(changes) = &mut self.setting_changes else {
+            return Timestamp::from_millis(1);
+        };
+        let ahead = if changes.rng.random_bool(0.05) { 50 } else { 0 };
+        true_time(self.now + ms(ahead))
+    }
+
+    /// Returns how long a pass of compaction waits behind others, so that settings change in the meantime. Some followers are
+    /// killed while they wait. They then have records that the others compact, and fall behind the tombstone horizon.
+    pub(crate) fn queue_compaction(&mut self, node: NodeId, id: TopicPartition) -> Duration {
+        let registration = self.quorum.latest().partition(&id);
+        let is_leader = registration.is_some_and(|it| it.leader == Some(node));
+        let is_in_sync = registration.is_some_and(|it| it.isr.contains(&node));
+        let Some(changes) = &mut self.setting_changes else {
+            return Duration::ZERO;
+        };
+
+        let kill_probability = if is_in_sync { 0.25 } else { 0.5 };
+        let is_killed = !is_leader && changes.rng.random_bool(kill_probability);
+        let wait = if !is_in_sync {
+            // The replica copies what it has missed in the meantime.
+            ms(40)
+        } else if is_killed {
+            Duration::ZERO
+        } else {
+            ms([0, 0, 0, 0, 20, 60][changes.rng.random_range(0..6)])
+        };
+
+        if is_killed {
+            self.after(wait, SimEvent::InterruptCompaction { node });
+        }
+        wait
+    }
+
+    /// Passes a topic's settings to a replica's log, as the broker does with each view.
+    pub(crate) fn update_log_options(
+        &mut self,
+        node: NodeId,
+        id: TopicPartition,
+        view: &PartitionView,
+    ) {
+        if self.setting_changes.is_none() {
+            return;
+        }
+
+        let topic_options = log_options(&view.settings);
+        let mut options = LogOptions {
+            segment_ms: topic_options.segment_ms,
+            ..self.log_options()
+        };
+        // No run would fill a larger segment.
+        if topic_options.segment_bytes < LogOptions::EARLY_BYTES {
+            options.segment_bytes = topic_options.segment_bytes;
+        }
+        if let Some(replica) = self.replica_mut(node, id) {
+            replica.core.set_log_options(options);
+        }
+    }
+
+    /// Applies `compression.type` to a batch, as the broker does before the replica gets it.
+    pub(crate) fn recompress(&self, node: NodeId, id: TopicPartition, batch: Batch) -> Batch {
+        let image = self.process(node).map(|process| process.hosting.image());
+        let Some(topic) = image.and_then(|image| image.topic(id.topic_id)) else {
+            return batch;
+        };
+        let Some(codec) = topic.settings.compression else {
+            return batch;
+        };
+
+        let batch = batch.recompressed(codec, topic.settings.compression_level(), MAX_BATCH_BYTES);
+        batch.expect("producers send valid records")
+    }
+}

@@ -1,0 +1,115 @@
+//! The operator: creates topics, changes their settings, deletes them and recreates them under the same
+//! name.
+
+use quorate_metadata::{AlterTopic, Command, CreateTopic, Outcome, Tenant};
+use quorate_types::{TopicId, TopicName, TopicPartition};
+use rand::Rng;
+use rand::seq::IndexedRandom;
+
+use crate::environment::clock::ms;
+use crate::events::SimEvent;
+use crate::plan::{SimTopic, TopicPlan};
+use crate::trace::note;
+use crate::world::World;
+
+impl World {
+    /// Creates a topic and its producers.
+    pub(crate) fn make_topic(&mut self, name: &TopicName, plan: TopicPlan) {
+        self.topics_made += 1;
+        let mut bytes = [5; 16];
+        bytes[14..].copy_from_slice(&self.topics_made.to_be_bytes());
+        let id = TopicId::from_bytes(bytes);
+        let config = plan.settings();
+        let seed = self.rng.random();
+        let outcome = self.apply_now(Command::CreateTopic(CreateTopic {
+            name: name.clone(),
+            topic_id: id,
+            partitions: plan.partitions,
+            replication_factor: plan.factor,
+            seed,
+            config: config.map(|(key, value)| (key.to_owned(), value)).into(),
+            assignment: Vec::new(),
+            tenant: Tenant::Privileged,
+        }));
+        if matches!(outcome, Outcome::Refused(_)) {
+            note!(self, None, "no topic {name}: {outcome:?}");
+            return;
+        }
+        let made = self.quorum.latest().partitions().keys().copied();
+        let ids: Vec<TopicPartition> = made.filter(|partition| partition.topic_id == id).collect();
+        let busiest = self.topics.is_empty();
+        for made in ids {
+            self.add_producers(made, busiest && made.partition.get() == 0);
+        }
+        self.topics.push(SimTopic {
+            name: name.clone(),
+            id,
+            plan,
+        });
+    }
+
+    pub(crate) fn schedule_operator(&mut self) {
+        let wait = ms(self.rng.random_range(15..120));
+        self.after(wait, SimEvent::OperatorTurn);
+    }
+
+    /// Changes a topic's setting, or deletes and recreates the topic.
+    pub(crate) fn operator_turn(&mut self) {
+        if self.settling {
+            return;
+        }
+        self.schedule_operator();
+        if self.topics.is_empty() {
+            return;
+        }
+        let at = self.rng.random_range(0..self.topics.len());
+        match self.rng.random_range(0..10) {
+            0..6 => self.durability_changes(at),
+            6 if !self.topics[at].plan.compacts && self.setting_changes.is_none() => {
+                self.alter_settings(at, |topic| topic.unclean = !topic.unclean);
+            }
+            6..=8 => self.alter_settings(at, |topic| topic.min_isr = 3 - topic.min_isr),
+            _ => {
+                let topic = self.topics.remove(at);
+                note!(self, None, "topic {} is deleted", topic.name);
+                self.counts.deleted += 1;
+                self.apply_now(Command::DeleteTopic { topic_id: topic.id });
+                self.make_topic(&topic.name, topic.plan);
+            }
+        }
+    }
+
+    fn alter_settings(&mut self, at: usize, change: impl FnOnce(&mut TopicPlan)) {
+        let topic = &mut self.topics[at];
+        let before = topic.plan.settings();
+        change(&mut topic.plan);
+        let after = topic.plan.settings().into_iter();
+        let changed = after.filter(|setting| !before.contains(setting));
+        let command = Command::AlterTopic(AlterTopic {
+            topic_id: topic.id,
+            set: changed
+                .map(|(key, value)| (key.to_owned(), value))
+                .collect(),
+            unset: Vec::new(),
+            tenant: Tenant::Privileged,
+        });
+        self.propose_from_outside(command, false);
+    }
+
+    /// Toggles a topic's durability (R17). A change to `fsync` often meets a stalled disk and then a power
+    /// loss of all nodes: once the registration says `fsync_established`, the records must be on the disks.
+    fn durability_changes(&mut self, at: usize) {
+        self.alter_settings(at, |topic| topic.page_cache = !topic.page_cache);
+        if !self.topics[at].plan.page_cache && self.rng.random_bool(0.7) {
+            let nodes = self.node_ids();
+            if let Some(node) = nodes.choose(&mut self.rng).copied() {
+                let soon = ms(self.rng.random_range(2..40));
+                note!(self, None, "node {node}: its disk stalls");
+                let until = self.now + soon * 2;
+                let state = self.node_mut(node);
+                state.stalled_until = state.stalled_until.max(until);
+                self.after(soon, SimEvent::PowerFailsEverywhere);
+            }
+        }
+    }
+}
