@@ -5,29 +5,22 @@
 mod bad_bytes;
 mod bad_requests;
 mod bad_starts;
-mod bench;
+mod cli;
 mod clocks;
 mod console;
 mod containers;
-mod damage;
-mod dev;
+mod disks;
 mod exactly_once;
 mod failover;
-mod full_disk;
-mod group_cli;
 mod group_sharing;
 mod grpc;
 mod grpc_calls;
 mod kafka_frames;
-mod log_tool;
 mod no_quorum;
-mod power_loss;
 mod python;
 mod rights;
-mod terminal;
 mod unclean;
 mod unreadable_records;
-mod wiped;
 
 /// The program under test.
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");

@@ -1,0 +1,6 @@
+//! Disks that are full, damaged, wiped or lose power.
+
+mod damage;
+mod full_disk;
+mod power_loss;
+mod wiped;
