@@ -20,6 +20,7 @@ use tables::{CYCLES, LONG, LONG_TESTS, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
 
 const FUNCTION_LINES: usize = 100;
 const FILE_LINES: usize = 800;
+const FILES_PER_FOLDER: usize = 20;
 /// Most methods of a type in the gateway, through which every request passes: it must not do everything itself.
 const GATEWAY_METHODS: usize = 40;
 
@@ -366,6 +367,21 @@ fn assert_table(
     let rows: String = lines.collect();
     let whole = format!("Otherwise {name} in cluster-tests/tests/tidy/tables.rs becomes:\n{rows}");
     assert!(differences.is_empty(), "{differences}\n\n{advice} {whole}");
+}
+
+#[test]
+fn folders_are_small() {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    for path in files(&[".rs"]).keys() {
+        let (folder, _) = path.rsplit_once('/').unwrap();
+        *counts.entry(folder.to_owned()).or_default() += 1;
+    }
+
+    counts.retain(|_, count| *count > FILES_PER_FOLDER);
+    assert!(
+        counts.is_empty(),
+        "group the files of these folders by subject: {counts:?}"
+    );
 }
 
 #[test]

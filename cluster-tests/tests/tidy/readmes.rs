@@ -57,13 +57,14 @@ fn undefined_rules(files: &BTreeMap<String, String>) -> Vec<String> {
 }
 
 /// The functions in a README's table from questions to code that are not in the file that the table names: the one after
-/// `in`, or else the last one before. `source` reads a file by its path in the repository.
+/// `in`, or else the last one before. A file is named by its path in the crate's `src` folder or in the repository.
+/// `source` reads a file by its path in the repository.
 fn missing_functions(
     path: &str,
     readme: &str,
     source: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
-    let folder = path.trim_end_matches("README.md");
+    let folder = format!("{}src/", path.trim_end_matches("README.md"));
     let rows = readme
         .lines()
         .skip_while(|line| !line.starts_with("| question |"));
@@ -88,7 +89,7 @@ fn missing_functions(
             let root = if named.starts_with("src/") {
                 ""
             } else {
-                folder
+                &folder
             };
             let file = format!("{root}{named}");
             let text = source(&file).unwrap_or_default();
@@ -146,12 +147,12 @@ fn missing_functions_are_found() {
     let readme = "| question | code |\n| --- | --- |\n\
                   | Why? | `b.rs`: `one`, `two`; `two` in `src/c.rs`, `one` in `src/c.rs` |\n\nOnly `text`.";
     let source = |path: &str| match path {
-        "src/a/b.rs" => Some("fn one() {}\nfn two_more() {}".to_owned()),
+        "src/a/src/b.rs" => Some("fn one() {}\nfn two_more() {}".to_owned()),
         "src/c.rs" => Some("fn two<T>() {}".to_owned()),
         _ => None,
     };
     let missing = missing_functions("src/a/README.md", readme, source);
-    let expected = ["two is not in src/a/b.rs", "one is not in src/c.rs"];
+    let expected = ["two is not in src/a/src/b.rs", "one is not in src/c.rs"];
     assert_eq!(
         missing,
         expected.map(|place| format!("src/a/README.md: {place}"))
