@@ -44,7 +44,7 @@ impl Route {
     }
 }
 
-/// Tracks which advertised addresses are reachable from this client, and which addresses replace the others.
+/// Tracks which advertised addresses are reachable from this client, and which address to use for an unreachable one.
 #[derive(Debug, Default)]
 pub(crate) struct AddressFallback {
     /// Advertised addresses that have answered.
@@ -65,7 +65,9 @@ impl AddressFallback {
         let mut alternatives = self.alternatives.iter();
         self.unreachable.contains_key(address)
             || self.failed.get(address).is_some_and(is_recent)
-            || alternatives.any(|(node, other)| other == address && self.reached.contains(node))
+            || alternatives.any(|(advertised, alternative)| {
+                alternative == address && self.reached.contains(advertised)
+            })
     }
 
     /// Records that a request to this address failed or timed out.
@@ -74,7 +76,7 @@ impl AddressFallback {
     }
 
     /// Records that the node that advertises `advertised` has responded at `address`.
-    pub(crate) fn on_described(&mut self, advertised: &Endpoint, address: &Endpoint) {
+    pub(crate) fn on_node_identified(&mut self, advertised: &Endpoint, address: &Endpoint) {
         self.failed.remove(address);
         if advertised == address {
             self.on_success(&Route::Direct(address.clone()));
@@ -170,7 +172,7 @@ mod tests {
         assert!(!first.is_direct());
         // The bootstrap address at which the leader itself has answered comes first: nothing is
         // forwarded.
-        fallback.on_described(&at("leader"), &at("b"));
+        fallback.on_node_identified(&at("leader"), &at("b"));
         assert_eq!(route(&mut fallback, 0).address(), &at("b"));
         fallback.on_success(&second);
         assert_eq!(route(&mut fallback, 0).address(), &at("b"));
@@ -181,7 +183,7 @@ mod tests {
     #[test]
     fn an_address_that_has_answered_is_kept_while_its_node_is_down() {
         let mut fallback = AddressFallback::default();
-        fallback.on_described(&at("leader"), &at("leader"));
+        fallback.on_node_identified(&at("leader"), &at("leader"));
         let direct = route(&mut fallback, 0);
         fallback.on_failure(&direct, Instant::now());
         assert_eq!(route(&mut fallback, 0), direct);

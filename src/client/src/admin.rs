@@ -29,7 +29,8 @@ use crate::waiting::REPORT_WAIT_AFTER;
 
 /// How long to wait for one node's response.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
-/// A shorter timeout for the first round of a repeatable call, so that frozen nodes do not use up the call's time.
+/// A shorter timeout for the first round over the nodes of a call that may be resent, so that frozen nodes do not use up
+/// the time limit of the whole call.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a single record may take to be acknowledged. It is below [`ATTEMPT_TIMEOUT`], so that the node responds before
 /// the client gives up.
@@ -37,12 +38,19 @@ const RECORD_TIMEOUT_MS: u32 = 10_000;
 /// The pause before all nodes are tried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 
+/// Whether a call may be sent again after a node may have received it. A call that was never sent is always retried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Resend {
+    Allowed,
+    Forbidden,
+}
+
 impl Client {
     /// Calls one node after the other until one accepts or refuses. A call that a node may have
     /// received is sent again only if `resend` allows it.
     pub(crate) async fn call<T, F>(
         &self,
-        resend: bool,
+        resend: Resend,
         call: impl Fn(Channel) -> F,
     ) -> Result<T, ClientError>
     where
@@ -50,7 +58,8 @@ impl Client {
     {
         let mut budget = RetryBudget::new(self.options().call_timeout);
         let mut wait_reason = self.new_wait_reason();
-        let mut attempt_timeout = if resend {
+        let may_resend = resend == Resend::Allowed;
+        let mut attempt_timeout = if may_resend {
             FIRST_ATTEMPT_TIMEOUT
         } else {
             ATTEMPT_TIMEOUT
@@ -82,20 +91,20 @@ impl Client {
                 };
 
                 let may_retry =
-                    is_unsent || (resend && error.is_retriable() && !error.is_topic_gone());
+                    is_unsent || (may_resend && error.is_retriable() && !error.is_topic_gone());
                 if !may_retry {
-                    self.check_is_quorate(&mut budget, &error).await?;
+                    self.detect_foreign_server(&mut budget, &error).await?;
                     return Err(error);
                 }
                 failures.add(&node, error);
             }
 
             let error = failures.into_error();
-            self.check_is_quorate(&mut budget, &error).await?;
-            // While the quorum has no leader, a node that responds is no more useful than one that is down.
-            let reached = !matches!(error, ClientError::Unreachable(_))
+            self.detect_foreign_server(&mut budget, &error).await?;
+            // A cluster that reports an outage is treated as unreachable, because its nodes cannot serve the call.
+            let is_cluster_available = !matches!(error, ClientError::Unreachable(_))
                 && !matches!(self.refresh().await, Ok(metadata) if metadata.outage.is_some());
-            if budget.is_exhausted_after(reached) {
+            if budget.give_up_after_attempt(is_cluster_available) {
                 return Err(self.explain_error(error));
             }
 
@@ -126,7 +135,7 @@ impl Client {
         };
 
         let response = self
-            .call(false, |channel| {
+            .call(Resend::Forbidden, |channel| {
                 let message = request.clone();
                 async move { AdminClient::new(channel).create_topic(message).await }
             })
@@ -156,7 +165,7 @@ impl Client {
         };
         // Setting the same values twice does no harm.
         let response = self
-            .call(true, |channel| {
+            .call(Resend::Allowed, |channel| {
                 let message = request.clone();
                 async move {
                     let mut client =
@@ -188,7 +197,7 @@ impl Client {
         };
         // Never resend: if the first attempt succeeded, a second one would be refused.
         let response = self
-            .call(false, |channel| {
+            .call(Resend::Forbidden, |channel| {
                 let message = request.clone();
                 async move {
                     let mut client =
@@ -213,7 +222,7 @@ impl Client {
         let request = v1::DeleteTopicRequest {
             name: name.to_owned(),
         };
-        self.call(false, |channel| {
+        self.call(Resend::Forbidden, |channel| {
             let message = request.clone();
             async move { AdminClient::new(channel).delete_topic(message).await }
         })
@@ -257,7 +266,7 @@ impl Client {
         };
 
         let response = self
-            .call(true, |channel| {
+            .call(Resend::Allowed, |channel| {
                 let message = request.clone();
                 async move { AdminClient::new(channel).delete_records(message).await }
             })
@@ -266,7 +275,8 @@ impl Client {
     }
 
     /// Writes one record through any node, which forwards it to the partition's leader. This works without a metadata
-    /// quorum, but does not retry once a node may have received the record. Use a [`Producer`](crate::Producer) for more.
+    /// quorum, but does not retry once a node may have received the record. For retries and batching, use a
+    /// [`Producer`](crate::Producer).
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the record may or may not be in the log.
@@ -297,7 +307,7 @@ impl Client {
             ..v1::ProduceRequest::default()
         };
 
-        self.call(false, |channel| {
+        self.call(Resend::Forbidden, |channel| {
             let message = request.clone();
             async move { ProducerClient::new(channel).produce(message).await }
         })
@@ -311,7 +321,7 @@ impl Client {
     #[boxed]
     pub async fn list_topics(&self) -> Result<Vec<v1::TopicSummary>, ClientError> {
         let response = self
-            .call(true, |channel| async move {
+            .call(Resend::Allowed, |channel| async move {
                 let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
                 client.list_topics(v1::ListTopicsRequest {}).await
             })
@@ -330,7 +340,7 @@ impl Client {
         };
 
         let response = self
-            .call(false, |channel| {
+            .call(Resend::Forbidden, |channel| {
                 let message = request.clone();
                 async move {
                     let mut client =
@@ -370,7 +380,7 @@ impl Client {
         let mut topic_id = None;
         loop {
             let mut page = self
-                .call(false, |channel| {
+                .call(Resend::Forbidden, |channel| {
                     let message = request.clone();
                     async move {
                         let mut client =
@@ -380,7 +390,8 @@ impl Client {
                 })
                 .await?;
 
-            if *topic_id.get_or_insert(page.topic_id.clone()) != page.topic_id {
+            let first_topic_id = topic_id.get_or_insert(page.topic_id.clone());
+            if *first_topic_id != page.topic_id {
                 let message =
                     format!("topic {topic} was deleted and recreated during the call; try again");
                 return Err(ClientError::Protocol(message));
@@ -404,7 +415,8 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        self.describe(true, false).await
+        let (all_topics, state) = (true, false);
+        self.describe(all_topics, state).await
     }
 
     /// Describes the cluster without its topics, as one node sees it.
@@ -413,7 +425,8 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_nodes(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        self.describe(false, false).await
+        let (all_topics, state) = (false, false);
+        self.describe(all_topics, state).await
     }
 
     /// Lists what happened in the cluster, newest first. Events with a common cause form one incident.
@@ -422,7 +435,7 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn list_incidents(&self) -> Result<Vec<v1::Incident>, ClientError> {
-        let response = self.call(true, |channel| async move {
+        let response = self.call(Resend::Allowed, |channel| async move {
             let mut client = ClusterClient::new(channel);
             client.list_incidents(v1::ListIncidentsRequest {}).await
         });
@@ -438,7 +451,7 @@ impl Client {
         &self,
         request: v1::ReadHistoryRequest,
     ) -> Result<v1::History, ClientError> {
-        self.call(true, |channel| {
+        self.call(Resend::Allowed, |channel| {
             let message = request.clone();
             async move { ClusterClient::new(channel).read_history(message).await }
         })
@@ -454,9 +467,11 @@ impl Client {
         &self,
         all_topics: bool,
     ) -> Result<v1::DescribeClusterResponse, ClientError> {
-        self.describe(all_topics, true).await
+        let state = true;
+        self.describe(all_topics, state).await
     }
 
+    /// With `state`, the description includes the cluster's current problems and the brokers' disks.
     async fn describe(
         &self,
         all_topics: bool,
@@ -468,7 +483,7 @@ impl Client {
             ..v1::DescribeClusterRequest::default()
         };
 
-        self.call(true, |channel| {
+        self.call(Resend::Allowed, |channel| {
             let message = request.clone();
             async move {
                 let mut client =
@@ -494,7 +509,7 @@ impl Client {
             node_id: node.map(NodeId::get),
             level,
         };
-        self.call(true, |channel| {
+        self.call(Resend::Allowed, |channel| {
             let message = request.clone();
             async move { ClusterClient::new(channel).log_level(message).await }
         })
@@ -509,7 +524,7 @@ impl Client {
     #[boxed]
     pub async fn set_feature(&self, level: u32) -> Result<v1::SetFeatureResponse, ClientError> {
         // Setting the same level twice does no harm.
-        self.call(true, |channel| async move {
+        self.call(Resend::Allowed, |channel| async move {
             ClusterClient::new(channel)
                 .set_feature(v1::SetFeatureRequest { level })
                 .await
@@ -527,7 +542,7 @@ impl Client {
         &self,
         follow: bool,
     ) -> Result<Streaming<v1::ClusterEvent>, ClientError> {
-        self.call(true, |channel| async move {
+        self.call(Resend::Allowed, |channel| async move {
             ClusterClient::new(channel)
                 .watch_events(v1::WatchEventsRequest { follow })
                 .await
@@ -568,7 +583,7 @@ impl Client {
         };
 
         let response = self
-            .call(true, |channel| {
+            .call(Resend::Allowed, |channel| {
                 let message = request.clone();
                 async move { ConsumerClient::new(channel).list_offsets(message).await }
             })
@@ -592,11 +607,12 @@ impl Client {
             topic_id: Some(Bytes::copy_from_slice(id.as_bytes())),
             partition: partition.to_signed(),
             position: Some(v1::list_offsets_request::Position::Earliest(earliest)),
+            // The offset is not used, so the node need not confirm that it is still the leader.
             unconfirmed: true,
             ..v1::ListOffsetsRequest::default()
         };
 
-        let response = self.call(false, |channel| {
+        let response = self.call(Resend::Forbidden, |channel| {
             let message = request.clone();
             async move { ConsumerClient::new(channel).list_offsets(message).await }
         });

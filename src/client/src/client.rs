@@ -65,11 +65,11 @@ pub struct Client {
 
 /// Builds a request for a partition's leader or a group's coordinator. On the direct route it is marked as not to be
 /// forwarded, so that the client finds out when the leader has changed.
-pub(crate) fn to_leader<T>(message: T, route: &Route) -> Request<T> {
+pub(crate) fn request_for_leader<T>(message: T, route: &Route) -> Request<T> {
     let mut request = Request::new(message);
     if route.is_direct() {
-        let mark = tonic::metadata::MetadataValue::from_static("1");
-        request.metadata_mut().insert(NO_FORWARD, mark);
+        let is_set = tonic::metadata::MetadataValue::from_static("1");
+        request.metadata_mut().insert(NO_FORWARD, is_set);
     }
     request
 }
@@ -103,7 +103,7 @@ pub(crate) struct RetryBudget {
     unreachable_limit: Duration,
     /// The start of the current period in which no node could be reached.
     unreachable_since: Option<Instant>,
-    /// Whether [`Client::check_is_quorate`] has already probed the bootstrap addresses for this call.
+    /// Whether [`Client::detect_foreign_server`] has already probed the bootstrap addresses for this call.
     servers_checked: bool,
 }
 
@@ -129,13 +129,13 @@ impl RetryBudget {
         }
     }
 
-    /// Whether to give up after an attempt that ended with `error`.
-    pub(crate) fn is_exhausted(&mut self, error: &ClientError) -> bool {
-        self.is_exhausted_after(!matches!(error, ClientError::Unreachable(_)))
+    /// Records an attempt that ended with `error`, and returns whether to give up.
+    pub(crate) fn give_up_after_error(&mut self, error: &ClientError) -> bool {
+        self.give_up_after_attempt(!matches!(error, ClientError::Unreachable(_)))
     }
 
-    /// Whether to give up after an attempt. `reached` says whether a node responded.
-    pub(crate) fn is_exhausted_after(&mut self, reached: bool) -> bool {
+    /// Records an attempt, and returns whether to give up. `reached` says whether a node responded.
+    pub(crate) fn give_up_after_attempt(&mut self, reached: bool) -> bool {
         let now = Instant::now();
         if reached {
             self.on_response();
@@ -242,15 +242,16 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::NotQuorate`] if none is a Quorate node. Retrying cannot help then.
-    pub(crate) async fn check_is_quorate(
+    pub(crate) async fn detect_foreign_server(
         &self,
         budget: &mut RetryBudget,
         error: &ClientError,
     ) -> Result<(), ClientError> {
         let has_connected = matches!(error, ClientError::Connection(_));
-        if !has_connected || std::mem::replace(&mut budget.servers_checked, true) {
+        if !has_connected || budget.servers_checked {
             return Ok(());
         }
+        budget.servers_checked = true;
 
         // The check ends as soon as one address turns out to be a Quorate node or refuses connections, so that it does
         // not wait for a frozen server.
@@ -314,8 +315,8 @@ impl Client {
         let first = self.next_rotation() % nodes.len();
         nodes.rotate_left(first);
 
-        // Fenced nodes come last, even after those that recently failed to respond, because all live nodes respond slowly
-        // while the active controller is being replaced.
+        // Fenced nodes come last, even after those that recently failed to respond. A missed response is weaker evidence,
+        // because even live nodes respond slowly while the active controller is being replaced.
         let fallback = self.inner.fallback.lock();
         let now = Instant::now();
         nodes.sort_by_key(|node| {
@@ -358,8 +359,11 @@ impl Client {
     }
 
     /// Records that the node that advertises `advertised` has responded at `address`.
-    pub(crate) fn note_described(&self, advertised: &Endpoint, address: &Endpoint) {
-        self.inner.fallback.lock().on_described(advertised, address);
+    pub(crate) fn note_node_identified(&self, advertised: &Endpoint, address: &Endpoint) {
+        self.inner
+            .fallback
+            .lock()
+            .on_node_identified(advertised, address);
     }
 
     /// Returns a topic's partitions, from the metadata cache if possible. A lagging node may not know a new topic yet, so
@@ -400,8 +404,8 @@ impl Client {
                     }
                 }
                 Err(error) => {
-                    self.check_is_quorate(&mut budget, &error).await?;
-                    if !error.is_retriable() || budget.is_exhausted(&error) {
+                    self.detect_foreign_server(&mut budget, &error).await?;
+                    if !error.is_retriable() || budget.give_up_after_error(&error) {
                         return Err(error);
                     }
                     wait_reason.set(error);

@@ -28,13 +28,13 @@ use crate::leader_stream::{FetchCall, LeaderStreams};
 enum FetchState {
     Running(AbortHandle),
     Paused,
-    /// It returned an error. A seek starts it again.
+    /// The fetcher returned an error. A seek starts a new one.
     Stopped,
 }
 
 /// An assigned partition.
 struct PartitionState {
-    /// Results of other generations are dropped. No fetcher has generation 0, so that value drops all results.
+    /// Only results of this generation are returned. No fetcher has generation 0, so that value drops all results.
     generation: u64,
     fetch: FetchState,
     /// The offset after the last returned record.
@@ -44,6 +44,7 @@ struct PartitionState {
 }
 
 impl PartitionState {
+    /// Aborts the fetcher if one is running, and changes the state to `fetch`.
     fn stop(&mut self, fetch: FetchState) {
         if let FetchState::Running(fetcher) = std::mem::replace(&mut self.fetch, fetch) {
             fetcher.abort();
@@ -261,6 +262,7 @@ impl Consumer {
         topic_id: Option<TopicId>,
         epochs: FetchEpochs,
     ) {
+        // Discard the tasks of fetchers that have ended.
         while self.fetchers.try_join_next().is_some() {}
         self.unassign(&partition);
         self.last_generation += 1;

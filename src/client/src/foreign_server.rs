@@ -33,18 +33,19 @@ pub(crate) async fn identify(address: &Endpoint) -> Option<&'static str> {
     }
 
     let response = exchange(address, &client_hello()).await?;
+    // A TLS record starts with its type (0x15 for an alert, 0x16 for a handshake) and the major version 3.
     matches!(response[..], [0x15 | 0x16, 3, ..]).then_some(TLS)
 }
 
 /// A TLS 1.2 ClientHello with one cipher suite. Every TLS server answers it, if only with an alert.
 fn client_hello() -> Vec<u8> {
     // The headers of a TLS record of 45 bytes and of a ClientHello of 41 bytes.
-    let head = [0x16, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3];
+    let headers = [0x16, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3];
     let random = [0; 32];
     let no_session = [0];
     let suites = [0, 2, 0xc0, 0x2f];
     let no_compression = [1, 0];
-    [&head[..], &random, &no_session, &suites, &no_compression].concat()
+    [&headers[..], &random, &no_session, &suites, &no_compression].concat()
 }
 
 fn identify_by_http_response(response: &[u8]) -> Option<&'static str> {
@@ -56,6 +57,7 @@ fn identify_by_http_response(response: &[u8]) -> Option<&'static str> {
         return (!is_node && !is_proxy_error).then_some("a web server");
     }
 
+    // A TLS server answers a plain HTTP request with an alert record.
     if response.starts_with(&[0x15, 0x03]) {
         return Some(TLS);
     }

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::address_fallback::Route;
-use crate::client::{Client, to_leader};
+use crate::client::{Client, request_for_leader};
 use crate::credentials::Channel;
 use crate::error::ClientError;
 
@@ -139,6 +139,7 @@ impl<C: StreamCall> LeaderStreams<C> {
         }
     }
 
+    /// Returns the stream on this route, or starts to open one. Also discards the streams that have ended.
     fn stream_on(&self, route: &Route) -> OpeningStream<C> {
         let mut streams = self.streams.lock();
         streams.retain(|_, opening| match opening.peek() {
@@ -160,7 +161,7 @@ async fn open_stream<C: StreamCall>(
 ) -> Result<Arc<LeaderStream<C>>, ClientError> {
     let channel = client.channel(route.address())?;
     let (requests, queue) = mpsc::channel(MAX_QUEUED_REQUESTS);
-    let outgoing = to_leader(ReceiverStream::new(queue), &route);
+    let outgoing = request_for_leader(ReceiverStream::new(queue), &route);
     let responses = timeout(OPEN_TIMEOUT, C::open(channel, outgoing))
         .await
         .map_err(|_| ClientError::Connection(format!("{}: no response in time", route.address())))
@@ -215,8 +216,9 @@ enum StreamState {
     Failed(ClientError),
 }
 
-/// The response channels of the senders that have joined a stream.
+/// The channels through which the senders that have joined a stream receive their responses.
 struct Receivers<C: StreamCall> {
+    /// The number of the sender that joined last. A sender's number is the upper 32 bits of its request IDs.
     last_number: u32,
     by_number: BTreeMap<u32, mpsc::Sender<Result<C::Response, ClientError>>>,
     last_response: Option<Instant>,

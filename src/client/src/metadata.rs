@@ -42,8 +42,8 @@ pub struct Metadata {
     pub outage: Option<String>,
     /// The cluster ID, and the metadata log index that the responding node had applied.
     version: (String, i64),
-    /// A hash over the epochs of the topics' leaders and of all groups' coordinators.
-    pub(crate) epochs: u64,
+    /// A hash over the epochs of the topics' leaders and of all groups' coordinators. It changes when one is replaced.
+    pub(crate) epochs_hash: u64,
 }
 
 impl Metadata {
@@ -81,7 +81,7 @@ impl Metadata {
             refused_topics: response.refused_topics.into_iter().collect(),
             outage: response.outage,
             version: (response.cluster_id, response.applied_index),
-            epochs: response.leaders.map_or(0, |leaders| leaders.epochs),
+            epochs_hash: response.leaders.map_or(0, |leaders| leaders.epochs),
         }
     }
 
@@ -95,15 +95,17 @@ impl Metadata {
     }
 
     /// The version of this metadata. A node that receives it in a request waits for newer leaders before it responds.
-    pub(crate) fn leaders(&self) -> v1::LeadersVersion {
+    pub(crate) fn leaders_version(&self) -> v1::LeadersVersion {
+        let (_, applied_index) = self.version;
         v1::LeadersVersion {
-            applied_index: self.version.1,
-            epochs: self.epochs,
+            applied_index,
+            epochs: self.epochs_hash,
         }
     }
 
-    /// If `current` is newer than this metadata, reverts to it and adds only the topics that it lacks. A node that lags
-    /// behind or was cut off must not send the client back to a former leader or a deleted topic.
+    /// If this metadata is older than `current`, replaces it with `current`, but keeps its outage, its refused topics and
+    /// the topics that `current` lacks. A node that lags behind or was cut off must not send the client back to a former
+    /// leader or a deleted topic.
     pub(crate) fn keep_newer(&mut self, current: &Self) {
         let (cluster, applied_index) = &self.version;
         let (current_cluster, current_index) = &current.version;

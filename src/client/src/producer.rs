@@ -41,11 +41,11 @@ const MAX_DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const ID_TIMEOUT: Duration = Duration::from_millis(500);
 
 struct TopicState {
-    /// Indexed by partition. There are more than `partitions` if the topic was recreated with fewer partitions.
+    /// Indexed by partition. It may be longer than `partition_count` if the topic was recreated with fewer partitions.
     accumulators: Vec<Arc<Accumulator>>,
-    partitions: u32,
+    partition_count: u32,
     id: TopicId,
-    /// The metadata with which `id` was last compared.
+    /// The metadata that last confirmed `id`. It saves repeating the comparison until the metadata changes.
     compared_with: Arc<Metadata>,
     sticky: StickyPartitioner,
 }
@@ -142,7 +142,7 @@ impl Producer {
         let Some(state) = topics.get_mut(topic) else {
             return Err(ClientError::Closed);
         };
-        let count = state.partitions;
+        let count = state.partition_count;
         let partition = match (record.partition, record.key) {
             (Some(partition), _) => partition,
             (None, Some(key)) => partition_for_key(key, count),
@@ -165,8 +165,8 @@ impl Producer {
         Ok(delivery)
     }
 
-    /// Whether the senders of a topic match its current metadata and include `partition`. A recreated topic may have a
-    /// different number of partitions. Records go to the new topic, because they identify it only by name.
+    /// Whether the senders of a topic were started for its current topic ID and include `partition`. If the topic was
+    /// recreated, records go to the new topic, which may have a different number of partitions.
     fn is_ready(&self, topic: &str, partition: Option<PartitionId>) -> bool {
         let metadata = self.inner.client.metadata();
         let mut topics = self.inner.topics.lock();
@@ -174,7 +174,7 @@ impl Producer {
             return false;
         };
 
-        if partition.is_some_and(|partition| partition.get() >= state.partitions) {
+        if partition.is_some_and(|partition| partition.get() >= state.partition_count) {
             return false;
         }
         if Arc::ptr_eq(&state.compared_with, &metadata) {
@@ -193,7 +193,7 @@ impl Producer {
     fn has_partition(&self, topic: &str, partition: PartitionId) -> bool {
         let topics = self.inner.topics.lock();
         let state = topics.get(topic);
-        state.is_none_or(|state| partition.get() < state.partitions)
+        state.is_none_or(|state| partition.get() < state.partition_count)
     }
 
     /// Starts a sender for each partition of the topic that does not have one yet.
@@ -217,9 +217,9 @@ impl Producer {
             None => Vec::new(),
         };
 
-        let partitions = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
+        let partition_count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
         let sender_count = u32::try_from(accumulators.len()).unwrap_or(u32::MAX);
-        for partition in (sender_count..partitions).map(PartitionId::new) {
+        for partition in (sender_count..partition_count).map(PartitionId::new) {
             let accumulator = Arc::new(Accumulator::new(inner.options));
             let sender = PartitionSender::new(
                 inner.client.clone(),
@@ -239,10 +239,10 @@ impl Producer {
 
         let state = TopicState {
             accumulators,
-            partitions,
+            partition_count,
             id: info.id,
             compared_with: inner.client.metadata(),
-            sticky: StickyPartitioner::new(self.partitioner_seed().await, partitions),
+            sticky: StickyPartitioner::new(self.partitioner_seed().await, partition_count),
         };
         inner.topics.lock().insert(topic.to_owned(), state);
         Ok(())
@@ -251,7 +251,7 @@ impl Producer {
     /// The seed that spreads producers over partitions. It is the producer ID, because IDs increase from one producer to
     /// the next, or a random number if the cluster does not assign an ID in time.
     async fn partitioner_seed(&self) -> u64 {
-        match timeout(ID_TIMEOUT, self.inner.ids.other_than(None)).await {
+        match timeout(ID_TIMEOUT, self.inner.ids.current()).await {
             Ok(Ok((id, _))) => id.get(),
             _ => rand::random(),
         }

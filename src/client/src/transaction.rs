@@ -17,6 +17,7 @@ use quorate_types::{Sequence, TransactionKey};
 use quorate_wire::transaction_key;
 use tokio::runtime::Handle;
 
+use crate::admin::Resend;
 use crate::client::Client;
 use crate::consumer::types::TopicPartition;
 use crate::error::ClientError;
@@ -71,7 +72,7 @@ pub struct TransactionalProducer {
     client: Client,
     id: String,
     options: TransactionOptions,
-    /// The key of the latest transaction that the cluster has assigned; `None` before the first.
+    /// The producer ID and epoch of the latest transaction, as assigned by the cluster; `None` before the first.
     key: Option<TransactionKey>,
     /// Whether the transaction with `key` is known to be open and empty.
     is_ready: bool,
@@ -107,7 +108,8 @@ impl Client {
         }
     }
 
-    /// Runs a whole transaction in one call. A request with a `writer` and a `number` is retried through failovers.
+    /// Runs a whole transaction in one call. If the request has a transactional ID (`writer`) and a transaction `number`,
+    /// the cluster recognizes duplicates, so the call is retried through failovers.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] or `REQUEST_TIMED_OUT` the outcome is
@@ -117,7 +119,12 @@ impl Client {
         &self,
         request: &v1::ProduceTransactionRequest,
     ) -> Result<v1::ProduceTransactionResponse, ClientError> {
-        self.call(!request.writer.is_empty(), |channel| async move {
+        let resend = if request.writer.is_empty() {
+            Resend::Forbidden
+        } else {
+            Resend::Allowed
+        };
+        self.call(resend, |channel| async move {
             TransactionsClient::new(channel)
                 .produce_transaction(request.clone())
                 .await
@@ -131,7 +138,7 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn list_transactions(&self) -> Result<v1::ListTransactionsResponse, ClientError> {
-        self.call(true, |channel| async move {
+        self.call(Resend::Allowed, |channel| async move {
             let mut client =
                 TransactionsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
             client
@@ -154,13 +161,13 @@ impl Client {
             producer_id: transaction.producer_id,
             producer_epoch: transaction.producer_epoch,
         };
-        let response = self.call(true, |channel| async move {
+        let response = self.call(Resend::Allowed, |channel| async move {
             TransactionsClient::new(channel).abort(request).await
         });
         response.await.map(drop)
     }
 
-    /// Commits or aborts a transaction, and returns the key of the producer's next one.
+    /// Commits or aborts a transaction, and returns the producer ID and epoch of the producer's next transaction.
     async fn end_transaction(
         &self,
         key: TransactionKey,
@@ -179,7 +186,7 @@ impl Client {
                 .end_transaction(request.clone())
                 .await
         };
-        let response = self.call(true, end).await?;
+        let response = self.call(Resend::Allowed, end).await?;
         parse_key(response.producer_id, response.producer_epoch)
     }
 }
@@ -229,7 +236,7 @@ impl TransactionalProducer {
                 .init_producer(request.clone())
                 .await
         };
-        let response = self.client.call(true, init).await?;
+        let response = self.client.call(Resend::Allowed, init).await?;
         parse_key(response.producer_id, response.producer_epoch)
     }
 }
@@ -306,11 +313,13 @@ impl<'a> Transaction<'a> {
     /// [`ClientError`] of the first batch that failed. The transaction cannot commit then.
     #[boxed]
     pub async fn flush(&mut self) -> Result<(), ClientError> {
-        if std::mem::replace(&mut self.is_incomplete, true) {
+        if self.is_incomplete {
             return Err(ClientError::Invalid(
                 "an earlier write failed; abort the transaction".to_owned(),
             ));
         }
+        // The flag stays set if a write fails or this future is dropped.
+        self.is_incomplete = true;
 
         self.buffered_bytes = 0;
         let client = &self.producer.client;
@@ -329,7 +338,7 @@ impl<'a> Transaction<'a> {
                         payload: Some(Payload::Batch(batch.bytes().clone())),
                         ..v1::ProduceRequest::default()
                     };
-                    client.call(true, move |channel| {
+                    client.call(Resend::Allowed, move |channel| {
                         let message = request.clone();
                         async move { ProducerClient::new(channel).produce(message).await }
                     })
@@ -365,7 +374,8 @@ impl<'a> Transaction<'a> {
             .map(ReturnedOffsets::to_request)
             .transpose()?;
 
-        self.end(true, offsets).await?;
+        let commit = true;
+        self.end(commit, offsets).await?;
         if let Some(offsets) = self.offsets.take() {
             offsets.on_committed();
         }
@@ -378,7 +388,8 @@ impl<'a> Transaction<'a> {
     /// [`ClientError`] if there is no response. The transaction never commits, but it blocks consumers until it times out.
     #[boxed('a)]
     pub async fn abort(mut self) -> Result<(), ClientError> {
-        self.end(false, None).await
+        let commit = false;
+        self.end(commit, None).await
     }
 
     async fn end(
@@ -399,6 +410,7 @@ impl<'a> Transaction<'a> {
 
 impl Drop for Transaction<'_> {
     fn drop(&mut self) {
+        // There is nothing to abort if the transaction has ended or has never sent a batch.
         if self.producer.is_ready || self.sequences.is_empty() {
             return;
         }
@@ -407,7 +419,8 @@ impl Drop for Transaction<'_> {
         if let Ok(runtime) = Handle::try_current() {
             let client = self.producer.client.clone();
             let key = self.key;
-            runtime.spawn(async move { client.end_transaction(key, false, None).await });
+            let commit = false;
+            runtime.spawn(async move { client.end_transaction(key, commit, None).await });
         }
     }
 }

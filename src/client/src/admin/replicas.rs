@@ -5,6 +5,7 @@ use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::replicas_client::ReplicasClient;
 
+use crate::admin::Resend;
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -18,7 +19,7 @@ macro_rules! calls {
             /// [`ClientError::Refused`] with the reason, or another error if no node answers.
             #[boxed]
             pub async fn $name(&self, request: &v1::$request) -> Result<v1::$response, ClientError> {
-                self.call(true, |channel| async move {
+                self.call(Resend::Allowed, |channel| async move {
                     let client = ReplicasClient::new(channel);
                     client.max_decoding_message_size(MESSAGE_BYTES).$method(request.clone()).await
                 })

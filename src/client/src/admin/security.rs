@@ -6,6 +6,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_proto::v1::security_client::SecurityClient;
 
+use crate::admin::Resend;
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -19,7 +20,7 @@ impl Client {
         &self,
         nodes: bool,
     ) -> Result<v1::DescribeSecurityResponse, ClientError> {
-        self.call(true, |channel| async move {
+        self.call(Resend::Allowed, |channel| async move {
             let mut client = SecurityClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
             client.describe(v1::DescribeSecurityRequest { nodes }).await
         })
@@ -44,7 +45,7 @@ impl Client {
             force,
         };
 
-        let response = self.call(false, |channel| {
+        let response = self.call(Resend::Forbidden, |channel| {
             let message = request.clone();
             async move { SecurityClient::new(channel).alter(message).await }
         });

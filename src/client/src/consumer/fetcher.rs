@@ -34,7 +34,7 @@ const WAIT_PER_PARTITION: Duration = Duration::from_millis(1);
 /// The maximum decompressed size of one batch. It limits the memory that a small malicious batch can cost a consumer.
 const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
-/// The leader epochs that tell the leader which history of the partition was read (KIP-320).
+/// The leader epochs with which a leader checks that the records read so far are still in its log (KIP-320).
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FetchEpochs {
     /// The epoch of the last record that was read.
@@ -45,7 +45,7 @@ pub(crate) struct FetchEpochs {
 
 #[derive(Debug)]
 pub(crate) struct FetchResult {
-    /// The generation of fetches that it belongs to. The consumer drops results of older ones.
+    /// The generation of the fetcher. The consumer drops results from fetchers that it has since replaced.
     pub(crate) generation: u64,
     pub(crate) partition: TopicPartition,
     pub(crate) result: Result<ConsumerRecords, ClientError>,
@@ -94,7 +94,8 @@ impl Fetcher {
 
                     // Records before the corrupt ones are returned first.
                     if corruption.is_none() || !records.records.is_empty() {
-                        let result = self.fetch_result(Ok(records), false);
+                        let is_last = false;
+                        let result = self.fetch_result(Ok(records), is_last);
                         if out.send(result).await.is_err() {
                             return;
                         }
@@ -107,8 +108,9 @@ impl Fetcher {
                     if should_skip {
                         self.offset = after_batch;
                     }
-                    let failure = self.fetch_result(Err(error), !should_skip);
-                    if out.send(failure).await.is_err() || !should_skip {
+                    let is_last = !should_skip;
+                    let failure = self.fetch_result(Err(error), is_last);
+                    if out.send(failure).await.is_err() || is_last {
                         return;
                     }
                 }
@@ -120,7 +122,8 @@ impl Fetcher {
                     };
                 }
                 Err(error) => {
-                    let _closed = out.send(self.fetch_result(Err(error), true)).await;
+                    let is_last = true;
+                    let _closed = out.send(self.fetch_result(Err(error), is_last)).await;
                     return;
                 }
             }
@@ -143,7 +146,7 @@ impl Fetcher {
         }
     }
 
-    /// The address of the partition's leader, and its epoch.
+    /// Looks up the address of the partition's leader and its leader epoch. Also sets `topic_id` if it is unknown.
     async fn leader(&mut self) -> Result<(Endpoint, i32), ClientError> {
         let TopicPartition { topic, partition } = &self.partition;
         let mut metadata = self.client.metadata();
@@ -242,7 +245,7 @@ impl Fetcher {
 
     /// The next request, and how long the leader may wait for records.
     fn fetch_request(&self, leader_epoch: i32) -> (v1::FetchRequest, Duration) {
-        // The consumer and each fetcher hold one reference.
+        // Count this consumer's partitions: each fetcher holds one reference to the streams, and so does the consumer.
         let partitions = (Arc::strong_count(&self.streams) - 1).max(1);
         let share = u32::try_from(CONSUMER_BYTES / partitions).unwrap_or(u32::MAX);
         let min_wait = WAIT_PER_PARTITION * u32::try_from(partitions).unwrap_or(u32::MAX);

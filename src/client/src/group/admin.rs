@@ -12,6 +12,7 @@ use quorate_types::ErrorCode;
 use super::commit::{COMMIT_OFFSETS, OffsetToCommit, commit_until_decided};
 use super::coordinator::Coordinator;
 use super::start;
+use crate::admin::Resend;
 use crate::client::{Client, RetryBudget};
 use crate::error::ClientError;
 
@@ -36,7 +37,7 @@ impl Client {
                 after: groups.last().map(|group| group.group.clone()),
             };
             let page = self
-                .call(true, |channel| {
+                .call(Resend::Allowed, |channel| {
                     let message = request.clone();
                     async move {
                         let mut client =

@@ -115,7 +115,7 @@ pub(super) fn lost_error() -> ClientError {
     ClientError::Refused(ErrorInfo::new(ErrorCode::UnknownMemberId, message))
 }
 
-/// Sets the member ID and epoch of a request. Fails if the session of this `incarnation` has ended.
+/// Sets the member ID and epoch of a request. Fails if the member's session with the number `incarnation` has ended.
 fn set_member(
     membership: &Membership,
     incarnation: u64,
@@ -135,6 +135,7 @@ fn set_member(
 /// The offsets of the records that a member has returned, to be committed in a transaction.
 pub(crate) struct ReturnedOffsets {
     membership: Arc<Membership>,
+    /// The number of the member's session in which the records were returned.
     incarnation: u64,
     offsets: PartitionOffsets,
 }
@@ -265,8 +266,8 @@ fn combine_refusals(refusals: &[v1::RefusedOffset]) -> ErrorInfo {
     let mut codes = refusals
         .iter()
         .filter_map(|offset| ErrorCode::from_name(&offset.reason));
-    let first = codes.clone().find(|code| !means_topic_deleted(*code));
-    let code = first.or(codes.next());
+    let non_deletion_code = codes.clone().find(|code| !means_topic_deleted(*code));
+    let code = non_deletion_code.or(codes.next());
 
     let reasons: Vec<String> = refusals
         .iter()

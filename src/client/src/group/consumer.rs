@@ -70,7 +70,7 @@ type StartOffsets = Result<Vec<(StartingPartition, Result<StartOffset, ClientErr
 pub struct GroupConsumer {
     membership: Arc<Membership>,
     consumer: Consumer,
-    /// The assigned partitions by name, as of the last assignment of each.
+    /// Maps a topic name and partition number to the partition, with its topic ID, that was last assigned under them.
     by_name: BTreeMap<TopicPartition, TopicIdPartition>,
     start_lookup: Option<AbortOnDropHandle<StartOffsets>>,
     auto_commit_task: Option<AbortOnDropHandle<(PartitionOffsets, Result<(), ClientError>)>>,
@@ -158,7 +158,7 @@ impl GroupConsumer {
             tokio::select! {
                 fetch = self.consumer.poll_one(), if has_partitions => {
                     if let Some((partition, result)) = fetch
-                        && let Some(result) = self.check_polled(&partition, result)
+                        && let Some(result) = self.accept_fetch_result(&partition, result)
                     {
                         return match result {
                             Ok(records) => Ok(GroupEvent::Records(records)),
@@ -193,8 +193,8 @@ impl GroupConsumer {
         // This commit supersedes any auto commit in progress.
         self.auto_commit_task = None;
         let commits = self.membership.member.lock().uncommitted_returned();
-        // Lost partitions are left out even if they have been assigned again, because another member may have committed
-        // later offsets in the meantime (I12).
+        // Offsets of lost partitions are not committed even if the partitions have been assigned again, because another
+        // member may have committed later offsets in the meantime (I12).
         let has_lost_records = self.membership.member.lock().has_lost_records();
         let time_limit = self.membership.options.commit_timeout;
 
@@ -361,6 +361,7 @@ impl GroupConsumer {
                 return Err(error);
             }
 
+            // The previous poll reported these partitions as revoked, so this poll releases them.
             let finishing = self.partitions_in(PartitionState::Finishing);
             if finishing.is_empty() {
                 break;
@@ -385,6 +386,7 @@ impl GroupConsumer {
             return Ok(Some(GroupEvent::Revoked(self.stop_reading(&revoked))));
         }
 
+        // This puts newly assigned partitions in the state `Starting`, in which they wait for their start offsets.
         self.membership.member.lock().take_assigned();
         let starting = self.partitions_in(PartitionState::Starting);
         if self.start_lookup.is_none() && !starting.is_empty() {
@@ -513,8 +515,8 @@ impl GroupConsumer {
         }
     }
 
-    /// Returns a fetch result if its partition may still be read, and records it as returned.
-    fn check_polled(
+    /// Marks the records of a fetch result as returned and passes the result on, unless its partition may not be read.
+    fn accept_fetch_result(
         &mut self,
         partition: &TopicPartition,
         result: Result<ConsumerRecords, ClientError>,
@@ -536,8 +538,7 @@ impl GroupConsumer {
             {
                 member.on_returned(partition, (*next, None));
             }
-            // The coordinator will soon revoke it, and assign partitions of the new topic if there
-            // is one.
+            // The coordinator will soon revoke the partition, and assign partitions of the recreated topic if there is one.
             Err(error) if error.is_topic_gone() => return None,
             Err(_) => {}
         }

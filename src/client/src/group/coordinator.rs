@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::address_fallback::Route;
-use crate::client::{Client, RetryBudget, node_error, to_leader};
+use crate::client::{Client, RetryBudget, node_error, request_for_leader};
 use crate::credentials::Channel;
 use crate::error::ClientError;
 use crate::metadata::refresh::SUSPECT_AFTER;
@@ -46,8 +46,8 @@ impl Backoff {
 pub(super) struct Coordinator {
     client: Client,
     last_known: Mutex<Option<Endpoint>>,
-    /// [`Metadata::epochs`](crate::metadata::Metadata) before the last call.
-    epochs: AtomicU64,
+    /// The hash of all leader and coordinator epochs before the last call. It changes when any of them is replaced.
+    epochs_hash: AtomicU64,
 }
 
 /// The coordinator's address, if the error names it.
@@ -65,7 +65,7 @@ impl Coordinator {
         Self {
             client,
             last_known: Mutex::default(),
-            epochs: AtomicU64::default(),
+            epochs_hash: AtomicU64::default(),
         }
     }
 
@@ -75,13 +75,14 @@ impl Coordinator {
 
     /// Waits before a retry. A change of any coordinator or leader ends the wait early.
     pub(super) async fn back_off(&self, pause: Duration) {
-        let change = self.client.wait_for_new_epochs(self.epochs.load(Relaxed));
+        let epochs_hash = self.epochs_hash.load(Relaxed);
+        let change = self.client.wait_for_leadership_change(epochs_hash);
         let _elapsed = timeout(pause, change).await;
     }
 
     /// Sends the request once, and once more if the node names another coordinator. Each call may take `time_limit`.
-    /// `max_wait` is how long the coordinator may hold the request. If it stays silent for longer, the call is abandoned
-    /// as soon as coordinators change.
+    /// `max_wait` is how long the coordinator may hold the request before it responds. Once the response is overdue, the
+    /// call is abandoned as soon as any coordinator or leader changes.
     pub(super) async fn call_once<M: Clone, T, F>(
         &self,
         message: &M,
@@ -129,8 +130,8 @@ impl Coordinator {
             .max_decoding_message_size(MESSAGE_BYTES);
 
         let metadata = self.client.metadata();
-        let epochs = metadata.epochs;
-        self.epochs.store(epochs, Relaxed);
+        let epochs_hash = metadata.epochs_hash;
+        self.epochs_hash.store(epochs_hash, Relaxed);
         let coordinator_change = async {
             // A lagging node may name a coordinator that this client knows to be fenced. But that coordinator may also
             // have come back, so check again before giving up on it.
@@ -145,11 +146,11 @@ impl Coordinator {
             }
 
             sleep(max_wait + SUSPECT_AFTER).await;
-            self.client.wait_for_new_epochs(epochs).await;
+            self.client.wait_for_leadership_change(epochs_hash).await;
         };
 
         let response = tokio::select! {
-            result = call(groups, to_leader(message.clone(), &route)) => Some(result),
+            result = call(groups, request_for_leader(message.clone(), &route)) => Some(result),
             () = sleep(time_limit) => None,
             () = coordinator_change => None,
         };
@@ -203,7 +204,7 @@ impl Coordinator {
                 .await
             {
                 Err(error) if error.is_retriable() => {
-                    self.client.check_is_quorate(budget, &error).await?;
+                    self.client.detect_foreign_server(budget, &error).await?;
                     let (reached, reason) = match error {
                         ClientError::Unreachable(_) => match self.client.refresh().await {
                             // Only the coordinator is down.
@@ -215,7 +216,7 @@ impl Coordinator {
                         _ => (true, error),
                     };
 
-                    if budget.is_exhausted_after(reached) {
+                    if budget.give_up_after_attempt(reached) {
                         return Err(or_timed_out(reason));
                     }
                     wait_reason.set(reason);

@@ -26,13 +26,15 @@ pub(super) async fn run(membership: Arc<Membership>) {
 }
 
 impl Membership {
+    /// Whether partitions have been revoked while the application has not polled for [`SILENT_AFTER`].
     fn has_unattended_revocation(&self) -> bool {
         let member = self.member.lock();
         member.has_revoked() && member.is_silent_for(SILENT_AFTER, self.now())
     }
 
+    /// Releases the revoked partitions whose records the application has processed. The next poll reports them as lost.
     async fn release_unused(&self) {
-        // Wait for any commit in progress, which must not be retried after the partitions are assigned again (KIP-1251).
+        // Wait for any commit in progress. It must not be retried after the partitions are assigned again (KIP-1251).
         let _commit_guard = self.commits.lock().await;
         if let Err(error) = self.commit_processed().await {
             let group = &self.options.group;
@@ -113,6 +115,7 @@ impl Membership {
             self.member.lock().on_previous_left();
         }
 
+        // `silent_since` is the time of the application's last activity, so it changes when the next poll starts.
         while self.member.lock().silent_since() == silent_since {
             self.poll_started.notified().await;
         }

@@ -24,8 +24,8 @@ const GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for the response to a join or leave, which the metadata quorum must commit first.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// After an early heartbeat response, the member sleeps for the rest of the interval, unless the rest is shorter than
-/// the interval divided by this.
+/// After an early heartbeat response, the member sleeps for the rest of the heartbeat interval. It skips that pause if
+/// the pause would be shorter than `interval / MIN_PAUSE_DIVISOR`.
 const MIN_PAUSE_DIVISOR: u32 = 8;
 
 /// If a member leaves while it is joining, the join may still take effect this much later.
@@ -45,9 +45,9 @@ pub(super) struct Membership {
     pub(super) commits: tokio::sync::Mutex<()>,
     /// Tells the consumer that the assignment may have changed.
     pub(super) assignment_changed: Notify,
-    /// Tells the heartbeats that partitions were released, or that the membership ended.
+    /// Makes the heartbeat task send a heartbeat now, for example because partitions were released or the session ended.
     pub(super) heartbeat_now: Notify,
-    /// Tells the heartbeats that the application is polling.
+    /// Tells the heartbeat task that the application is polling.
     pub(super) poll_started: Notify,
     /// The error with which the coordinator permanently rejected the member. It stops the heartbeats.
     pub(super) fatal_error: Mutex<Option<ClientError>>,
@@ -165,6 +165,7 @@ impl Membership {
         loop {
             match self.send_leave(&request).await {
                 Err(error) if is_membership_lost(&error) => {
+                    // The coordinator does not know the member. But a join that is still in flight could add it later.
                     let may_be_joining =
                         request.member_epoch == 0 && Instant::now() < join_deadline;
                     if !may_be_joining {
@@ -229,6 +230,7 @@ impl Drop for PollGuard {
 
 struct Heartbeat {
     request: v1::HeartbeatRequest,
+    /// The number of the member's session in which the heartbeat is sent.
     incarnation: u64,
     /// When it was sent, as given by [`Membership::now`].
     sent: Duration,
@@ -340,7 +342,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Ends the membership of this incarnation, unless the member has already rejoined with a new ID.
+    /// Ends the session with the number `incarnation`, unless the member has already rejoined with a new ID.
     fn end_membership(&self, incarnation: u64) {
         let mut member = self.member.lock();
         if member.incarnation() == incarnation {

@@ -60,14 +60,14 @@ pub(super) async fn find_start_offsets(
             _ => start,
         };
         let commit = commits.get(&(partition.topic_id, partition.partition.to_signed()));
-        let start = commit
+        let start_from = commit
             .copied()
             .unwrap_or(CommittedStart::Position(position));
         async move {
-            let start_offset = match start {
+            let start_offset = match start_from {
                 CommittedStart::Offset(start_offset) => Ok(start_offset),
-                CommittedStart::Position(start) => {
-                    let result = look_up(coordinator, &partition, start).await;
+                CommittedStart::Position(position) => {
+                    let result = look_up(coordinator, &partition, position).await;
                     result.map(|offset| StartOffset {
                         offset,
                         leader_epoch: None,
@@ -152,11 +152,11 @@ pub(super) async fn committed_offsets(
     }
 }
 
-/// The kinds of start position that a group can have committed for a partition.
+/// Where a partition starts: at a committed offset, or at a position whose offset must be looked up.
 #[derive(Debug, Clone, Copy)]
 enum CommittedStart {
     Offset(StartOffset),
-    /// The beginning or the end of the log. Only Kafka clients commit these.
+    /// A position from the member's options, or the beginning or end of the log, which Kafka clients can commit.
     Position(StartPosition),
 }
 
@@ -178,7 +178,9 @@ async fn committed_starts(
         let topic_id =
             topic_id.ok_or_else(|| invalid("a topic ID must be 16 bytes long".to_owned()))?;
         let epoch = committed.leader_epoch;
-        let start = match committed.position.map(|_| committed.position()) {
+        // The field says whether a position is set, and the accessor of the same name decodes it.
+        let position = committed.position.map(|_| committed.position());
+        let start = match position {
             Some(v1::Position::Earliest) => CommittedStart::Position(StartPosition::Earliest),
             Some(v1::Position::Latest) => CommittedStart::Position(StartPosition::Latest),
             None => CommittedStart::Offset(StartOffset {

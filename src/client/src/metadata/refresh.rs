@@ -69,9 +69,9 @@ impl Client {
         .await;
     }
 
-    /// Waits until any leader or coordinator has changed since the metadata with these [`Metadata::epochs`].
-    pub(crate) async fn wait_for_new_epochs(&self, epochs: u64) {
-        self.wait_for_metadata(|metadata| metadata.epochs != epochs)
+    /// Waits until any leader or coordinator has changed since the metadata with this [`Metadata::epochs_hash`].
+    pub(crate) async fn wait_for_leadership_change(&self, epochs_hash: u64) {
+        self.wait_for_metadata(|metadata| metadata.epochs_hash != epochs_hash)
             .await;
     }
 
@@ -93,9 +93,11 @@ impl Client {
                     let start = Instant::now();
                     let metadata = client.metadata();
                     // The error can be ignored, because the waiting requests report their own reasons.
-                    let _failed = client.fetch_metadata(Some(metadata.leaders())).await;
+                    let _failed = client
+                        .fetch_metadata(Some(metadata.leaders_version()))
+                        .await;
 
-                    let has_changed = client.metadata().epochs != metadata.epochs;
+                    let has_changed = client.metadata().epochs_hash != metadata.epochs_hash;
                     if has_changed || start.elapsed() >= ELECTION_WAIT {
                         backoff = MIN_BACKOFF;
                     }
@@ -197,7 +199,7 @@ impl Client {
         let mut metadata = Metadata::from_proto(response);
 
         if let Some(advertised) = metadata.brokers.get(&responder) {
-            self.note_described(advertised, node);
+            self.note_node_identified(advertised, node);
         }
 
         self.metadata_cache().newest.send_modify(|newest| {

@@ -12,13 +12,14 @@ use tokio::time::Instant;
 use crate::producer::delivery::{Delivery, DeliveryPromise};
 use crate::producer::types::{ProducerOptions, ProducerRecord};
 
-/// A batch of this size does not wait for `linger`. It still grows while the sender's window is full.
+/// A batch of this size does not wait for `linger`. It still grows while the sender has too many batches in flight.
 const READY_BYTES: usize = 256 << 10;
 
 /// A batch that accepts no more records and waits for the sender.
 pub(crate) struct SealedBatch {
     /// The sender encodes the batch, because the CRC covers the sequence number.
     pub(crate) builder: BatchBuilder,
+    /// The handle through which the sender reports the outcome of the records to the application.
     pub(crate) promise: DeliveryPromise,
     /// When its records fail if they are not delivered.
     pub(crate) deadline: Instant,
@@ -109,8 +110,8 @@ impl Accumulator {
 
         let size_after = open.builder.size_estimate();
         let is_full = size_after >= batch_bytes;
-        let is_ready =
-            is_full || would_overflow || size_after / READY_BYTES > size_before / READY_BYTES;
+        let crossed_ready_size = size_after / READY_BYTES > size_before / READY_BYTES;
+        let is_ready = is_full || would_overflow || crossed_ready_size;
         if is_full {
             state.seal(&self.options);
         }

@@ -135,7 +135,7 @@ impl Delivery {
     /// # Errors
     /// [`ClientError`]. After [`ClientError::TimedOut`] the record may or may not be in the log.
     pub async fn wait(&self) -> Result<Acked, ClientError> {
-        // Fast path: the batch is usually already resolved for all but its first record.
+        // Fast path: once the application has waited for a batch's first record, the others are usually resolved too.
         if let Some(result) = self.result() {
             return result;
         }

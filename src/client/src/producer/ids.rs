@@ -30,8 +30,14 @@ impl ProducerIds {
         }
     }
 
-    /// Returns the current ID, or requests a new one if the caller has `exhausted` all epochs of the current one.
-    pub(crate) async fn other_than(
+    /// Returns the current ID, and requests one if there is none yet.
+    pub(crate) async fn current(&self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
+        self.current_or_replacement(None).await
+    }
+
+    /// Like [`Self::current`], but requests a new ID if the current one is `exhausted`, the ID whose epochs the caller has
+    /// used up.
+    pub(crate) async fn current_or_replacement(
         &self,
         exhausted: Option<ProducerId>,
     ) -> Result<(ProducerId, ProducerEpoch), ClientError> {

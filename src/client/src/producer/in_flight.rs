@@ -10,6 +10,7 @@ use crate::producer::delivery::DeliveryPromise;
 
 /// An in-flight batch. Its sequence numbers stay the same across retries.
 pub(crate) struct InFlightBatch {
+    /// The handle through which the outcome of its records is reported to the application.
     pub(crate) promise: DeliveryPromise,
     /// When its records fail if they are not delivered.
     pub(crate) deadline: Instant,

@@ -70,7 +70,7 @@ pub(crate) struct PartitionSender {
     unknown_partition: Option<v1::StreamError>,
 }
 
-/// What to do with the stream after a step.
+/// What to do with the stream after the sender has handled an event.
 enum StreamAction {
     Keep,
     /// Leave the stream, look up the leader, and resend all unacknowledged batches.
@@ -146,7 +146,7 @@ impl PartitionSender {
         }
     }
 
-    /// Takes ready batches from the accumulator until the window is full, and assigns their sequence numbers.
+    /// Takes ready batches from the accumulator until [`Self::window`] are in flight, and assigns their sequence numbers.
     async fn fill_in_flight(&mut self) {
         while self.in_flight.len() < self.window() {
             let Some(batch) = self.accumulator.next_batch() else {
@@ -261,7 +261,7 @@ impl PartitionSender {
     }
 
     async fn producer_id(&mut self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
-        let mut request = pin!(self.ids.other_than(self.exhausted_id));
+        let mut request = pin!(self.ids.current_or_replacement(self.exhausted_id));
         if let Ok(result) = timeout(REPORT_WAIT_AFTER, &mut request).await {
             return result;
         }
@@ -354,9 +354,9 @@ impl PartitionSender {
         Ok(action)
     }
 
-    /// The index of the next batch to send. Batches behind a refused one cannot be appended until that one has been failed.
-    /// Batches beyond the window wait too, even if splitting has created more, because a leader recognizes retries only
-    /// among a producer's last few batches (R11).
+    /// The index of the next batch to send. Batches behind a refused one wait until that one is removed, because the
+    /// leader cannot append them before. Splitting can create more batches than [`Self::window`] allows. Those wait too,
+    /// because a leader recognizes retries only among a producer's last five batches (R11).
     fn next_unsent(&self) -> Option<usize> {
         let mut sendable = self
             .in_flight
@@ -432,18 +432,19 @@ impl PartitionSender {
     }
 
     /// Handles an error response. Only the oldest batch can fail permanently. A later one may have failed because of an
-    /// earlier one, so it is resent, and its error counts only once it is the oldest.
+    /// earlier one, so it is resent, and its error is acted on only if it recurs when that batch is the oldest.
     fn on_error(&mut self, index: usize, error: v1::StreamError) -> StreamAction {
         let code = ErrorCode::from_name(&error.reason);
         debug!(topic = self.topic, partition = %self.partition, reason = error.reason, "refused");
 
-        let is_forgotten = matches!(
+        let is_producer_forgotten = matches!(
             code,
             Some(ErrorCode::OutOfOrderSequenceNumber | ErrorCode::UnknownProducerId)
         );
 
-        // A size error does not depend on earlier batches. If the batch was never sent on another stream, it is certainly
-        // not in the log. Otherwise it may be, but in that case the leader refuses its halves, so splitting is still safe.
+        // A size error does not depend on earlier batches, so it is handled at once. A batch that was sent on an earlier
+        // stream may already be in the log. Splitting it is still safe, because the leader would then refuse its halves.
+        // But a single record that may be in the log takes the path of the other errors below.
         let refused_batch = &self.in_flight[index];
         let may_split =
             !refused_batch.maybe_appended || refused_batch.batch.header().record_count > 1;
@@ -466,14 +467,14 @@ impl PartitionSender {
             self.on_fenced(&error);
             return StreamAction::Keep;
         }
-        if is_forgotten && !self.in_flight[index].maybe_appended && !self.fenced {
+        if is_producer_forgotten && !self.in_flight[index].maybe_appended && !self.fenced {
             // The leader has forgotten this producer: start again with a new epoch.
             self.start_next_epoch();
             return StreamAction::Rejoin;
         }
 
         let refusal = ClientError::Refused(error_info(error));
-        self.fail_oldest(if is_forgotten {
+        self.fail_oldest(if is_producer_forgotten {
             // The first attempt may have been appended by a leader that still knew the producer.
             ClientError::TimedOut(format!(
                 "{refusal}; the record may or may not be in the log"
@@ -518,9 +519,9 @@ impl PartitionSender {
     /// topic's limit only from such errors. A batch with a single record fails as soon as it is the oldest. All later
     /// batches are resent: the leader cannot have appended them while these sequence numbers are missing.
     fn split_too_large(&mut self, index: usize, error: v1::StreamError) {
-        let is_missing = !self.in_flight[index].maybe_appended;
+        let refused_may_be_appended = self.in_flight[index].maybe_appended;
         for entry in self.in_flight.range_mut(index..) {
-            entry.maybe_appended |= !is_missing && entry.sent_at.is_some();
+            entry.maybe_appended |= refused_may_be_appended && entry.sent_at.is_some();
             // Responses to the first attempt are ignored.
             entry.sent_at = None;
             entry.request_id = 0;
@@ -574,7 +575,7 @@ impl PartitionSender {
         self.start_next_epoch();
     }
 
-    /// Restarts the sequence numbers under the next epoch, which fences earlier copies. After the
+    /// Restarts the sequence numbers under the next epoch, which fences delayed copies of earlier batches. After the
     /// last epoch, the next stream starts with a new producer ID.
     fn start_next_epoch(&mut self) {
         let Some(id) = self.id else {
