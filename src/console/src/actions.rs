@@ -1,6 +1,7 @@
 //! Handles submitted forms.
 //!
 //! A form includes the state that its page displayed, and is refused if that state has changed since (console U5).
+//! A form's fields are encoded like a URL query, so they are parsed into a [`PageAddress`].
 
 mod offsets;
 
@@ -61,7 +62,9 @@ async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, F
     };
     let path = topic_path(&new_topic.name);
 
-    let result = console.caller().topics().create(new_topic, false).await;
+    let validate_only = false;
+    let topics = console.caller().topics();
+    let result = topics.create(new_topic, validate_only).await;
     result.map_err(|error| FormError {
         field: match error.code {
             ErrorCode::InvalidTopic | ErrorCode::TopicAlreadyExists => Some("name"),
@@ -96,7 +99,8 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, FormEr
     let key = form.get("key").map(str::as_bytes);
     // Browsers submit line breaks as CRLF.
     let text = form.get("value").unwrap_or_default().replace("\r\n", "\n");
-    let value = form.get("deletes").is_none().then_some(text.as_bytes());
+    let is_tombstone = form.get("deletes").is_some();
+    let value = (!is_tombstone).then_some(text.as_bytes());
 
     let partition = number(form, "partition")?.map(PartitionId::new);
     if let Some(partition) = partition {
@@ -140,9 +144,10 @@ async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Fo
     }
 
     let changes = BTreeMap::from([(name.to_owned(), value)]);
+    let validate_only = false;
     let topics = console.caller().topics();
     topics
-        .alter(topic.name.as_str(), changes, Vec::new(), false)
+        .alter(topic.name.as_str(), changes, Vec::new(), validate_only)
         .await
         .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()) + "/settings")
@@ -155,9 +160,10 @@ async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String,
     }
 
     let count = number(form, "to")?.unwrap_or_default();
+    let validate_only = false;
     let topics = console.caller().topics();
     topics
-        .add_partitions(topic.name.as_str(), count, Vec::new(), false)
+        .add_partitions(topic.name.as_str(), count, Vec::new(), validate_only)
         .await
         .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()))

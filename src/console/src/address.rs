@@ -53,9 +53,15 @@ impl PageAddress {
         value.filter(|text| !text.is_empty())
     }
 
+    /// The path and the query as one string.
+    pub(crate) fn path_and_query(&self) -> String {
+        // No parameter is named "", so this removes nothing.
+        self.with("", None)
+    }
+
     /// The whole address, encoded for use as a parameter value.
     pub(crate) fn encoded(&self) -> String {
-        segment(&self.with("", None))
+        segment(&self.path_and_query())
     }
 
     /// Returns this address with the parameter `name` set to `value`, or removed if `value` is `None`.

@@ -19,6 +19,7 @@ pub(crate) enum Reduce {
     Highest,
 }
 
+/// Combines adjacent samples until at most `points` remain. NaN stands for a missing sample.
 fn reduce(samples: &[f32], points: usize, method: Reduce) -> Vec<f32> {
     let size = samples.len().div_ceil(points).max(1);
     let chunks = samples.chunks(size).map(|chunk| {
@@ -62,6 +63,7 @@ fn paths(points: &[f32], top: f32, width: f32, height: f32) -> (String, String) 
             continue;
         }
 
+        // Coordinates are rounded to one decimal place.
         let x = (index as f32 * step * 10.0).round() / 10.0;
         let y = if top > 0.0 {
             ((1.0 - value / top) * height * 10.0).round() / 10.0

@@ -13,7 +13,7 @@ use quorate_net::{SharedLimit, SharedPermit, web_address};
 use crate::failover::FailoverWatch;
 use crate::search::Searches;
 
-/// The maximum number of live streams per node. Pages that get no stream reload periodically instead.
+/// The maximum number of streams per node that update open pages. Pages that get no stream reload periodically instead.
 const MAX_STREAMS: usize = 64;
 /// The maximum number of concurrent requests for pages and actions.
 const MAX_REQUESTS: usize = 64;
@@ -49,9 +49,11 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
+        let (is_encrypted, is_nearby, may_forward) = (false, false, true);
+        let anonymous = Login::anonymous([0; 4].into(), is_encrypted, is_nearby);
         Self {
             // A placeholder: `for_caller` replaces it before any request is served.
-            caller: gateway.caller(Login::anonymous([0; 4].into(), false, false), true),
+            caller: gateway.caller(anonymous, may_forward),
             state: Arc::new(ConsoleState {
                 failover: FailoverWatch::new(config.dev_socket.clone()),
                 insight,
@@ -89,7 +91,7 @@ impl Console {
     /// nodes' internal addresses, because their client addresses may be unreachable from inside a container.
     ///
     /// # Errors
-    /// Fails if this node's image does not list any node yet.
+    /// Fails if this node's metadata does not list any node yet.
     pub(crate) fn client(&self) -> Result<Client, ClientError> {
         let image = self.caller().metadata();
         let nodes = || image.brokers().values();
@@ -104,12 +106,12 @@ impl Console {
         Client::with_credentials(addresses, ClientOptions::default(), credentials)
     }
 
-    /// A permit for a live stream, or `None` if the caller has used its share (SEC-31).
+    /// A permit for a stream that updates an open page, or `None` if the caller has used its share of them (SEC-31).
     pub(crate) fn admit_stream(&self) -> Option<SharedPermit> {
         self.state.streams.try_acquire(&self.caller.tenant(), 1)
     }
 
-    /// A permit for a request, or `None` if the caller has used its share (SEC-31).
+    /// A permit for a request, or `None` if the caller has used its share of the concurrent requests (SEC-31).
     pub(crate) fn admit_request(&self) -> Option<SharedPermit> {
         self.state.requests.try_acquire(&self.caller.tenant(), 1)
     }

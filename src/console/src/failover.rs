@@ -1,4 +1,5 @@
-//! The data source of the failover page.
+//! The data source of the failover page. The page runs *test writes*: a [`WriteProbe`] writes records continuously, to
+//! measure how long a node's failure interrupts writes.
 //!
 //! Under `quorate dev`, the test writes run in the supervisor process, so any node can be killed without interrupting
 //! them. In other clusters, they run on this node.
@@ -66,7 +67,7 @@ pub async fn send_to_dev(socket: &Path, action: &str) -> io::Result<String> {
 #[derive(Default)]
 struct LocalWrites {
     probe: Option<WriteProbe>,
-    /// The newest incident that has been reported to the probe.
+    /// The ID of the newest incident (a group of cluster events with one cause) that has been reported to the probe.
     last_incident: RaftIndex,
     /// The principal that started the writes.
     writer: Option<Principal>,
@@ -132,7 +133,7 @@ impl FailoverWatch {
     }
 
     /// Whether `caller` started the test writes on this node.
-    pub(crate) async fn is_written_by(&self, caller: &Caller) -> bool {
+    pub(crate) async fn were_writes_started_by(&self, caller: &Caller) -> bool {
         self.local.lock().await.writer.as_ref() == Some(&caller.login().principal)
     }
 

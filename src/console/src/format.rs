@@ -45,6 +45,7 @@ pub(crate) fn size(bytes: u64) -> String {
 pub(crate) fn short_number(number: u64) -> String {
     match number {
         0..10_000 => grouped(number),
+        // Sizes have the same prefixes, so `2.88 MB` becomes `2.88 M`.
         _ => size(number).replace('B', ""),
     }
 }

@@ -99,7 +99,8 @@ fn check(
     let origin = origin
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    if origin.split_once("://").map(|(_, from)| from) != Some(host.as_str()) {
+    let origin_host = origin.split_once("://").map(|(_scheme, host)| host);
+    if origin_host != Some(host.as_str()) {
         Logins::new(console.gateway(), peer)
             .refuse(None, "a console form was submitted from another site");
         let message = "The console accepts changes only from its own pages. Programs must use the gRPC or Kafka API.\n";
@@ -175,7 +176,7 @@ async fn admit(
     Ok((console.for_caller(caller), Request::from_parts(head, body)))
 }
 
-/// Handles an admitted request within its sender's share of the requests (SEC-31) and its quota (SEC-30).
+/// Handles an admitted request, subject to its sender's limit on concurrent requests (SEC-31) and quota (SEC-30).
 async fn handle(console: &Console, mut request: Request, next: Next) -> Response {
     request.extensions_mut().insert(console.clone());
     // A login may have to wait in a queue, and must not hold a request permit meanwhile.
@@ -199,8 +200,8 @@ pub(crate) async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
-    // On localhost, the header would force https on every other program that a developer runs.
-    let pins_https = peer.is_encrypted
+    // The HSTS header is not sent for localhost, where it would force HTTPS on every other program that a developer runs.
+    let sends_hsts = peer.is_encrypted
         && requires_tls(&console)
         && !is_localhost(&host_name(&requested_host(&request)));
 
@@ -222,7 +223,7 @@ pub(crate) async fn guard(
     }
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("same-origin"));
-    if pins_https {
+    if sends_hsts {
         headers.insert(STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS));
     }
     headers

@@ -33,7 +33,7 @@ const TABS: [(Tab, &str, &str); 7] = [
     (Tab::Security, "/security", "Security"),
 ];
 
-/// The regions of a page, which are updated while it is open (console T4). Each has an element ID and its HTML.
+/// The regions of a page: the parts that are updated while it is open (console T4). Each has an element ID and its HTML.
 #[derive(Debug, Default)]
 pub(crate) struct Regions(pub(crate) Vec<(&'static str, String)>);
 
@@ -85,7 +85,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
                 (head(&page.title))
                 script type="module" src=(SCRIPT.path()) {}
             }
-            body data-address=(address.with("", None)) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
+            body data-address=(address.path_and_query()) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
                 a.skip href="#main" { "Skip to content" }
                 header.bar {
                     a.mark href="/" { (logo()) "quorate" }
@@ -186,24 +186,35 @@ pub(crate) fn state(severity: Severity, text: &str) -> Markup {
 /// still lists it as the leader or in the ISR.
 pub(crate) fn replica_on(registration: &Registration, node: NodeId, down: &[NodeId]) -> Markup {
     let is_up = !down.contains(&node);
-    replica(
-        is_up && registration.leader == Some(node),
-        is_up && registration.isr.contains(&node),
-    )
+    let role = if is_up && registration.leader == Some(node) {
+        ReplicaRole::Leader
+    } else if is_up && registration.isr.contains(&node) {
+        ReplicaRole::InSync
+    } else {
+        ReplicaRole::OutOfSync
+    };
+    replica(role)
+}
+
+#[derive(Clone, Copy)]
+enum ReplicaRole {
+    Leader,
+    InSync,
+    OutOfSync,
 }
 
 /// Renders the icon of a replica: leader, in sync or out of sync.
-fn replica(is_leader: bool, in_sync: bool) -> Markup {
-    let (label, shape) = match (is_leader, in_sync) {
-        (true, _) => (
+fn replica(role: ReplicaRole) -> Markup {
+    let (label, shape) = match role {
+        ReplicaRole::Leader => (
             "leader",
             r#"<rect x="4" y="4" width="14" height="14" rx="3" class="f"/>"#,
         ),
-        (false, true) => (
+        ReplicaRole::InSync => (
             "in sync",
             r#"<rect x="4.75" y="4.75" width="12.5" height="12.5" rx="2.5" class="o"/>"#,
         ),
-        (false, false) => (
+        ReplicaRole::OutOfSync => (
             "not in sync",
             r#"<rect x="4.75" y="4.75" width="12.5" height="12.5" rx="2.5" class="w"/>"#,
         ),
@@ -218,9 +229,9 @@ fn replica(is_leader: bool, in_sync: bool) -> Markup {
 pub(crate) fn replica_legend() -> Markup {
     html! {
         span.r.legend {
-            span { (replica(true, true)) "leader" }
-            span { (replica(false, true)) "in sync" }
-            span { (replica(false, false)) "not in sync" }
+            span { (replica(ReplicaRole::Leader)) "leader" }
+            span { (replica(ReplicaRole::InSync)) "in sync" }
+            span { (replica(ReplicaRole::OutOfSync)) "not in sync" }
         }
     }
 }

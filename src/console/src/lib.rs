@@ -144,7 +144,7 @@ pub fn router(
         if let Err(error) = caller.on(&peer).arrive() {
             return login::error_response(Some(&caller), &error);
         }
-        // A delayed scrape would time out, and look like a node that is down.
+        // Scrapes are throttled as urgent requests, because a delayed one would time out and make the node look down.
         if let Err(error) = caller.quotas().throttle_urgent().await {
             return login::error_response(Some(&caller), &error);
         }

@@ -1,4 +1,5 @@
-//! Keeps open pages up to date: a stream of server-sent events with the regions that have changed (console T4).
+//! Keeps open pages up to date with a stream of server-sent events (console T4). A page consists of *regions*, which are
+//! HTML elements with an ID. Each event carries a region that has changed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -40,6 +41,7 @@ async fn send_heartbeats(events: &Sender<Bytes>) {
     }
 }
 
+/// Keeps the caller's searches from expiring while rendering, which would otherwise poll them, is throttled.
 async fn keep_searches_alive(console: &Console) -> Infallible {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;

@@ -21,7 +21,9 @@ pub(crate) const LOGIN_PAGE: &str = "/login";
 
 /// The name of the session cookie. It includes the cluster ID, because browsers send a cookie to every port of a host.
 fn cookie_name(gateway: &Gateway) -> String {
-    let cluster = gateway.caller(Login::node(), false).metadata().cluster_id();
+    let may_forward = false;
+    let caller = gateway.caller(Login::node(), may_forward);
+    let cluster = caller.metadata().cluster_id();
     format!(
         "quorate-{}",
         cluster.map(|id| id.to_string()).unwrap_or_default()
@@ -53,13 +55,14 @@ pub(crate) async fn identify(
         Some(cookie) if header.is_none() => gateway.security().0.read_cookie(&login, cookie),
         _ => None,
     };
-    if let Some(caller) = session.map(|session| gateway.caller(session, true))
+    let may_forward = true;
+    if let Some(caller) = session.map(|session| gateway.caller(session, may_forward))
         && caller.check_login().await.is_ok()
     {
         return Ok(caller);
     }
 
-    Ok(gateway.caller(login, true))
+    Ok(gateway.caller(login, may_forward))
 }
 
 /// Converts an authentication, authorization or quota error to a plain-text response.

@@ -56,8 +56,8 @@ pub(crate) async fn render(
 
     let mut page = content(console, address, visit).await?;
 
-    // The overview and the failover page report an outage in their headings. A page without regions is never updated,
-    // so its banner would become stale.
+    // Add the outage banner. The overview and the failover page need none, because their headings report an outage. A
+    // page without regions (parts that are updated while it is open) gets none, because the banner would become stale.
     let reports_outage = matches!(page.tab, Some(Tab::Overview | Tab::Failover));
     if !reports_outage && !page.regions.0.is_empty() {
         let outage = parts::outage(console).await;

@@ -17,8 +17,8 @@ const FETCH_BYTES: usize = 1 << 20;
 /// The maximum size of a decompressed batch, in bytes.
 pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
 
-/// The queue in which searches, pages and downloads wait to decompress a batch. With fewer than four slots, one
-/// principal's share would be all of them.
+/// The queue in which searches, pages and downloads wait to decompress a batch. It runs four jobs at a time, because with
+/// fewer, one principal's share would cover every slot.
 static DECOMPRESSIONS: LazyLock<WorkQueue> = LazyLock::new(|| WorkQueue::new(4));
 
 /// Batches, each with a flag that is set if its transaction was aborted.
@@ -93,8 +93,8 @@ pub(crate) async fn read_batch(
     (batch.base_offset() <= offset).then_some(batch)
 }
 
-/// Runs `work` on a blocking thread. It may hold only one decompressed batch at a time. The work waits for the caller's
-/// turn (SEC-31) and is charged to the caller's quota (SEC-30).
+/// Runs `work`, which must hold at most one decompressed batch at a time, on a blocking thread. It first waits in a queue
+/// that is shared fairly among users (SEC-31), and its time is charged to the caller's quota (SEC-30).
 ///
 /// # Errors
 /// Fails if the caller would be throttled for more than a minute, or if `work` panics.

@@ -3,6 +3,8 @@
 //! A search runs as a background task, and its page polls it for progress each time the page is rendered. At most
 //! [`MAX_RUNNING`] searches run at a time. Each keeps at most [`MAX_HITS`] results, with truncated keys and values, and
 //! ends when it has not been polled for [`IDLE_TIMEOUT`].
+//!
+//! Searches belong to a *tenant*, the account (usually a user) to which a caller's use of shared limits is charged.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -41,8 +43,8 @@ const MAX_LOOKUPS: usize = 16;
 const MAX_DOWNLOADS: usize = 4;
 /// A search ends when its page has not polled it for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A scan yields its thread after the batch that exceeds this time. One fetch can return thousands of batches, each of
-/// which may decompress to the maximum size.
+/// After this time, a scan finishes its current batch and gives up its thread. One fetch can return thousands of batches,
+/// each of which may decompress to the maximum size.
 const TIME_SLICE: Duration = Duration::from_millis(100);
 /// The number of characters of a key and of a value that the result list shows.
 const MAX_KEY_CHARS: usize = 80;
@@ -519,9 +521,9 @@ impl Search {
                 return;
             }
 
-            // Continue with the partition that has made the least progress in time, so that the results are complete
-            // up to the timestamp that it has reached.
-            let furthest =
+            // Continue with the partition that the search has covered least far in time. All partitions have then been read
+            // at least up to that partition's timestamp, so the results are complete up to there.
+            let least_advanced =
                 remaining
                     .iter_mut()
                     .max_by_key(|range| match (range.reached, is_backward) {
@@ -529,7 +531,7 @@ impl Search {
                         (Some(reached), true) => reached.millis(),
                         (Some(reached), false) => reached.millis().saturating_neg(),
                     });
-            let Some(next) = furthest else {
+            let Some(next) = least_advanced else {
                 return;
             };
 

@@ -22,6 +22,7 @@ pub(super) async fn reset_offsets(
     let topic = topic(console, form).await?;
     let id = group(form)?;
     let image = caller.newest_metadata().await;
+    // The group epoch changes when members join or leave, so it shows whether the group has changed since the preview.
     let epoch = image.group(&id).map(|group| group.epoch.get().to_string());
     if epoch.as_deref() != form.get("epoch") {
         return Err(CHANGED.into());

@@ -1,4 +1,5 @@
-//! The events page. It shows one line per incident, which expands to the incident's individual events.
+//! The events page. It shows one line per *incident*, a group of events with the same cause. The line expands to the
+//! incident's individual events.
 
 use maud::{Markup, html};
 use quorate_insight::Incident;

@@ -1,4 +1,7 @@
 //! The failover page. It shows one row per partition, with its leader and a line for each acknowledged write.
+//!
+//! The writes come from a *probe*, a test producer that the user starts on this page. A *fault* is a node that was killed,
+//! was paused or went down while the probe was writing. The probe reports times in microseconds.
 
 mod actions;
 mod timeline;
@@ -86,7 +89,8 @@ fn remedy(fault: Fault) -> &'static str {
     }
 }
 
-fn longest(fault: &ProbedFault) -> u64 {
+/// The longest time after a fault for which any partition acknowledged no write, in microseconds.
+fn longest_gap(fault: &ProbedFault) -> u64 {
     fault.gaps.iter().copied().max().unwrap_or_default()
 }
 
@@ -96,6 +100,7 @@ fn leader_changes(
     partitions: &[(TopicPartition, &Registration)],
     fault: &ProbedFault,
 ) -> BTreeMap<PartitionId, LeaderChange> {
+    // Elections up to 100 ms before the recorded time of the fault are included.
     let since = i64::try_from(fault.at / 1_000).unwrap_or(i64::MAX) - 100;
     let changes = partitions.iter().filter_map(|(id, _)| {
         let history = image.partition_history(id);
@@ -241,7 +246,7 @@ impl View<'_> {
                 (fault_in_words(fault), subtitle.to_owned())
             }
             (Some(probe), Some(fault)) => {
-                let pause = ms(longest(fault));
+                let pause = ms(longest_gap(fault));
                 (format!("{}, and writes resumed after {pause}", fault_in_words(fault)), loss_summary(probe))
             }
         };
@@ -397,23 +402,23 @@ impl View<'_> {
         let writes = self.report.writes.as_ref();
         let faults = writes.map(|probe| &probe.faults[..]).unwrap_or_default();
         let figure = |value: String, text: &str| html! { div { b { (value) } span.q { (text) } } };
-        let count = |figure: fn(&ProbeReport) -> u64| {
-            writes.map_or_else(|| "–".to_owned(), |probe| grouped(figure(probe)))
+        let count = |read_field: fn(&ProbeReport) -> u64| {
+            writes.map_or_else(|| "–".to_owned(), |probe| grouped(read_field(probe)))
         };
         let pause = faults
             .last()
-            .map_or_else(|| "–".to_owned(), |fault| ms(longest(fault)));
+            .map_or_else(|| "–".to_owned(), |fault| ms(longest_gap(fault)));
 
         let new_leaders = |fault: &ProbedFault| {
             // Elections after the same node's next fault belong to that fault.
             let next_fault = faults
                 .iter()
                 .find(|other| other.at > fault.at && other.node == fault.node);
-            let is_own = |change: &&LeaderChange| {
+            let is_before_next_fault = |change: &&LeaderChange| {
                 next_fault.is_none_or(|next| change.at.millis() < (next.at / 1_000) as i64)
             };
             let changes = leader_changes(self.image, &self.partitions, fault);
-            changes.values().filter(is_own).count()
+            changes.values().filter(is_before_next_fault).count()
         };
 
         html! {
@@ -430,7 +435,7 @@ impl View<'_> {
                     td { (time(Timestamp::from_millis((fault.at / 1_000) as i64))) }
                     td { (fault_in_words(fault)) }
                     td.n { (new_leaders(fault)) }
-                    td.n { @if fault.is_over { (ms(longest(fault))) } @else { "…" } }
+                    td.n { @if fault.is_over { (ms(longest_gap(fault))) } @else { "…" } }
                 } } }
             } }
         }

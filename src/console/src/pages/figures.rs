@@ -111,6 +111,7 @@ pub(crate) fn figures(
     span: HistorySpan,
 ) -> Markup {
     let part = &history.part;
+    // `part.end` is the time of the last sample, in units of `span.step()` seconds since the Unix epoch.
     let to = (part.end + 1) * span.step() * 1_000;
     let from = to - span.samples() as i64 * span.step() * 1_000;
     let marks = marks(console, from, to);
@@ -118,7 +119,8 @@ pub(crate) fn figures(
 
     // Average over several seconds, because a one-second sample is too noisy.
     let sample_count = if span == HistorySpan::Minutes { 5 } else { 1 };
-    let now = |quantity| current(part.samples(&quantity), sample_count).unwrap_or_default();
+    let current_value =
+        |quantity| current(part.samples(&quantity), sample_count).unwrap_or_default();
     let plot = |samples: &[f32], reduce, unit, label: &str| {
         let marks = &positions;
         let axes = Axes {
@@ -136,9 +138,9 @@ pub(crate) fn figures(
     let records_unread = |value: f32| format!("{} records", short_number(value as u64));
     let latency_ms = |value: f32| format!("{} ms", millis(value));
 
-    let write_rate = size(now(Quantity::WrittenBytes) as u64);
-    let read_rate = size(now(Quantity::ReadBytes) as u64);
-    let written_records = grouped(now(Quantity::WrittenRecords) as u64);
+    let write_rate = size(current_value(Quantity::WrittenBytes) as u64);
+    let read_rate = size(current_value(Quantity::ReadBytes) as u64);
+    let written_records = grouped(current_value(Quantity::WrittenRecords) as u64);
     let records = format!("{written_records} records/s");
     let p99_samples = part.latency(0.99);
     let latency = current(&p99_samples, sample_count);
@@ -148,7 +150,7 @@ pub(crate) fn figures(
     };
     // The lag is unknown while a partition is offline, because only its leader knows its end offset.
     let lag = match console.insight().counts(image).all.offline {
-        0 => short_number(now(Quantity::Lag) as u64),
+        0 => short_number(current_value(Quantity::Lag) as u64),
         _ => "–".to_owned(),
     };
 

@@ -296,7 +296,7 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, NotF
     Ok(static_page(format!("{name}: delete"), Tab::Groups, body))
 }
 
-/// Whether a record is small enough to be edited. Escaping makes its text up to six times as large (SEC-35).
+/// Whether a record is small enough to be edited. HTML escaping makes its text up to six times as large (SEC-35).
 fn fits_form(record: &Record) -> bool {
     const MAX_BYTES: usize = 2 << 20;
     const MAX_HEADERS: usize = 10_000;

@@ -100,7 +100,7 @@ struct Position {
     committed: Option<CommittedPosition>,
     /// The range of readable offsets, or `None` if the leader has not responded.
     log: Option<Range<Offset>>,
-    /// The offset up to which lag is counted, or `None` if the leader has not responded.
+    /// The offset against which lag is measured, or `None` if the leader has not responded.
     lag_end: Option<Offset>,
 }
 
@@ -109,7 +109,8 @@ impl Position {
     fn lag(&self) -> Option<u64> {
         let committed = self.committed?;
         let log = self.log.as_ref()?;
-        Some(self.lag_end?.min(log.end).since(committed.next_in(log)))
+        let end = self.lag_end?.min(log.end);
+        Some(end.since(committed.next_in(log)))
     }
 }
 
@@ -277,6 +278,7 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, NotFound
     };
 
     let may_change = console.config().mode == ConsoleMode::On;
+    // Rounded down to 10 s, so that the chart's time axis does not change with every refresh.
     let now = Timestamp::now().millis() / 10_000 * 10_000;
     let mut regions = Regions::default();
     let crumb = html! { p.crumb { a href="/groups" { "Groups" } " /" } };

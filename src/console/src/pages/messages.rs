@@ -191,7 +191,7 @@ fn search_status(
     let hit_count = progress.hits.len();
     let records = counted(hit_count as u64, "record", "records");
 
-    // A search ends at its limit, although more records may match.
+    // A search ends at its limit although more records may match. The text then says which records are shown.
     let count = match (hit_count >= query.limit(), query.from) {
         (false, _) => format!("{} found", grouped(hit_count as u64)),
         (true, SearchStart::Oldest) => format!("The oldest {records}"),

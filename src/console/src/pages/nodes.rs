@@ -60,7 +60,7 @@ pub(crate) async fn list(console: &Console) -> Page {
 /// Renders a node's state. For a node that is down, it includes for how long.
 fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Markup {
     let observed_state = console.insight().state_of(broker);
-    // If the observed state is not in the metadata yet, the last event does not tell when that state began.
+    // The last event tells how long the node has been down only if the metadata already has the observed state.
     let downtime = match image.broker_history(broker.node).pop() {
         Some(event) if observed_state == broker.state => format!(" for {}", since(event.time)),
         _ => String::new(),
@@ -285,7 +285,7 @@ fn settings(settings: &BTreeMap<String, Setting>, address: &PageAddress) -> Mark
     }
 }
 
-/// Renders the recent incidents of a node or a topic.
+/// Renders the recent incidents (groups of events with one cause) of a node or a topic.
 pub(crate) fn history(console: &Console, subject: &Subject) -> Markup {
     let incidents = console.insight().incidents().lock();
     let subject_incidents = incidents

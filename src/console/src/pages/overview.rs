@@ -12,7 +12,7 @@ use crate::address::PageAddress;
 use crate::console::Console;
 use crate::layout::{Page, Regions, Tab, heading};
 
-/// The number of recent incidents that are shown.
+/// The number of recent incidents (groups of events with one cause) that are shown.
 const MAX_INCIDENTS: usize = 8;
 /// The number of topics that are shown.
 const MAX_TOPICS: usize = 8;
@@ -68,6 +68,7 @@ fn verdict(
 ) -> Markup {
     let counts = console.insight().counts(image).all;
     let partitions = |count: u32| counted(count.into(), "partition", "partitions");
+    // Findings are the cluster's current problems, worst first.
     let title = match findings.first() {
         Some(worst)
             if worst.subject == Subject::Cluster && worst.severity == Severity::Critical =>

@@ -1,4 +1,5 @@
-//! Components that several pages share: findings, incidents and the outage banner.
+//! Components that several pages share: findings (current problems of the cluster), incidents (groups of past events
+//! with one cause) and the outage banner.
 
 use maud::{Markup, html};
 use quorate_config::ConsoleMode;
@@ -112,7 +113,8 @@ pub(crate) async fn start_missing(console: &Console, missing: &MissingNodes) -> 
     start_button(console, &report, missing)
 }
 
-/// Renders a banner if too few nodes are up to accept writes, or if this node belongs to a second cluster.
+/// Renders a banner if too few nodes are up to accept writes, or if this node's cluster ID conflicts with that of the
+/// other configured controllers.
 pub(crate) async fn outage(console: &Console) -> Markup {
     let Some(headline) = console.insight().outage_headline() else {
         return html! {};

@@ -47,11 +47,14 @@ pub(super) const NO_LIMIT: u64 = i64::MAX as u64;
 pub(super) fn setting_value(kind: &TopicValue, value: &str) -> String {
     let is_time = matches!(kind, TopicValue::Millis(_) | TopicValue::MaxMillis);
     let is_size = matches!(kind, TopicValue::Bytes(_) | TopicValue::MaxBytes);
-    match value.parse::<i64>().map(u64::try_from) {
-        Ok(Err(_) | Ok(NO_LIMIT)) if is_time || is_size => "no limit".to_owned(),
-        Ok(Ok(millis)) if is_time && millis < 1_000 => format!("{millis} ms"),
-        Ok(Ok(millis)) if is_time => duration(Duration::from_millis(millis)),
-        Ok(Ok(bytes)) if is_size => size(bytes),
+    let Ok(number) = value.parse::<i64>() else {
+        return value.to_owned();
+    };
+    match u64::try_from(number) {
+        Err(_) | Ok(NO_LIMIT) if is_time || is_size => "no limit".to_owned(),
+        Ok(millis) if is_time && millis < 1_000 => format!("{millis} ms"),
+        Ok(millis) if is_time => duration(Duration::from_millis(millis)),
+        Ok(bytes) if is_size => size(bytes),
         _ => value.to_owned(),
     }
 }
@@ -189,7 +192,9 @@ impl TopicView<'_> {
     fn partitions(&self, console: &Console) -> Markup {
         let has_columns = self.nodes.len() <= MAX_COLUMNS;
         let has_readers = readers::are_drawn(&self.readers);
-        let width = if has_columns { self.nodes.len() } else { 1 } + 5 + usize::from(has_readers);
+        let replica_columns = if has_columns { self.nodes.len() } else { 1 };
+        // Five columns are always present: the partition, its start and end offsets, its size and its oldest record.
+        let width = replica_columns + 5 + usize::from(has_readers);
         let counts = console.insight().counts(self.image).topic(self.topic.id);
         let hidden = self.topic.partitions as usize - self.rows.len();
         let all_in_sync = counts

@@ -40,7 +40,7 @@ const SUBPAGES: [(&str, &str); 3] = [
     ("Produce a record", "produce"),
 ];
 
-/// A sort order for topics in the same state: its value in the address, its column title, and its sort key.
+/// A sort order among topics that are equally healthy: its value in the address, its column title, and its sort key.
 type Order = (&'static str, &'static str, fn(&TopicRow) -> f32);
 
 const ORDERS: [Order; 3] = [
@@ -101,7 +101,8 @@ pub(crate) fn sorted(
     order: &str,
 ) -> Vec<TopicRow> {
     let column = ORDERS.iter().find(|(name, _, _)| *name == order);
-    let value = column.map_or(ORDERS[1].2, |(_, _, value)| *value);
+    let (_, _, records_per_second) = ORDERS[1];
+    let value = column.map_or(records_per_second, |(_, _, value)| *value);
     let counts = console.insight().counts(image);
     let needle = search.to_lowercase();
     let topics = console.caller().topics();

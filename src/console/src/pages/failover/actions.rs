@@ -27,11 +27,12 @@ async fn authorize(
     form: &PageAddress,
 ) -> Result<(), RequestError> {
     let failover = console.failover();
-    if action == "stop-writing" && failover.is_written_by(console.caller()).await {
+    if action == "stop-writing" && failover.were_writes_started_by(console.caller()).await {
         return Ok(());
     }
 
-    // `quorate dev` acts with its own permissions. Elsewhere, any user who may write to a topic may run the test on it.
+    // `quorate dev` performs actions with its own permissions, so there every action requires Alter on the cluster. In
+    // other clusters the test writes use the caller's permissions, so Write on the topic is enough to start them.
     let (operation, resource) = match action {
         "write" if !failover.controls_nodes() => (
             Operation::Write,

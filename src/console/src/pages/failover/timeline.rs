@@ -1,4 +1,5 @@
-//! The diagram on the failover page: each partition's replicas, and its acknowledged writes on a time axis.
+//! The diagram on the failover page: each partition's replicas, and its acknowledged writes on a time axis. A *fault* is
+//! a node that was killed, was paused or went down during the writes.
 
 use std::fmt::Write;
 
@@ -29,9 +30,10 @@ struct Span {
 
 impl Span {
     /// Returns a span from shortly before a fault until shortly after its longest pause in writes.
-    fn around(fault: u64, longest: u64) -> Self {
+    fn around(fault: u64, longest_pause: u64) -> Self {
         // The pause fills at most three quarters of the axis after the fault.
-        let min_length = longest * 4 / 3 * 100 / (100 - PERCENT_BEFORE);
+        let min_length_after_fault = longest_pause * 4 / 3;
+        let min_length = min_length_after_fault * 100 / (100 - PERCENT_BEFORE);
         let length = min_length
             .max(MIN_SPAN_MICROS)
             .next_multiple_of(MIN_SPAN_MICROS);
@@ -63,7 +65,8 @@ impl Span {
     }
 }
 
-/// Returns the start and end of the longest gap between acknowledgments, from the last one before `fault` until `now`.
+/// Returns the start and end of the longest gap between acknowledgments, searching from the last acknowledgment before
+/// the time `fault` up to `now`.
 fn longest_pause(times: &[u64], fault: u64, now: u64) -> Option<(u64, u64)> {
     let first = times.partition_point(|time| *time <= fault);
     let before = times.get(first.checked_sub(1)?)?;

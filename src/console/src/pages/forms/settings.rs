@@ -63,7 +63,7 @@ pub(crate) fn enables_unclean_election(setting: &str, to: &str) -> bool {
 
 /// Whether the new value of a setting deletes records that the old value retained.
 fn deletes_records(setting: &str, from: &str, to: &str) -> bool {
-    // A negative number means "no limit", and the cast turns it into a very large limit.
+    // A negative number means "no limit". The cast to `u64` turns it into a limit larger than any real one.
     let limit = |text: &str| text.parse::<i64>().map_or(u64::MAX, |limit| limit as u64);
     match setting {
         "retention.ms" | "retention.bytes" => limit(to) < limit(from),

@@ -24,7 +24,7 @@ use crate::format::error_sentence;
 use crate::quotas::within_quota;
 use crate::records::{pick, read_batch};
 
-/// The maximum number of headers in the downloaded records of one batch. As JSON, each takes about 700 bytes (SEC-35).
+/// The maximum number of record headers that are downloaded from one batch. As JSON, each takes about 700 bytes (SEC-35).
 const MAX_HEADERS: usize = 50_000;
 
 /// The positions of the records that remain to be read, sorted by partition and offset.

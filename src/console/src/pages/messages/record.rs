@@ -60,7 +60,8 @@ fn indented(json: &str) -> String {
     while let Some(char) = chars.next() {
         if is_quoted {
             text.push(char);
-            is_quoted = is_escaped || char != '"';
+            let is_closing_quote = char == '"' && !is_escaped;
+            is_quoted = !is_closing_quote;
             is_escaped = char == '\\' && !is_escaped;
             continue;
         }
