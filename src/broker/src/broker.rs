@@ -72,8 +72,8 @@ pub struct BrokerConfig {
     pub listeners: BTreeMap<String, Endpoint>,
     /// The rack, if configured.
     pub rack: Option<String>,
-    /// The limit on the bytes of unacknowledged batches. Further produce requests wait for memory. Waiting requests that
-    /// did not arrive on a produce stream may hold the same amount again, and are rejected beyond that.
+    /// The limit on the bytes of unacknowledged batches. Further produce requests wait for memory. The same limit
+    /// applies separately to the waiting requests that did not arrive on a produce stream; any more are rejected.
     pub produce_bytes: usize,
     /// Limit on the bytes of fetch responses in memory. Near the limit, responses first become smaller,
     /// then wait.
@@ -97,11 +97,13 @@ struct BrokerInner {
     quorum: QuorumHandle,
     clock: Clock,
     contact: ControllerContact,
-    /// The times of the first and the latest write that found no lease. Cleared when a write finds one.
+    /// The current period without a lease (see the `lease` module), from the first to the latest write that found the
+    /// lease missing. Cleared when a write finds a valid lease.
     without_lease: Mutex<Option<Range<Duration>>>,
     progress: Progress,
     produce_memory: SharedLimit,
-    /// The bytes of produce requests that are waiting for memory and that no connection accounts for.
+    /// The bytes of produce requests that are waiting for memory, except those whose connection already limits them
+    /// (see [`AccountedBy`]).
     produce_waiting: SharedLimit,
     memory_wait: metrics::Histogram,
     fetch_metrics: FetchMetrics,
@@ -117,6 +119,7 @@ struct BrokerInner {
     epoch: watch::Receiver<Option<BrokerEpoch>>,
     wants_shutdown: watch::Sender<bool>,
     may_stop: watch::Receiver<bool>,
+    /// Why the controller keeps this broker fenced although the broker is ready.
     stays_fenced: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
     cancel: CancellationToken,
@@ -132,7 +135,7 @@ pub struct Broker {
 
 impl Broker {
     /// The time since this node sent the last heartbeat to which the controller has responded.
-    fn silence(&self) -> Duration {
+    fn controller_silence(&self) -> Duration {
         let inner = &self.inner;
         inner.clock.now().saturating_sub(inner.contact.last())
     }
@@ -144,8 +147,8 @@ impl Broker {
         time.unwrap_or_else(Clock::wall)
     }
 
-    /// Returns a clock for the cluster's time (R15), which reads `None` while this node does not know that time. The clock
-    /// does not keep the broker alive.
+    /// Returns a clock for the cluster's time, which is the median of the brokers' wall clocks (R15). The clock reads
+    /// `None` while this node does not know that time. It does not keep the broker alive.
     pub fn cluster_clock(&self) -> impl Fn() -> Option<Timestamp> + Send + Sync + use<> {
         let contact = self.inner.contact.clone();
         let clock = self.inner.clock;
@@ -218,7 +221,7 @@ impl Broker {
     pub fn epoch_at(&self, partition: &TopicPartition, offset: Offset) -> Option<LeaderEpoch> {
         let hosted = self.inner.hosted.get(partition)?;
         let state = hosted.state();
-        // The published history lacks the current epoch until it has records.
+        // The published history does not contain the current epoch until that epoch has records.
         match state.leading? {
             (epoch, epoch_start) if offset >= epoch_start => Some(epoch),
             _ => hosted.history.read().epochs.epoch_at(offset),
@@ -307,8 +310,9 @@ impl Broker {
         ]
     }
 
-    /// The replica loop's runtime, on which the connections of followers are to run (S25). `None` until the logs are
-    /// recovered, and while the loop has been stalled for a second or more, because it could not close the connections.
+    /// The replica loop's runtime, on which the connections of followers should run (S25). `None` until the logs are
+    /// recovered. Also `None` if the loop has been stalled for a second or more, because a stalled runtime could not
+    /// even close those connections.
     pub fn replica_loop_runtime(&self) -> Option<&Handle> {
         self.inner.progress.running_replica_loop()
     }
@@ -327,7 +331,7 @@ impl Broker {
         mailbox.notify(Mail::FollowerStreamOpened { stream, outgoing });
 
         let cancel = inner.cancel.child_token();
-        let pump = async move {
+        let forward_messages = async move {
             let mut messages = pin!(incoming);
             while let Some(message) = messages.next().await {
                 let mail = Mail::FromFollower {
@@ -343,7 +347,7 @@ impl Broker {
         };
 
         // The task ends when `incoming` does, or when the broker stops.
-        tokio::spawn(async move { cancel.run_until_cancelled(pump).await });
+        tokio::spawn(async move { cancel.run_until_cancelled(forward_messages).await });
         replies
     }
 }

@@ -30,12 +30,13 @@ pub struct ProduceCall {
     pub first_sequence: FirstSequence,
 }
 
-/// The minimum memory that a streamed produce request reserves on its leader. With the default `produce-bytes`, this
-/// allows 4,096 single-record batches to await acknowledgment. More of them, spread over thousands of partitions, would
-/// queue for longer than followers may lag, so an overloaded cluster would shrink its ISRs instead of slowing its producers.
+/// The minimum memory that a streamed produce request reserves on its leader, however small its batch is. With the
+/// default `produce-bytes`, at most 4,096 batches can therefore await acknowledgment. If more small batches were spread
+/// over thousands of partitions, they would queue for longer than a follower is allowed to lag. An overloaded cluster
+/// would then shrink its ISRs instead of slowing down its producers.
 pub const MIN_STREAMED_PRODUCE: usize = 32 << 10;
 
-/// The party that accounts for the bytes of a produce request that waits for memory.
+/// Which component limits the bytes of produce requests that are waiting for memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccountedBy {
     /// The connection: at most one request of the caller waits for memory at a time.
@@ -49,7 +50,7 @@ pub enum AccountedBy {
 pub enum Holder {
     /// A response to a single request. All its bytes must be reserved.
     Response,
-    /// A stream. It has a memory share of its own: up to 64 KiB need no reservation.
+    /// A stream. Every stream may hold up to 64 KiB without a reservation.
     Stream,
     /// A stream that has already reserved memory for one batch and its decompressed records. The fetch
     /// returns one batch.
@@ -74,7 +75,7 @@ pub struct Fetched {
     pub bytes: Bytes,
     /// The offset to read next. Offsets below it that are missing from `bytes` have no record.
     pub next: Offset,
-    /// The leader epoch of the offset before `next`, if `bytes` ends earlier.
+    /// The leader epoch at offset `next - 1`. Set only if `bytes` does not contain that offset.
     pub last_epoch: Option<LeaderEpoch>,
     /// Records below it are committed and may be read.
     pub high_watermark: Offset,
@@ -87,7 +88,7 @@ pub struct Fetched {
     /// The leader's epoch.
     pub leader_epoch: LeaderEpoch,
     /// Set if the caller has read records that this log does not have, in which case `bytes` is empty. It holds the last
-    /// epoch that both have, and that epoch's end offset in this log (KIP-320).
+    /// leader epoch that the caller and this log have in common, and that epoch's end offset in this log (KIP-320).
     pub diverging: Option<(LeaderEpoch, Offset)>,
 }
 
@@ -100,7 +101,7 @@ pub struct PartitionTransaction {
     pub key: TransactionKey,
     /// The offset of its first record.
     pub first_offset: Offset,
-    /// The number of offsets from there to the high watermark, which `read_committed` consumers cannot read yet.
+    /// The number of offsets from `first_offset` to the high watermark. `read_committed` consumers cannot read them yet.
     pub held_back: u64,
     /// How long the leader has known of it.
     pub age: Duration,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use quorate_types::Timestamp;
 
-/// Monotonic time since the node started. Pulses and the replication code use the same time base.
+/// Monotonic time since the node started. Failure detection and the replication code use the same time base.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Clock {
     start: Instant,

@@ -14,7 +14,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use crate::calls::FetchError;
-use crate::metrics::FetchMetrics;
+use crate::metrics::{FetchMetrics, ReadSource};
 use crate::replicas::hosted::HostedReplica;
 use crate::replicas::mailbox::{Mail, Mailbox};
 
@@ -40,7 +40,7 @@ pub(crate) async fn read(
         end: up_to,
     } = range;
     if let Some(slice) = hosted.reader.read_cached(from, up_to, max_bytes) {
-        metrics.record_read(slice.bytes.len(), true);
+        metrics.record_read(slice.bytes.len(), ReadSource::Memory);
         hosted.count_read(slice.bytes.len());
         return Ok(slice);
     }
@@ -55,10 +55,10 @@ pub(crate) async fn read(
                 return result;
             }
 
-            // The log may have been truncated during the first read, so only a second failure counts.
+            // The log may have been truncated during the first read, so report damage only if a second read fails too.
             let result = log.reader.read(from, up_to, max_bytes);
             if let Some(damage) = result.as_ref().err().and_then(ReadError::damage)
-                && log.must_report_damage()
+                && log.try_claim_damage_report()
             {
                 // The replica loop repairs the segment, or gives up the leadership if another replica can lead.
                 sender.notify(Mail::Unreadable { partition, damage });
@@ -73,12 +73,12 @@ pub(crate) async fn read(
         }
     };
 
-    metrics.record_read(slice.bytes.len(), false);
+    metrics.record_read(slice.bytes.len(), ReadSource::Disk);
     hosted.count_read(slice.bytes.len());
     Ok(slice)
 }
 
-/// Waits for a repair to finish. Returns `false` if there is no repair, or if the deadline passes.
+/// Waits for a repair to finish. Returns `false` if there is no repair, or if `until` is `None` or has passed.
 async fn wait_for_repair(hosted: &HostedReplica, until: Option<Instant>) -> bool {
     let mut was_repaired = false;
     while hosted.may_be_repaired() {

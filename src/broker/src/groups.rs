@@ -80,9 +80,9 @@ impl Groups {
     /// # Errors
     /// [`GroupError`]. If the broker stops, it is [`GroupError::NotCoordinator`] without a node.
     #[boxed]
-    pub async fn heartbeat(&self, beat: Heartbeat) -> Result<Answer, GroupError> {
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Answer, GroupError> {
         let (answer, receiver) = oneshot::channel();
-        let mail = GroupMail::Heartbeat { beat, answer };
+        let mail = GroupMail::Heartbeat { heartbeat, answer };
         self.request(mail, receiver).await
     }
 
@@ -148,12 +148,12 @@ impl Groups {
         let offset_count = call.offsets.len();
         let parts = split(call.offsets);
         let mut answers = Vec::with_capacity(parts.len());
-        let mut first = 0;
+        let mut first_index = 0;
         for offsets in parts {
             let (answer, receiver) = oneshot::channel();
             let bytes = commit_size(&call.group, call.by.as_ref(), &offsets).bytes;
-            answers.push((first, receiver));
-            first += offsets.len();
+            answers.push((first_index, receiver));
+            first_index += offsets.len();
             let part = CommitPart {
                 group: call.group.clone(),
                 by: call.by.clone(),
@@ -164,18 +164,18 @@ impl Groups {
             let _stopped = inner.mail.send(GroupMail::Commit(part)).await;
         }
 
-        // An offset that is not reported as refused counts as committed.
+        // The caller treats every offset that is not reported as refused as committed, so none may be left out.
         assert_eq!(
-            first, offset_count,
+            first_index, offset_count,
             "every offset of a commit must be in one of its parts"
         );
 
         let collect = async {
             let mut refusals = RefusedOffsets::new();
-            for (first, answer) in answers {
+            for (first_index, answer) in answers {
                 // If the broker stops meanwhile, the part may already have been proposed.
                 let part = answer.await.unwrap_or(Err(GroupError::Undecided))?;
-                refusals.extend(part.into_iter().map(|(item, code)| (first + item, code)));
+                refusals.extend(part.into_iter().map(|(item, code)| (first_index + item, code)));
             }
             Ok(refusals)
         };

@@ -185,6 +185,12 @@ pub(crate) fn memory_wait() -> Histogram {
     stage("memory")
 }
 
+/// Where a read for a consumer found its batches.
+pub(crate) enum ReadSource {
+    Memory,
+    Disk,
+}
+
 pub(crate) struct FetchMetrics {
     totals: Arc<TotalCounters>,
     bytes: Counter,
@@ -203,13 +209,12 @@ impl FetchMetrics {
         }
     }
 
-    pub(crate) fn record_read(&self, bytes: usize, from_memory: bool) {
+    pub(crate) fn record_read(&self, bytes: usize, source: ReadSource) {
         self.totals.add_read(bytes);
         self.bytes.increment(bytes as u64);
-        let reads = if from_memory {
-            &self.memory
-        } else {
-            &self.disk
+        let reads = match source {
+            ReadSource::Memory => &self.memory,
+            ReadSource::Disk => &self.disk,
         };
         reads.increment(1);
     }

@@ -1,9 +1,9 @@
 //! Detects stalls of the node, such as those caused by a hung disk or a bug. Other threads still respond to heartbeats and
 //! probes during a stall, and must not report the node as healthy.
 //!
-//! The replica loop takes a turn regularly even when it is idle, and records the time of each. The metadata log reports
-//! how long its current write has taken, because the node cannot follow the cluster's decisions without it. Slow flushes
-//! are handled by a separate rule (R6).
+//! The replica loop runs regularly even when it is idle, and records the time of each *turn* (one iteration). The
+//! metadata log reports how long its current write has taken, because the node cannot follow the cluster's decisions
+//! while that write is stuck. Slow flushes are not stalls: they get the replica removed from the ISR instead (R6).
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -104,7 +104,7 @@ impl Progress {
         self.replica_loop_nanos.load(Ordering::Relaxed) == u64::MAX
     }
 
-    /// Records that the replica loop has finished a turn, or one step of a long turn.
+    /// Records that the replica loop has finished a turn, or has made progress within a long turn.
     pub(crate) fn record(&self) {
         self.record_at(self.clock.now());
     }
@@ -114,7 +114,8 @@ impl Progress {
         self.replica_loop_nanos.store(nanos(now), Ordering::Relaxed);
     }
 
-    /// Sets the time since which replica steps on other threads have been waiting for the disk without any finishing.
+    /// Sets when the wait for the disk began: replicas have been syncing files on other threads since then, and none of
+    /// them has finished. `None` if no replica is doing that.
     pub(crate) fn set_disk_wait(&self, since: Option<Duration>) {
         let started = since.map_or(u64::MAX, nanos);
         self.disk_nanos.store(started, Ordering::Relaxed);

@@ -92,8 +92,8 @@ pub struct HeartbeatReply {
     pub not_controller: Option<NodeId>,
     /// The reason if the heartbeat was refused.
     pub refused: Option<String>,
-    /// The last entry that the controller had applied. The response counts as contact once the broker has applied that
-    /// entry too (R6).
+    /// The last entry that the controller had applied. The response renews the broker's session only once the broker has
+    /// applied that entry too (R6).
     pub applied: RaftIndex,
     /// Set if the broker's metadata image differs from the controller's: the broker must stop.
     pub image_differs: Option<ImageDifference>,

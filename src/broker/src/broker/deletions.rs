@@ -95,6 +95,7 @@ impl Broker {
                 {
                     return Err(FetchError::NotLeader);
                 }
+                // `settled_start` is the log start that every replica that could become leader has reached.
                 if state.settled_start >= offset {
                     return Ok(state.log_start);
                 }

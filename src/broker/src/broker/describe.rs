@@ -35,14 +35,14 @@ impl Broker {
             .and_then(|topic| i64::try_from(topic.settings.retention_ms?).ok());
         let segments = hosted.reader.segments(self.time());
         let newest = segments.first().and_then(|first| first.newest);
-        let next_expiry = newest.zip(retention_ms);
+        let newest_and_retention = newest.zip(retention_ms);
 
         Ok(LogDescription {
             log_start: hosted.state().log_start,
             high_watermark,
             size: segments.iter().map(|segment| segment.size).sum(),
             oldest,
-            next_expiry: next_expiry.map(|(newest, retention_ms)| {
+            next_expiry: newest_and_retention.map(|(newest, retention_ms)| {
                 Timestamp::from_millis(newest.millis().saturating_add(retention_ms))
             }),
             epoch_start,

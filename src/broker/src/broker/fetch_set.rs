@@ -32,6 +32,7 @@ const MAX_SEARCH_BLOCKS: usize = 64;
 /// subscribed to.
 pub struct FetchSet {
     broker: Broker,
+    /// The kind of request that holds the fetched bytes, which determines how much memory a read must reserve.
     holder: Holder,
     budget: FetchBudget,
     partitions: BTreeMap<TopicPartition, Reader>,
@@ -54,7 +55,8 @@ struct Response {
     partitions: BTreeMap<TopicPartition, Result<Read, FetchError>>,
     bytes: usize,
     memory: Option<SharedPermit>,
-    /// Waiting for more records would not help, because there is an error or a divergence to report, or nothing more fits.
+    /// The response should be sent now rather than wait for more records: it has an error, a diverging log or aborted
+    /// transactions to report, or the next batch does not fit.
     is_complete: bool,
     /// No more records fit, or there is no memory for them.
     is_full: bool,
@@ -62,6 +64,7 @@ struct Response {
     repairs_until: Option<Instant>,
 }
 
+/// The data that the current fetch has read from one partition so far. It becomes a [`Fetched`].
 struct Read {
     state: ReadView,
     pieces: Vec<Bytes>,
@@ -72,7 +75,8 @@ struct Read {
 }
 
 impl Broker {
-    /// Creates an empty set. `holder` determines how much memory its reads must reserve.
+    /// Creates an empty set. `holder` is the kind of request that will hold the fetched bytes, which determines how much
+    /// memory the reads must reserve.
     pub fn fetch_set(&self, holder: Holder) -> FetchSet {
         FetchSet {
             broker: self.clone(),
@@ -302,7 +306,7 @@ impl FetchSet {
             let response_room = limits.max_bytes - response.bytes;
             let max_bytes = partition_room.min(response_room);
             let range = partition_read.next..up_to;
-            let rewrites = hosted.reader.rewrites();
+            let rewrites_before = hosted.reader.rewrites();
             let mut slice = self
                 .read_records(hosted, *id, range, max_bytes, response)
                 .await?;
@@ -314,7 +318,7 @@ impl FetchSet {
                 let aborted = hosted.reader.aborted(slice.from..slice.to);
                 // A truncation or compaction since the read may have removed markers, and aborted records would then look
                 // committed. Discard what was read in that case (TX-6).
-                if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites {
+                if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites_before {
                     slice.bytes = Bytes::new();
                     slice.to = partition_read.next;
                 } else {
@@ -330,8 +334,9 @@ impl FetchSet {
             // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
             // the next one did not fit, and waiting would not help.
             response.is_complete |= slice.to < state.end_for(position.isolation);
-            // If only the partition's own limit was reached, there is still room for other partitions.
-            response.is_full |= slice.to == partition_read.next && response_room <= partition_room;
+            // If nothing was read although the partition's own limit is not the tighter one, the whole response is full.
+            let has_read_nothing = slice.to == partition_read.next;
+            response.is_full |= has_read_nothing && response_room <= partition_room;
             if slice.to > partition_read.next {
                 partition_read.next = slice.to;
                 let last = Offset::new(slice.to.get() - 1);
@@ -359,7 +364,7 @@ impl FetchSet {
     ) -> Result<LogSlice, FetchError> {
         let inner = &self.broker.inner;
         let budget = &self.budget;
-        let until = if response.bytes == 0 {
+        let repairs_until = if response.bytes == 0 {
             response.repairs_until
         } else {
             None
@@ -372,7 +377,7 @@ impl FetchSet {
                 id,
                 range.clone(),
                 limit,
-                until,
+                repairs_until,
             )
         };
 
@@ -419,12 +424,12 @@ impl FetchSet {
 
     /// Collects the results of all partitions, including those without records.
     fn finish(&self, mut response: Response) -> FetchedSet {
-        let is_silent = || self.broker.silence() > self.broker.inner.session_timeout;
-        let is_cut_off = response.bytes == 0 && !response.is_complete && is_silent();
+        let is_controller_silent = || self.broker.controller_silence() > self.broker.inner.session_timeout;
+        let is_cut_off = response.bytes == 0 && !response.is_complete && is_controller_silent();
         let result = |id: &TopicPartition| {
             let fetched = match response.partitions.remove(id) {
                 Some(Err(error)) => Err(error),
-                // There may be a new leader with more records (R6).
+                // This node has lost contact with the controller, so there may be a new leader with more records (R6).
                 _ if is_cut_off => Err(FetchError::ControllerSilent),
                 Some(Ok(read)) => Ok(read.into_fetched()),
                 None => self.without_records(id),

@@ -37,14 +37,14 @@ impl Broker {
             return Err(conflict.describe());
         }
 
-        match (self.has_session(), quorum.outage()) {
+        match (self.check_session(), quorum.outage()) {
             (session, None) => session,
             (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
             (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
         }
     }
 
-    fn has_session(&self) -> Result<(), String> {
+    fn check_session(&self) -> Result<(), String> {
         let inner = &self.inner;
         if let Some(stall) = self.stall() {
             return Err(stall.to_string());
@@ -72,7 +72,7 @@ impl Broker {
             ));
         }
 
-        let silence = self.silence();
+        let silence = self.controller_silence();
         if silence > inner.session_timeout {
             return Err(format!(
                 "no response from the controller for {} ms",
@@ -116,25 +116,25 @@ impl Broker {
         self.is_registered()
     }
 
-    /// Waits for `work`, which depends on the replica loop, but gives up early if this node may have been replaced.
+    /// Waits for `work`, which depends on the replica loop. Gives up early if another node may have become the leader.
     ///
     /// # Errors
-    /// [`ProduceError::LeadershipLost`] if the replica loop is blocked, or if both the controller's silence and `work`
-    /// have lasted a session timeout. [`ProduceError::TimedOut`] at `until`.
-    pub(crate) async fn unless_blocked<T>(
+    /// [`ProduceError::LeadershipLost`] if the replica loop is blocked, or if `work` has taken a session timeout and the
+    /// controller has not responded for that long either. [`ProduceError::TimedOut`] at `until`.
+    pub(crate) async fn wait_unless_blocked<T>(
         &self,
         until: Instant,
         work: impl Future<Output = T>,
     ) -> Result<T, ProduceError> {
         let mut work = pin!(work);
-        let session = self.inner.session_timeout;
-        let grace_until = Instant::now() + session;
+        let session_timeout = self.inner.session_timeout;
+        let grace_until = Instant::now() + session_timeout;
         loop {
-            let is_cut_off = || self.silence() > session && Instant::now() >= grace_until;
+            let is_cut_off = || self.controller_silence() > session_timeout && Instant::now() >= grace_until;
             // Thousands of requests may be waiting, so sleep until the earliest time at which one could have to give up.
-            let stalls_in = session.saturating_sub(self.inner.progress.stall().duration);
+            let stalls_in = session_timeout.saturating_sub(self.inner.progress.stall().duration);
             let grace = grace_until.saturating_duration_since(Instant::now());
-            let cut_off_in = session.saturating_sub(self.silence()).max(grace);
+            let cut_off_in = session_timeout.saturating_sub(self.controller_silence()).max(grace);
             let ends_in = until.saturating_duration_since(Instant::now());
             let pause = stalls_in
                 .min(cut_off_in)
@@ -152,7 +152,7 @@ impl Broker {
         }
     }
 
-    /// The current stall, if it has lasted longer than a session timeout.
+    /// The part of this node that has stopped making progress, if that has lasted longer than a session timeout.
     fn stall(&self) -> Option<Stall> {
         let stall = self.inner.progress.stall();
         (stall.duration > self.inner.session_timeout).then_some(stall)
@@ -172,7 +172,7 @@ impl Broker {
         let release = may_stop.wait_for(|may_stop| *may_stop);
         let no_controller = async {
             let mut check = aligned_interval(CHECK_INTERVAL);
-            while self.silence() <= inner.session_timeout {
+            while self.controller_silence() <= inner.session_timeout {
                 check.tick().await;
             }
         };
@@ -187,7 +187,8 @@ impl Broker {
     /// if the marker must not be written.
     ///
     /// # Errors
-    /// The reason why some logs were still open after `max_wait`, plus up to 5 s if the disk is making progress.
+    /// The reason why some logs were still open after `max_wait`. The wait is extended by up to 5 s while the disk is
+    /// making progress.
     #[boxed]
     pub async fn stop(&self, max_wait: Duration) -> Result<Option<BrokerEpoch>, String> {
         let inner = &self.inner;

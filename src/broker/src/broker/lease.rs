@@ -1,5 +1,8 @@
-//! The lease that writes with `acks=0` or `acks=1` require (M29). Without it, a leader that was replaced for missing its
-//! pulses could acknowledge records that its successor will never have.
+//! The lease that writes with `acks=0` or `acks=1` require (M29).
+//!
+//! Nodes send each other frequent heartbeats, called *pulses*, and the controller replaces a leader whose pulses stop
+//! arriving. The *lease* is the time during which that cannot happen to this node. Without it, a leader that has been
+//! replaced could acknowledge records that its successor will never have.
 
 use std::time::Duration;
 
@@ -19,17 +22,18 @@ pub(super) struct Lease {
 }
 
 impl Broker {
-    /// Waits for the lease until `deadline`. Writes stop waiting one session timeout after the first of them found the
-    /// lease missing.
+    /// Waits until this node has a valid lease, at most until `deadline`. Once writes have found the lease missing for a
+    /// whole session timeout, further writes fail without waiting.
     pub(super) async fn wait_for_lease(
         &self,
         partition: &TopicPartition,
         deadline: Duration,
     ) -> Result<Lease, ProduceError> {
         let inner = &self.inner;
-        let session = inner.session_timeout;
+        let session_timeout = inner.session_timeout;
         loop {
-            // Read the contact before the image, so that the image is at least as new as the controller's response.
+            // Read the time of the last contact with the controller before reading the image, so that the image is at
+            // least as new as that response of the controller.
             let contact = inner.contact.last();
             let (until, now) = inner
                 .quorum
@@ -44,20 +48,21 @@ impl Broker {
                 *inner.without_lease.lock() = None;
                 return Ok(Lease { epoch, until });
             }
-            if now > contact + session {
+            if now > contact + session_timeout {
                 return Err(ProduceError::ControllerSilent);
             }
 
-            let since = {
+            let missing_since = {
                 let mut without_lease = inner.without_lease.lock();
+                // Extend the current period without a lease, unless its last write was over a session timeout ago.
                 let start = match without_lease.take() {
-                    Some(period) if now <= period.end + session => period.start,
+                    Some(period) if now <= period.end + session_timeout => period.start,
                     _ => now,
                 };
                 *without_lease = Some(start..now);
                 start
             };
-            if now > deadline.min(since + session) {
+            if now > deadline.min(missing_since + session_timeout) {
                 return Err(ProduceError::NoLease);
             }
             sleep(CHECK_INTERVAL).await;

@@ -40,7 +40,7 @@ pub struct PendingProduce {
     invalid_records: Vec<InvalidRecord>,
 }
 
-/// The lease under which a write was queued.
+/// The lease under which a write was queued: the time during which this node cannot be replaced as unreachable.
 struct WriteLease {
     partition: TopicPartition,
     expires_at: Duration,
@@ -60,10 +60,10 @@ impl PendingProduce {
     /// # Errors
     /// [`ProduceError`]; [`ProduceError::LeadershipLost`] if the broker stops meanwhile.
     pub async fn wait(self) -> Result<Produced, ProduceError> {
-        let answer = self.broker.unless_blocked(self.until, self.answer).await?;
+        let answer = self.broker.wait_unless_blocked(self.until, self.answer).await?;
         let produced = answer.unwrap_or(Err(ProduceError::LeadershipLost))?;
 
-        // The process may have been paused with the batch in its queue until after the lease expired (M29).
+        // If the process was paused while the batch was queued, the lease may have expired before the append (M29).
         if let Some(lease) = self.lease
             && self.broker.inner.clock.now() > lease.expires_at
         {
@@ -81,7 +81,8 @@ impl PendingProduce {
 
 impl Broker {
     /// Reserves memory for a batch of `size` bytes that this node appends or forwards. Hold the permit until the response.
-    /// A tenant gets at most its share of the memory, and never waits behind another tenant (SEC-31).
+    /// A tenant (a user, if ACLs are enforced) gets at most its share of the memory, and never waits behind another tenant
+    /// (SEC-31).
     ///
     /// # Errors
     /// [`ProduceError::Throttled`] if no memory becomes free within `max_wait`, or if too many bytes are already waiting.
@@ -171,7 +172,7 @@ impl Broker {
                 };
                 // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
                 // `answer`, and the caller gets an error.
-                let _dropped = self.unless_blocked(until, inner.mailbox.send(mail)).await;
+                let _dropped = self.wait_unless_blocked(until, inner.mailbox.send(mail)).await;
             }
             Err(error) => {
                 count_error(&error);
@@ -236,9 +237,9 @@ impl Broker {
         Ok((batch, permit))
     }
 
-    /// Rejects a batch whose records are too old or lack a key that the topic requires, and lists those records. Records
-    /// with a timestamp too far in the future are listed too, but rejecting them is left to the leader, which must
-    /// acknowledge a duplicate regardless of its timestamp.
+    /// Rejects a batch whose records are too old or lack a key that the topic requires, and adds those records to
+    /// `invalid_records`. Records with a timestamp too far in the future are added too, but the replica loop rejects
+    /// them: only it can tell whether the batch is a retry, which must be acknowledged regardless of its timestamp.
     async fn check_for_topic(
         &self,
         batch: &Batch,
@@ -248,9 +249,9 @@ impl Broker {
     ) -> Result<(), ProduceError> {
         let lacks_keys = settings.cleanup.compacts && !summary.has_all_keys;
         let wall = Clock::wall();
-        let age = check_age(settings, wall, summary.min_timestamp);
+        let age_check = check_age(settings, wall, summary.min_timestamp);
         if !lacks_keys
-            && age.is_ok()
+            && age_check.is_ok()
             && check_timestamp(settings, wall, summary.max_timestamp).is_ok()
         {
             return Ok(());
@@ -276,8 +277,8 @@ impl Broker {
         // The list is optional, so it stays empty for a batch that is too large to decompress.
         *invalid_records = self.run_blocking(list).await.unwrap_or_default();
 
-        // As in Kafka, an invalid timestamp determines the error code.
-        age?;
+        // As in Kafka, the error for an invalid timestamp takes precedence over the error for a missing key.
+        age_check?;
         if lacks_keys {
             check_timestamp(settings, now, summary.max_timestamp)?;
             let why = RecordDefect::NoKey.message();

@@ -134,7 +134,7 @@ impl Broker {
         let (groups, runner, inbox) =
             Groups::new(quorum.clone(), clock, contact.clone(), config.groups);
         let run_groups = runner.run(inbox, cancel.clone());
-        let stalls = progress
+        let log_stalls = progress
             .clone()
             .log_stalls(config.lifecycle.session_timeout);
         let metadata = follow_metadata(
@@ -144,15 +144,15 @@ impl Broker {
             cancel.clone(),
         );
         let disk_pressure = Arc::<DiskPressure>::default();
-        let watch = watch_space(
+        let watch_disk_space = watch_space(
             quorum.clone(),
             config.node,
             Arc::clone(&directory),
             Arc::clone(&disk_pressure),
         );
         let tasks = vec![
-            spawn_until_cancelled(cancel.clone(), watch),
-            spawn_until_cancelled(cancel.clone(), stalls),
+            spawn_until_cancelled(cancel.clone(), watch_disk_space),
+            spawn_until_cancelled(cancel.clone(), log_stalls),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
             tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
             tokio::spawn(metadata.instrument(info_span!("metadata"))),

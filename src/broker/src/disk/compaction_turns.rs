@@ -1,7 +1,8 @@
 //! Keeps the compaction of one tenant's topics from holding up that of others (SEC-31).
 //!
-//! A pass cannot be interrupted without losing its work, and it can take arbitrarily long, because small batches may
-//! decompress to 256 MiB. So the passes of different owners run side by side, and those of one owner wait for each other.
+//! A compaction pass cannot be interrupted without losing its work, and it can take arbitrarily long, because small
+//! batches may decompress to 256 MiB. Topics are therefore grouped by [`CompactionOwner`]. Passes of different owners run
+//! concurrently, and passes of the same owner take turns.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl CompactionTurns {
 impl Drop for CompactionTurn {
     fn drop(&mut self) {
         let mut queues = self.turns.queues.lock();
-        // The map and the guard each have a reference. Any other belongs to a waiting pass.
+        // The map and the guard each hold one reference to the queue. Any further reference belongs to a waiting pass.
         if Arc::strong_count(OwnedMutexGuard::mutex(&self.guard)) == 2 {
             queues.remove(&self.owner);
         }

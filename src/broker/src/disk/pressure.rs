@@ -38,11 +38,13 @@ impl DiskPressure {
         }
     }
 
+    /// Returns when this batch may be appended, and delays the next batch accordingly. `None` if there is enough space.
     fn reserve(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let mut state = self.state.lock();
         let remaining = state.left?;
         let start = state.next.map_or(now, |next| next.max(now));
-        let delay = MIN_TIME_TO_FILL.mul_f64((bytes as f64 / remaining.max(1) as f64).min(1.0));
+        let fraction_of_remaining = (bytes as f64 / remaining.max(1) as f64).min(1.0);
+        let delay = MIN_TIME_TO_FILL.mul_f64(fraction_of_remaining);
         let latest = now + PAUSE_MAX;
         state.next = Some((start + delay).min(latest));
         Some(start.min(latest))

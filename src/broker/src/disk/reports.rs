@@ -18,8 +18,9 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout for proposing a report.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reports something about the disk of this node to the cluster. Others only show it, except that a
-/// full disk moves leaderships. So the caller need not know the outcome.
+/// Reports the state of this node's disk, or a repair, to the cluster. The report of a full disk moves leaderships, and
+/// [`watch_space`] repeats it until the image shows it. All other reports are only displayed to operators. The caller
+/// therefore does not need the outcome.
 pub(crate) async fn report_disk(
     quorum: QuorumHandle,
     node: NodeId,

@@ -105,7 +105,7 @@ impl Scrubber {
             let Some(damage) = finding else { continue };
             info!(partition = %id, why = damage.why, "a closed segment is damaged");
 
-            if hosted.must_report_damage() {
+            if hosted.try_claim_damage_report() {
                 let partition = id;
                 self.mailbox.notify(Mail::Unreadable { partition, damage });
             }

@@ -1,5 +1,6 @@
 //! Runs the replica loop's disk work on other threads, so that the loop never waits for a disk (S1). This includes reads
-//! for followers, creating and deleting logs, compaction, repairs, and replica steps that sync files.
+//! for followers, creating and deleting logs, compaction, repairs, and *steps*. In a step, a replica is lent to another
+//! thread to handle one event that requires syncing files.
 
 use std::future::ready;
 use std::io;
@@ -30,14 +31,15 @@ const WRITERS: usize = 8;
 /// Threads that read for followers.
 const READERS: usize = 4;
 
-/// The maximum number of concurrent compaction passes, each for a different owner.
+/// The maximum number of concurrent compaction passes, each for a different [`CompactionOwner`].
 const COMPACTORS: usize = 4;
 
 /// The number of keys that one compaction pass can track, at about 20 bytes each.
 const COMPACTED_KEYS: usize = 1_800_000;
 
-/// After each block, compaction pauses for this multiple of the time that the block took. It therefore uses at most a
-/// fifth of the disk and of a CPU, and less if the disk is busy. A fixed rate made the slowest writes 1.6 times slower.
+/// After each block of data, compaction pauses for this multiple of the time that the block took. It therefore uses at
+/// most a fifth of the disk and of a CPU, and slows down if the disk is busy. (With a fixed rate limit instead, the
+/// slowest produce requests took 1.6 times as long.)
 const PAUSE_FACTOR: u32 = 4;
 
 /// A pass also pauses after its last block if that block took longer than this.
@@ -49,7 +51,8 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The `nice` value of compaction threads, which gives them about a quarter of a busy CPU.
 const NICE: i32 = 5;
 
-/// How long each of `passes` concurrent passes pauses after `work`, so that together they use no more than one would.
+/// How long a pass pauses after working for `work`, if `passes` passes are running. Together, they then use no more of
+/// the disk and the CPU than a single pass would.
 fn pause_time(work: Duration, passes: usize) -> Duration {
     work * ((PAUSE_FACTOR + 1) * passes as u32).saturating_sub(1)
 }
@@ -243,7 +246,7 @@ impl DiskWork {
                 controller_contact: contact.last(),
                 cluster_time: contact.cluster_time(now),
                 streams: &NoStreams,
-                // Only produce requests and settling use the transactions, and neither happens here.
+                // Only produce requests and `Replica::settle` use the transactions, and neither is handled here.
                 transactions: &Default::default(),
                 confirmed_image: None,
             };

@@ -1,12 +1,14 @@
 //! The memory budget for fetch responses, which covers them from the read until the client has received them. Under
 //! pressure, responses first become smaller, then wait up to [`MAX_WAIT`] without holding memory, and finally fail.
 //!
-//! Slow readers with large responses must not starve the others. A quarter of the budget is therefore reserved for small
-//! responses, and a quarter of the rest for responses that cannot shrink because they are one large batch or record. When
-//! only these reserves remain ([`FetchBudget::is_scarce`]), streams stop holding large batches in memory for their
-//! clients. They still hold a single record above 64 KiB, and a batch for a client that wants it whole.
+//! Slow readers with large responses must not starve other readers, so the budget has two reserves:
 //!
-//! Both parts of the budget are divided among tenants (SEC-31), and "a quarter of the rest" refers to the tenant's share.
+//! - The *small* part, a quarter of the budget, is only for small responses. The rest is the *general* part.
+//! - Both parts are divided among tenants (SEC-31). A quarter of a tenant's share of the general part is only for
+//!   responses that cannot shrink, because they consist of one large batch or record.
+//!
+//! When only these reserves remain ([`FetchBudget::is_scarce`]), a stream no longer keeps a large batch in memory while
+//! it waits for its client. The exceptions are a single record above 64 KiB, and a batch that the client wants whole.
 
 use std::time::Duration;
 
@@ -71,9 +73,9 @@ impl FetchBudget {
         self.general.available(&self.tenant).saturating_sub(reserve)
     }
 
-    /// Reserves up to `max_bytes` and returns the number of bytes granted. If there is room only for a small response, a
-    /// single request waits for that memory, whereas a stream uses its own share. [`Holder::ReservedStream`] needs no
-    /// memory and is granted one byte, which makes the read return exactly one batch.
+    /// Reserves up to `max_bytes` and returns the number of bytes granted. If there is room only for a small response,
+    /// [`Holder::Response`] waits for that memory, whereas [`Holder::Stream`] needs no reservation for it.
+    /// [`Holder::ReservedStream`] needs no memory and is granted one byte, which makes the read return exactly one batch.
     ///
     /// # Errors
     /// [`FetchError::Throttled`] if no memory is free in time.
@@ -97,7 +99,7 @@ impl FetchBudget {
     }
 
     /// Reserves up to `max_bytes` without waiting, and returns the number of bytes granted. Up to 64 KiB are always
-    /// granted without a reservation, because every stream has that much as its own share.
+    /// granted without a reservation, because every stream is allowed to hold that much.
     pub fn try_reserve(&self, mut max_bytes: usize) -> (usize, Option<SharedPermit>) {
         while max_bytes > SMALL {
             if let Some(permit) = self.reserve_shrinkable(max_bytes) {
@@ -147,10 +149,12 @@ impl FetchBudget {
     }
 
     /// Whether too little memory remains for another response of `size` bytes that cannot shrink. If so, a stream holds
-    /// only its own share while it waits for a slow client.
+    /// at most 64 KiB while it waits for a slow client.
     pub fn is_scarce(&self, size: usize) -> bool {
         let share = self.general.share(&self.tenant);
-        self.general.available(&self.tenant) < size.max(share / 4).min(share).max(1)
+        let reserve = share / 4;
+        let needed = size.max(reserve).min(share).max(1);
+        self.general.available(&self.tenant) < needed
     }
 
     /// Reserves memory for a response of `size` bytes, and waits for it if need be. `None` for a small read
@@ -163,7 +167,8 @@ impl FetchBudget {
         size: usize,
         holder: Holder,
     ) -> Result<Option<SharedPermit>, FetchError> {
-        if holder == Holder::ReservedStream || size <= SMALL && holder == Holder::Stream {
+        let is_small_stream_read = size <= SMALL && holder == Holder::Stream;
+        if holder == Holder::ReservedStream || is_small_stream_read {
             return Ok(None);
         }
         if let Some(permit) = self.try_reserve_exact(size) {

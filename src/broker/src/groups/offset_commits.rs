@@ -55,8 +55,9 @@ pub(crate) struct CommitPart {
 pub(crate) struct AcceptedPart {
     pub(crate) part: CommitPart,
     pub(crate) epoch: CoordinatorEpoch,
+    /// The tenant that is charged for the group.
     pub(crate) claim: Option<GroupClaim>,
-    /// The order of arrival, if the client did not number the commit.
+    /// The order of arrival at the coordinator. Set only if the client gave the commit no sequence number.
     pub(crate) arrival: Option<u64>,
 }
 
@@ -157,6 +158,7 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
     CommitOutcome { parts, outcome }
 }
 
+/// Refuses every offset of every part. In a [`RefusedItem`], `group` is the index of the part and `item` that of the offset.
 fn refuse_all(parts: &[ProposedPart], code: ErrorCode) -> Vec<RefusedItem> {
     let refusals = (0..).zip(parts).flat_map(|(group, part)| {
         let items = (0..).take(part.items);

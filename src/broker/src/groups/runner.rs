@@ -31,7 +31,7 @@ use crate::quorum::accumulator::{Accumulator, MAX_IN_FLIGHT, Size};
 
 /// The maximum number of requests that wait for the runner.
 pub(crate) const CAPACITY: usize = 4_096;
-/// The maximum number of requests per turn. Deadlines and outcomes are checked between turns.
+/// The maximum number of requests per iteration of the loop. Deadlines and outcomes are checked between iterations.
 const MAX_BATCH: usize = 256;
 /// The longest pause between two ticks of the coordinator.
 const TICK: Duration = Duration::from_millis(100);
@@ -40,7 +40,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) enum GroupMail {
     Heartbeat {
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
         answer: oneshot::Sender<Result<Answer, GroupError>>,
     },
     Delete {
@@ -88,9 +88,10 @@ struct RunnerState {
     classic_answers: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
     next_request: RequestId,
     changes: Accumulator<(ProposalId, AlterGroup)>,
-    /// Each commit has a number, from the client or from here, so they may be applied in any order.
+    /// Proposals of commits may be applied in any order, because each commit has a sequence number: either its client's,
+    /// or its arrival number at this coordinator.
     commits: Accumulator<AcceptedPart>,
-    /// The number of the last commit that its client did not number.
+    /// The arrival number of the latest commit. It is used only for commits that have no sequence number from the client.
     last_arrival: u64,
     proposals: JoinSet<ProposalOutcome>,
     /// Whether the warning about approaching `max-groups` has been logged.
@@ -163,7 +164,7 @@ impl GroupRunner {
             for mail in mail.drain(..) {
                 self.step(&mut runner, |state, cx, out| state.on_mail(mail, cx, out));
             }
-            // Check in every turn, so that sessions expire on time even under constant load.
+            // Check in every iteration, so that sessions expire on time even under constant load.
             if self.clock.now() >= tick_at {
                 last_tick = self.clock.now();
                 self.step(&mut runner, |state, cx, out| state.core.tick(cx, out));
@@ -229,10 +230,10 @@ impl RunnerState {
 
     fn on_mail(&mut self, mail: GroupMail, cx: &Context<'_>, out: &mut Vec<Action>) {
         match mail {
-            GroupMail::Heartbeat { beat, answer } => {
+            GroupMail::Heartbeat { heartbeat, answer } => {
                 self.metrics.heartbeats.increment(1);
                 let request = self.add_request(answer);
-                self.core.heartbeat(cx, request, beat, out);
+                self.core.heartbeat(cx, request, heartbeat, out);
             }
             GroupMail::Delete { group, answer } => {
                 let request = self.add_request(answer);
@@ -258,9 +259,9 @@ impl RunnerState {
                             part.by.as_ref(),
                             &part.offsets,
                         );
-                        let by_client = part.by.as_ref().is_some_and(|by| by.seq.is_some());
+                        let has_client_seq = part.by.as_ref().is_some_and(|by| by.seq.is_some());
                         self.last_arrival += 1;
-                        let arrival = (!by_client).then_some(self.last_arrival);
+                        let arrival = (!has_client_seq).then_some(self.last_arrival);
                         let accepted = AcceptedPart {
                             part,
                             epoch,
@@ -332,11 +333,12 @@ impl RunnerState {
         match outcome {
             ProposalOutcome::Changes { ids, refused } => {
                 self.changes.on_outcome();
-                for (group, id) in (0..).zip(ids) {
+                // `RefusedItem::group` is the index of the change in the command.
+                for (index, id) in (0..).zip(ids) {
                     let result = match &refused {
                         None => ProposalResult::Unknown,
                         Some(items) => {
-                            let refusal = items.iter().find(|item| item.group == group);
+                            let refusal = items.iter().find(|item| item.group == index);
                             refusal.map_or(ProposalResult::Applied, |item| {
                                 ProposalResult::Refused(item.code)
                             })
@@ -426,20 +428,20 @@ fn log_change(change: &AlterGroup) {
 
 /// Approximate size of a change in the metadata log.
 fn change_size(change: &AlterGroup) -> Size {
-    const PARTITION: usize = 64;
-    const MEMBER: usize = 320;
+    const PARTITION_BYTES: usize = 64;
+    const MEMBER_BYTES: usize = 320;
     let profile = |profile: &MemberProfile| {
         let topics = profile.topics.iter().map(|topic| topic.as_str().len() + 3);
         topics.sum::<usize>() + profile.client_id.len() + profile.client_host.len()
     };
     let members = change.members.iter().map(|member| {
-        let lists = member.release.len() + member.revoke.len() + member.assign.len();
-        MEMBER + PARTITION * lists + member.profile.as_ref().map_or(0, profile)
+        let partition_count = member.release.len() + member.revoke.len() + member.assign.len();
+        MEMBER_BYTES + PARTITION_BYTES * partition_count + member.profile.as_ref().map_or(0, profile)
     });
 
     Size {
         items: change.gone.len() + change.members.len().max(1),
-        bytes: MEMBER * (1 + change.gone.len())
+        bytes: MEMBER_BYTES * (1 + change.gone.len())
             + change.group.as_str().len()
             + members.sum::<usize>()
             + change.classic.as_ref().map_or(0, ClassicChange::size),

@@ -28,7 +28,7 @@ pub(crate) struct Size {
 pub(crate) struct Accumulator<T> {
     /// The queue of each tenant. Empty queues are removed.
     waiting: BTreeMap<Tenant, VecDeque<(T, Size)>>,
-    /// The keys of `waiting`, in the order of their next turns.
+    /// The keys of `waiting`, in round-robin order. The first tenant is served next.
     turns: VecDeque<Tenant>,
     in_flight: usize,
     max_in_flight: usize,
@@ -101,7 +101,7 @@ impl<T> Accumulator<T> {
 
     /// Records that a proposal is no longer in flight.
     pub(crate) fn on_outcome(&mut self) {
-        // Miscounting would let proposals overtake each other that must be applied in order.
+        // With a wrong count, proposals that must be applied in order could overtake each other.
         assert!(
             self.in_flight > 0,
             "a proposal ended that was not in flight"

@@ -1,4 +1,8 @@
 //! A broker's lifecycle with the controller: registration, the session with its heartbeats, and controlled shutdown.
+//!
+//! A response to a heartbeat normally counts as *contact* with the controller, which restarts the broker's session
+//! timeout. The *seen index* is a position in the metadata log that is recorded both in the data directory and in the
+//! cluster's metadata. If the directory has an older one than the cluster, it was restored from a backup (R9).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// How often the data directory records its seen index. A restored backup can be recognized only if it is older than the
 /// last such record (R9).
 const NOTE_SEEN_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of heartbeats in flight that are tracked. A response to an older one does not count as contact.
+/// The maximum number of heartbeats in flight that are tracked. A response to an older one does not renew the session.
 const MAX_UNANSWERED: usize = 64;
 
 /// Timings of a broker's session, and where to find the controllers.
@@ -135,8 +139,8 @@ impl Lifecycle {
         }
     }
 
-    /// Durably records the seen index in the data directory (R9). This must happen before the broker takes a role, or an
-    /// older copy that lacks later appends could be mistaken for this directory.
+    /// Durably records the seen index in the data directory (R9). This must happen before the broker leads or follows any
+    /// partition. Otherwise, an older copy of the directory, which lacks later appends, could be mistaken for this one.
     async fn note_seen(&self, index: RaftIndex) {
         let mut backoff = Backoff::new();
         loop {
@@ -258,7 +262,7 @@ impl Lifecycle {
         let mut leadership = self.quorum.leadership();
         // Two receivers, because each of two branches below must see every new image.
         let mut images = self.quorum.images();
-        let mut images_to_confirm = self.quorum.images();
+        let mut images_for_early_answers = self.quorum.images();
         let mut wants_shutdown = self.wants_shutdown.clone();
         let mut new_echoes = self.quorum.new_echoes();
         let mut tick = aligned_interval(self.config.heartbeat_interval);
@@ -273,7 +277,8 @@ impl Lifecycle {
             let shutting_down = *wants_shutdown.borrow();
             tokio::select! {
                 _ = tick.tick() => {}
-                // The lease depends on the response, so send the heartbeat right away (M29).
+                // Another node has begun to acknowledge this node's pulses (its node-to-node heartbeats). That extends
+                // the lease for `acks=1` only after the next response of the controller, so ask for one now (M29).
                 Ok(()) = new_echoes.changed() => {}
                 // The controller is waiting for these changes, so report them without waiting for the next tick.
                 changed = wants_shutdown.changed() => if changed.is_err() { return None },
@@ -299,7 +304,7 @@ impl Lifecycle {
                         early_answers.push(sent_at, answer.applied);
                         unanswered.pop_front();
                     }
-                    let applied = images_to_confirm.borrow_and_update().applied().index;
+                    let applied = images_for_early_answers.borrow_and_update().applied().index;
                     early_answers.record_up_to(applied, &self.contact);
                     if answer.may_stop && shutting_down {
                         self.may_stop.send_replace(true);
@@ -308,11 +313,11 @@ impl Lifecycle {
                     self.contact.set_cluster_time(self.clock.now(), answer.cluster_time);
                     continue;
                 }
-                changed = images_to_confirm.changed(), if !early_answers.is_empty() => {
+                changed = images_for_early_answers.changed(), if !early_answers.is_empty() => {
                     if changed.is_err() {
                         return None;
                     }
-                    let applied = images_to_confirm.borrow_and_update().applied().index;
+                    let applied = images_for_early_answers.borrow_and_update().applied().index;
                     early_answers.record_up_to(applied, &self.contact);
                     continue;
                 }
@@ -390,8 +395,8 @@ impl EarlyAnswers {
 
 /// If the node has a newer registration than `epoch`, returns the reason to stop, with advice.
 ///
-/// The newer one may have this process's incarnation: a delayed first attempt can be applied after the registration of
-/// another process. `epoch` is no longer valid then either.
+/// The newer registration may even have this process's incarnation: a delayed first attempt to register can be applied
+/// after another process has registered. `epoch` is invalid in that case too.
 fn replaced_by(mine: &RegisterBroker, epoch: BrokerEpoch, current: &Registered) -> Option<String> {
     if current.epoch <= epoch {
         return None;

@@ -26,7 +26,7 @@ pub(crate) struct Proposals {
     quorum: QuorumHandle,
     runtime: Handle,
     mailbox: Mailbox,
-    /// ISR changes. Those that arrive while a proposal is in flight are batched into the next one.
+    /// ISR changes. Those that arrive while a proposal is in flight are batched into the next proposal.
     isr_changes: Accumulator<IsrChange>,
 }
 
@@ -89,7 +89,7 @@ impl Proposals {
             let result = result_of(quorum.propose(vec![command], TIMEOUT).await);
             mailbox.notify(Mail::ProposalsEnded(EndedProposals {
                 results: vec![(partition, id, result)],
-                is_shared: false,
+                is_isr_batch: false,
             }));
         });
     }
@@ -115,7 +115,7 @@ impl Proposals {
                 let results = results_of(batch, outcomes);
                 mailbox.notify(Mail::ProposalsEnded(EndedProposals {
                     results,
-                    is_shared: true,
+                    is_isr_batch: true,
                 }));
             });
         }
@@ -123,7 +123,7 @@ impl Proposals {
 
     /// Must be called for each [`Mail::ProposalsEnded`].
     pub(crate) fn on_ended(&mut self, ended: &EndedProposals) {
-        if ended.is_shared {
+        if ended.is_isr_batch {
             self.isr_changes.on_outcome();
         }
     }

@@ -17,8 +17,8 @@ use crate::groups::offset_commits::commit_size;
 use crate::quorum::accumulator::{Accumulator, Size};
 
 const MAX_IN_FLIGHT: usize = 2;
-/// The size that a change without offsets is charged. It limits a proposal to fewer than 1,000 changes, which matters
-/// because the image retains the results of recent proposals.
+/// The size that is charged for each change, in addition to its offsets. It limits a proposal to fewer than 1,000
+/// changes, which matters because the image keeps the results of recent proposals in memory.
 const CHANGE_BYTES: usize = 600;
 /// The maximum size of one change.
 const MAX_CHANGE_BYTES: usize = 2 << 20;

@@ -1,5 +1,6 @@
-//! Queues the events of *absent* replicas. A replica is absent while it is lent to another thread for a step that syncs
-//! files, or while another thread opens or deletes its log (S1).
+//! Queues the events of *absent* replicas. The replica loop must not wait for the disk (S1), so it lends a replica to
+//! another thread to handle an event that requires syncing files. This is called a *step*. A replica is absent during a
+//! step, and while another thread opens or deletes its log.
 
 use std::panic::resume_unwind;
 use std::time::Duration;
@@ -24,7 +25,7 @@ impl ReplicaLoop {
         };
 
         let absence = Absence {
-            is_stepping: true,
+            is_lent: true,
             ..Absence::default()
         };
         let previous = self.absent.insert(partition, absence);
@@ -49,12 +50,12 @@ impl ReplicaLoop {
     pub(crate) fn is_lent(&self, partition: &TopicPartition) -> bool {
         self.absent
             .get(partition)
-            .is_some_and(|absence| absence.is_stepping)
+            .is_some_and(|absence| absence.is_lent)
     }
 
-    /// Queues an event for an absent replica, keeping only the newest view. If this node does not host the replica at
-    /// all, a produce request is rejected and any other event is dropped.
-    pub(crate) fn keep_event(&mut self, partition: TopicPartition, event: Event) {
+    /// Queues an event for an absent replica. Of its views (updates of the partition's metadata), only the newest is kept.
+    /// If this node does not host the replica at all, a produce request is rejected and any other event is dropped.
+    pub(crate) fn queue_if_absent(&mut self, partition: TopicPartition, event: Event) {
         if self.is_absent(&partition) {
             let queue = &mut self.absent.entry(partition).or_default().events;
             match queue.iter_mut().find(|event| is_view(event)) {
@@ -91,7 +92,7 @@ impl ReplicaLoop {
             .absent
             .get(&partition)
             .and_then(|absence| absence.removed);
-        self.end_absence(&[partition], |_, _, _| {});
+        self.end_absence(&[partition], |_hosting, _now, _actions| {});
         if let Some(why) = removal {
             self.remove_replicas([partition].into(), why);
         }

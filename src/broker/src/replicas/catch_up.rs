@@ -1,4 +1,6 @@
-//! Delivers stream changes and new registrations to busy replicas immediately, and to idle ones a few per turn.
+//! Delivers stream changes and new *views* (updates of a partition's metadata) to the replicas. *Busy* replicas, which
+//! have recently received records, get them immediately. Idle replicas get them a few per turn of the replica loop. For
+//! stream changes, this takes a *sweep* over all replicas.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
@@ -12,10 +14,10 @@ use crate::replicas::replica_loop::ReplicaLoop;
 /// The number of idle replicas that receive their deferred events in one turn of the replica loop.
 const IDLE_PER_TURN: usize = 64;
 /// The delay before idle replicas are notified of a broken stream, which leaves the CPU to the failover of busy ones.
-const AFTER_CLOSE: Duration = Duration::from_millis(100);
-/// The delay before idle replicas receive new registrations if there are more than [`MANY_VIEWS`]. Their subscriptions
-/// would otherwise delay those of the busy replicas.
-const AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
+const DELAY_AFTER_CLOSE: Duration = Duration::from_millis(100);
+/// The delay before idle replicas receive their new views if there are more than [`MANY_VIEWS`]. Otherwise, their
+/// subscriptions to the new leaders would delay the subscriptions of the busy replicas.
+const DELAY_AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
 const MANY_VIEWS: usize = 256;
 
 impl ReplicaLoop {
@@ -23,11 +25,11 @@ impl ReplicaLoop {
     pub(crate) fn on_stream_change(&mut self, change: StreamChange) {
         let now = self.clock.now();
         let deferred = &mut self.deferred;
-        let busy = deferred.busy(now);
+        let busy = deferred.prune_and_list_busy(now);
         if matches!(change, StreamChange::LeaderOpened(_)) {
-            deferred.sweeps_from = now;
+            deferred.sweep_due_at = now;
         } else if deferred.changes.is_empty() && !busy.is_empty() {
-            deferred.sweeps_from = now + AFTER_CLOSE;
+            deferred.sweep_due_at = now + DELAY_AFTER_CLOSE;
         }
         deferred.changes.push_back(change);
 
@@ -39,12 +41,12 @@ impl ReplicaLoop {
         }
     }
 
-    /// Notifies these replicas that their registration has changed.
+    /// Notifies these replicas that their partition's metadata has changed.
     pub(crate) fn on_new_views(&mut self, partitions: Vec<TopicPartition>) {
         let now = self.clock.now();
         let is_many = partitions.len() > MANY_VIEWS;
-        if is_many && self.deferred.views.is_empty() && !self.deferred.busy(now).is_empty() {
-            self.deferred.views_from = now + AFTER_MANY_VIEWS;
+        if is_many && self.deferred.views.is_empty() && !self.deferred.prune_and_list_busy(now).is_empty() {
+            self.deferred.views_due_at = now + DELAY_AFTER_MANY_VIEWS;
         }
 
         let is_urgent = |id: &TopicPartition| {
@@ -57,7 +59,7 @@ impl ReplicaLoop {
         }
     }
 
-    /// Delivers all deferred events to a replica. Returns whether they included its newest registration.
+    /// Delivers all deferred events to a replica. Returns whether they included a new view.
     pub(crate) fn catch_up(&mut self, partition: TopicPartition) -> bool {
         let deferred = &mut self.deferred;
         let mut events = Vec::new();
@@ -66,14 +68,14 @@ impl ReplicaLoop {
         {
             let known_changes = std::mem::replace(&mut slot.known_changes, deferred.change_count());
             assert!(
-                known_changes >= deferred.forgotten,
+                known_changes >= deferred.dropped_changes,
                 "a stream change was dropped before {partition} received it"
             );
 
             let changes = deferred
                 .changes
                 .iter()
-                .skip((known_changes - deferred.forgotten) as usize)
+                .skip((known_changes - deferred.dropped_changes) as usize)
                 .filter(|change| change.concerns(slot.replica.leader()));
             events.extend(changes.map(|change| change.event()));
         }
@@ -94,9 +96,9 @@ impl ReplicaLoop {
         let now = self.clock.now();
         let deferred = &mut self.deferred;
         let mut partitions = Vec::new();
-        if !deferred.views.is_empty() && deferred.views_from <= now {
+        if !deferred.views.is_empty() && deferred.views_due_at <= now {
             partitions.extend(deferred.views.iter().take(IDLE_PER_TURN));
-        } else if !deferred.changes.is_empty() && deferred.sweeps_from <= now {
+        } else if !deferred.changes.is_empty() && deferred.sweep_due_at <= now {
             let (after, count_at_start) = match deferred.sweep.take() {
                 Some((last, count)) => (Excluded(last), count),
                 None => (Unbounded, deferred.change_count()),
@@ -108,8 +110,8 @@ impl ReplicaLoop {
                 // The sweep is complete, so every replica has received the changes from before its start.
                 deferred
                     .changes
-                    .drain(..(count_at_start - deferred.forgotten) as usize);
-                deferred.forgotten = count_at_start;
+                    .drain(..(count_at_start - deferred.dropped_changes) as usize);
+                deferred.dropped_changes = count_at_start;
             }
         }
 

@@ -12,8 +12,8 @@ use crate::replicas::mailbox::{Inbox, Mail};
 use crate::replicas::replica_loop::ReplicaLoop;
 
 impl ReplicaLoop {
-    /// Closes every log and returns whether all closed without an error. Only completed flushes are taken from the
-    /// remaining mail, because the kernel reports an fsync error only once, and the final sync would miss it (R13).
+    /// Closes every log and returns whether all closed without an error. The remaining mail is dropped, except for the
+    /// results of flushes: the kernel reports an fsync error only once, so the final sync would not see it again (R13).
     pub(crate) fn stop(&mut self, remaining: Vec<Mail>, inbox: &mut Inbox) -> bool {
         self.publish();
         self.send_answers();

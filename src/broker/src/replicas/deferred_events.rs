@@ -1,6 +1,7 @@
 //! Defers events for idle replicas. When a broker dies, thousands of replicas lose a stream and get a new leader at the
 //! same time. Recently written replicas are notified first, so that clients do not wait for the idle ones. An idle
-//! replica is notified in a later turn of the replica loop, or just before its next event.
+//! replica is notified in a later turn of the replica loop, or just before its next event. The loop visits all replicas
+//! in order for this, a few per turn, which is called a *sweep*.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -44,16 +45,16 @@ pub(crate) struct DeferredEvents {
     pub(crate) written_at: BTreeMap<TopicPartition, Duration>,
     /// The stream changes since the start of the last completed sweep over all replicas.
     pub(crate) changes: VecDeque<StreamChange>,
-    /// The number of earlier changes, which every replica has received.
-    pub(crate) forgotten: u64,
+    /// The number of earlier changes, which were dropped from `changes` because every replica has received them.
+    pub(crate) dropped_changes: u64,
     /// The last replica that the current sweep has visited, and the number of changes when the sweep started.
     pub(crate) sweep: Option<(TopicPartition, u64)>,
     /// The earliest time at which to continue sweeping.
-    pub(crate) sweeps_from: Duration,
-    /// Replicas whose registration has changed.
+    pub(crate) sweep_due_at: Duration,
+    /// Replicas that have not yet received the newest view (the metadata of their partition).
     pub(crate) views: BTreeSet<TopicPartition>,
     /// The earliest time at which to deliver `views`.
-    pub(crate) views_from: Duration,
+    pub(crate) views_due_at: Duration,
 }
 
 /// Whether the event brings records to a replica.
@@ -79,17 +80,18 @@ impl DeferredEvents {
 
     /// The total number of stream changes so far.
     pub(crate) fn change_count(&self) -> u64 {
-        self.forgotten + self.changes.len() as u64
+        self.dropped_changes + self.changes.len() as u64
     }
 
     /// When the next deferred events are due.
     pub(crate) fn next_at(&self) -> Option<Duration> {
-        let sweep = (!self.changes.is_empty()).then_some(self.sweeps_from);
-        let views = (!self.views.is_empty()).then_some(self.views_from);
+        let sweep = (!self.changes.is_empty()).then_some(self.sweep_due_at);
+        let views = (!self.views.is_empty()).then_some(self.views_due_at);
         sweep.into_iter().chain(views).min()
     }
 
-    pub(crate) fn busy(&mut self, now: Duration) -> Vec<TopicPartition> {
+    /// Forgets the replicas that have become idle, and returns the busy ones.
+    pub(crate) fn prune_and_list_busy(&mut self, now: Duration) -> Vec<TopicPartition> {
         self.written_at.retain(|_, at| now < *at + IDLE_AFTER);
         self.written_at.keys().copied().collect()
     }

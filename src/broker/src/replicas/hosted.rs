@@ -27,7 +27,8 @@ pub struct HostedPartition {
     pub log_end: Offset,
     /// High watermark, as far as this node knows.
     pub high_watermark: Offset,
-    /// The high watermark without the markers and aborted records directly before it. Lag counts up to here (TX-7).
+    /// The offset against which consumer lag is measured: the high watermark, moved back past any trailing transaction
+    /// markers and aborted records (TX-7).
     pub lag_end: Offset,
 }
 
@@ -36,9 +37,9 @@ pub(crate) struct HostedReplica {
     id: TopicPartition,
     pub(crate) reader: LogReader<Disk>,
     state: RwLock<ReadView>,
-    /// The fetch sets that contain the partition.
-    watching: Mutex<Vec<Arc<Changes>>>,
-    /// The log's leader epochs and losses. It is complete only while this node leads.
+    /// The changed-partition lists of the fetches that watch this partition. [`Self::publish`] adds the partition to each.
+    watchers: Mutex<Vec<Arc<Changes>>>,
+    /// The log's leader epochs, and the offset ranges whose records were lost. Complete only while this node leads.
     pub(crate) history: RwLock<ReadHistory>,
     /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
     damage_reported: AtomicBool,
@@ -49,7 +50,7 @@ pub(crate) struct HostedReplica {
 }
 
 impl HostedReplica {
-    /// The state after the last step.
+    /// The state that the replica loop last published.
     pub(crate) fn state(&self) -> ReadView {
         *self.state.read()
     }
@@ -76,8 +77,8 @@ impl HostedReplica {
     pub(crate) fn publish(&self, state: ReadView) {
         let old = std::mem::replace(&mut *self.state.write(), state);
         if old != state {
-            let watching = self.watching.lock();
-            watching.iter().for_each(|changes| changes.add(self.id));
+            let watchers = self.watchers.lock();
+            watchers.iter().for_each(|changes| changes.add(self.id));
         }
     }
 
@@ -93,22 +94,22 @@ impl HostedReplica {
 
     /// Adds the partition to `changes` whenever its state changes, until [`Self::unwatch`].
     pub(crate) fn watch(&self, changes: &Arc<Changes>) {
-        self.watching.lock().push(Arc::clone(changes));
+        self.watchers.lock().push(Arc::clone(changes));
     }
 
     pub(crate) fn unwatch(&self, changes: &Arc<Changes>) {
-        let mut watching = self.watching.lock();
-        let position = watching
+        let mut watchers = self.watchers.lock();
+        let position = watchers
             .iter()
             .position(|watcher| Arc::ptr_eq(watcher, changes));
         if let Some(at) = position {
-            watching.swap_remove(at);
+            watchers.swap_remove(at);
         }
     }
 
-    /// Whether a reader that has found a damaged batch must report it to the replica loop. Only the first one
-    /// must, until the replica loop calls [`Self::accept_damage_reports`].
-    pub(crate) fn must_report_damage(&self) -> bool {
+    /// Called by a reader that has found a damaged batch. Returns `true` for the first caller only, which must then report
+    /// the damage to the replica loop. [`Self::accept_damage_reports`] allows the next report.
+    pub(crate) fn try_claim_damage_report(&self) -> bool {
         !self.damage_reported.swap(true, Ordering::AcqRel)
     }
 
@@ -158,7 +159,7 @@ impl HostedReplicas {
             id,
             reader,
             state: RwLock::default(),
-            watching: Mutex::default(),
+            watchers: Mutex::default(),
             history: RwLock::default(),
             damage_reported: AtomicBool::new(false),
             is_repairing: AtomicBool::new(false),

@@ -18,7 +18,7 @@ use crate::replicas::mailbox::{Mail, OpenResult, OpenedLogs};
 use crate::replicas::replica_loop::ReplicaLoop;
 use crate::replicas::slot::Slot;
 
-/// The registration lists every damaged replica, but describes the damage for at most this many.
+/// The broker's registration lists every damaged replica, but describes the damage for at most this many.
 const MAX_EXPLAINED: usize = 100;
 
 /// Whether the error affects only this replica's files, so that the node can continue without them.
@@ -33,8 +33,8 @@ fn is_damaged_file(error: &LogError) -> bool {
 }
 
 /// Opens logs that are new to this directory, or that could not be opened before. They are durably added to the list of
-/// hosted logs before any of them takes a role. If a log's directory disappears later, the next start then knows that
-/// records were lost, and does not mistake the replica for a new one (R9).
+/// hosted logs before their replicas lead or follow. If a log's directory disappears later, the next start then knows
+/// that records were lost, and does not mistake the replica for a new one (R9).
 fn open_new(
     directory: &DataDirectory,
     ids: &[TopicPartition],
@@ -59,13 +59,13 @@ impl ReplicaLoop {
     /// directories have disappeared.
     pub(crate) fn open_existing(&mut self) -> Result<Vec<DamagedReplica>, LogError> {
         let mut damaged: Vec<DamagedReplica> = Vec::new();
-        let mut add_damaged = |partition, had, gone, text: &str| {
+        let mut add_damaged = |partition, previous_end, is_directory_gone, text: &str| {
             let is_explained = damaged.len() < MAX_EXPLAINED;
             let description = if is_explained { text } else { "" };
             damaged.push(DamagedReplica {
                 partition,
-                had,
-                gone,
+                had: previous_end,
+                gone: is_directory_gone,
                 found: description.to_owned(),
             });
         };
@@ -101,7 +101,8 @@ impl ReplicaLoop {
                     let partition = id.partition;
                     error!(topic = %name, %partition, error = %failure, "cannot read the replica's log");
                     let why = failure.to_string();
-                    add_damaged(id, None, false, &why);
+                    let is_directory_gone = false;
+                    add_damaged(id, None, is_directory_gone, &why);
                     self.hosting.add_unreadable(id, self.clock.now(), why);
                     continue;
                 }
@@ -110,7 +111,8 @@ impl ReplicaLoop {
 
             if let Some(why) = &report.damaged {
                 error!(topic = %name, partition = %id.partition, why, "replica is damaged");
-                add_damaged(id, report.previous_end, false, why);
+                let is_directory_gone = false;
+                add_damaged(id, report.previous_end, is_directory_gone, why);
                 self.damaged.push(path);
             }
             self.host(id, log);
@@ -121,14 +123,15 @@ impl ReplicaLoop {
         self.directory.mark_logs_opened()?;
         for id in lost {
             error!(partition = %id, "replica is damaged: its directory is gone");
-            add_damaged(id, None, true, "its directory is gone");
+            let is_directory_gone = true;
+            add_damaged(id, None, is_directory_gone, "its directory is gone");
             self.hosting.add_lost(id);
         }
         Ok(damaged)
     }
 
-    /// Clears the damage markers of all replicas that the registration has reported.
-    pub(crate) fn on_damage_reported(&mut self) {
+    /// Clears the on-disk damage markers of the replicas that the broker's registration has reported as damaged.
+    pub(crate) fn clear_damage_markers(&mut self) {
         let damaged = std::mem::take(&mut self.damaged);
         let dir = self.directory.dir();
         if damaged.is_empty() {
@@ -180,6 +183,7 @@ impl ReplicaLoop {
         }
 
         self.on_new_views(views);
+        // A producer changes when its transaction is decided, and the replica then writes the transaction marker.
         let markers = producers.len();
         for (partition, id) in producers {
             self.feed(partition, Event::ProducerChanged(id));
@@ -267,7 +271,8 @@ impl ReplicaLoop {
             let Some(mut slot) = self.slots.remove(id) else {
                 // A replica that is lent to another thread is removed when it returns.
                 let absence = self.absent.get_mut(id);
-                return !absence.is_some_and(|absence| absence.remove_later(why));
+                let is_postponed = absence.is_some_and(|absence| absence.remove_later(why));
+                return !is_postponed;
             };
 
             self.hosted.remove(id);

@@ -23,7 +23,7 @@ use crate::streams::follower_queue::FollowerQueue;
 /// The maximum number of requests and stream messages that wait for the replica loop.
 const CAPACITY: usize = 4_096;
 
-/// The maximum number of requests and stream messages per turn, after which changes are published.
+/// The maximum number of requests and stream messages per *turn* (one iteration of the replica loop).
 const MAIL_PER_TURN: usize = 512;
 
 /// The maximum bytes of batches per turn, unless one batch is larger. Longer turns would delay completed flushes.
@@ -51,15 +51,16 @@ impl fmt::Debug for OpenedLogs {
 #[derive(Debug)]
 pub(crate) struct EndedProposals {
     pub(crate) results: Vec<(TopicPartition, ProposalId, ProposalResult)>,
-    /// Whether they were batched into one proposal to the quorum.
-    pub(crate) is_shared: bool,
+    /// Whether these are ISR changes, which were batched into one proposal to the quorum.
+    pub(crate) is_isr_batch: bool,
 }
 
 /// The completion of a job on a disk thread.
 #[derive(Debug)]
 pub(crate) enum DiskWorkDone {
-    /// A job that is not a step. It has already sent its result as separate mail.
+    /// Any job other than `Step`. It has already sent its result as separate mail.
     Other,
+    /// A replica that was lent to another thread has handled its event there, and returns to the replica loop.
     Step(TopicPartition, Box<ReturnedReplica>),
     /// The thread panicked with this value.
     Panicked(Box<dyn Any + Send>),
@@ -179,7 +180,7 @@ pub(crate) struct Inbox {
 
 impl Inbox {
     /// Adds all waiting notices to `mail`, and as many requests as fit into one turn of the replica loop.
-    pub(crate) fn take_turn(&mut self, mail: &mut Vec<Mail>) {
+    pub(crate) fn take_mail_for_turn(&mut self, mail: &mut Vec<Mail>) {
         while let Ok(notice) = self.notices.try_recv() {
             mail.push(notice);
         }

@@ -1,11 +1,14 @@
 //! The replica loop: the one thread that owns every hosted replica and its log.
 //!
-//! In each turn, the loop takes a limited number of messages from its mailbox and passes them to the replicas as events.
+//! In each *turn*, the loop takes a limited number of messages from its mailbox and passes them to the replicas as events.
 //! Each affected replica then *settles* once, which means that it decides what follows from all those events together.
 //! The loop carries out the resulting actions, publishes the new state to readers, and responds to produce requests.
 //!
 //! The loop must never wait for a disk (S1), so it only appends to the page cache. The flusher thread calls fsync and
 //! reports back through the mailbox. Between turns, the loop's thread also drives the replication streams (S25).
+//!
+//! A *beat* is one heartbeat that covers all partitions on a replication stream. A *view* is the metadata of one
+//! partition, taken from the image.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -96,13 +99,13 @@ pub(crate) struct ReplicaLoop {
     pub(crate) proposals: Proposals,
     pub(crate) clock: Clock,
     pub(crate) contact: ControllerContact,
-    /// The last image that the controller has confirmed, and the time as of which it was current (R21).
+    /// The newest image, and the time of the last contact with the controller, as of which that image was current (R21).
     confirmed_image: Option<(Arc<MetadataImage>, Duration)>,
     pub(crate) progress: Progress,
     pub(crate) hosting: Hosting,
     pub(crate) slots: BTreeMap<TopicPartition, Slot>,
     pub(crate) streams: ReplicaLoopStreams,
-    /// Responses to the leaders' beats. They are held back so that they follow the replicas' pending acknowledgments.
+    /// Responses to the leaders' beats. They are held back until the replicas have sent their pending acknowledgments.
     pub(crate) beat_answers: Vec<(NodeId, BeatAnswer)>,
     /// When replicas need a tick, earliest first. An entry is stale unless its time equals [`Slot::wakes_at`].
     deadlines: BinaryHeap<Reverse<(Duration, TopicPartition)>>,
@@ -130,9 +133,11 @@ pub(crate) struct ReplicaLoop {
     pub(crate) mailbox: Mailbox,
     quorum: QuorumHandle,
     transaction_changes: Arc<TransactionChanges>,
-    /// The settlement that this node will report next (TX-11), and when it started.
+    /// The next report of the transactions whose markers this node has written and committed (TX-11). This is unrelated
+    /// to the settling of replicas.
     pub(crate) settlement: Option<Settlement>,
-    pub(crate) settled_at: Duration,
+    /// When `settlement` was started.
+    pub(crate) settlement_started_at: Duration,
 }
 
 impl ReplicaLoop {
@@ -198,7 +203,7 @@ impl ReplicaLoop {
             quorum: parts.quorum,
             transaction_changes: parts.transaction_changes,
             settlement: None,
-            settled_at: Duration::ZERO,
+            settlement_started_at: Duration::ZERO,
         };
 
         let damaged = replica_loop.open_existing()?;
@@ -236,7 +241,7 @@ impl ReplicaLoop {
                 () = &mut timer => None,
             };
             mail.extend(first);
-            inbox.take_turn(&mut mail);
+            inbox.take_mail_for_turn(&mut mail);
 
             let mut batch = mail.drain(..);
             while let Some(mail) = batch.next() {
@@ -279,7 +284,7 @@ impl ReplicaLoop {
             Mail::Image(image) => self.on_image(image),
             Mail::Inspect(inspection) => self.inspect(inspection),
             Mail::Registered(epoch) => {
-                self.on_damage_reported();
+                self.clear_damage_markers();
                 self.change_hosting(|hosting, now, out| hosting.on_registered(epoch, now, out));
             }
             Mail::Produce {
@@ -409,23 +414,27 @@ impl ReplicaLoop {
     /// Passes an event to a replica and settles it immediately. Use this for infrequent events.
     pub(crate) fn step(&mut self, partition: TopicPartition, event: Event) {
         self.unsettled.remove(&partition);
-        self.act(partition, Some(event), true);
+        let settles = true;
+        self.act(partition, Some(event), settles);
     }
 
     /// Passes an event to a replica and defers settling. Use this for the frequent events of the data path: a replica
     /// settles once per turn, or earlier if the pending batches are enough to fill a message to its followers.
     pub(crate) fn feed(&mut self, partition: TopicPartition, event: Event) {
-        self.act(partition, Some(event), false);
+        let settles = false;
+        self.act(partition, Some(event), settles);
         self.unsettled.insert(partition);
         if self.unsettled_bytes >= self.timing.push_bytes {
             self.settle();
         }
     }
 
+    /// Settles every replica that has handled events since it last settled.
     pub(crate) fn settle(&mut self) {
         self.unsettled_bytes = 0;
         while let Some(partition) = self.unsettled.pop_first() {
-            self.act(partition, None, true);
+            let settles = true;
+            self.act(partition, None, settles);
         }
     }
 
@@ -436,7 +445,7 @@ impl ReplicaLoop {
         let event = event.filter(|event| !(has_newest_view && is_view(event)));
         let Some(slot) = self.slots.get_mut(&partition) else {
             if let Some(event) = event {
-                self.keep_event(partition, event);
+                self.queue_if_absent(partition, event);
             }
             return;
         };
@@ -565,7 +574,8 @@ impl ReplicaLoop {
 
     /// Ticks the replicas that need it, and sends the beats that are due.
     fn tick(&mut self, now: Duration) {
-        // Read the contact before the image. A response counts as contact only once the image has caught up with it.
+        // Read the contact time before the image. The controller's response is recorded as contact only once the image has
+        // caught up with that response, so the image is then current as of the contact time.
         let contact = self.contact.last();
         self.confirmed_image = Some((self.quorum.image(), contact));
 
@@ -593,7 +603,7 @@ impl ReplicaLoop {
         }
 
         self.change_hosting(Hosting::tick);
-        self.settle_outcomes(now);
+        self.report_settlement(now);
     }
 
     /// Makes the current state of all touched replicas visible to readers.

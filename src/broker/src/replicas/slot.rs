@@ -15,7 +15,7 @@ pub(crate) struct Slot {
     pub(crate) hosted: Arc<HostedReplica>,
     /// The time of its current entry in the replica loop's deadline queue. Any other entries are stale.
     pub(crate) wakes_at: Option<Duration>,
-    /// The number of stream changes that the replica has been told about.
+    /// The number of stream changes (openings and closings) that the replica has been told about.
     pub(crate) known_changes: u64,
 }
 
@@ -34,10 +34,10 @@ impl Slot {
     }
 }
 
-/// A replica that another thread returns after a step.
+/// A replica that was lent to another thread to handle one event, on its way back to the replica loop.
 pub(crate) struct ReturnedReplica {
     pub(crate) slot: Slot,
-    /// The actions that the step produced.
+    /// The actions that the event produced.
     pub(crate) actions: Vec<Action<Disk>>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Absence {
     /// The queued events, in arrival order.
     pub(crate) events: Vec<Event>,
     /// Whether another thread has the replica itself.
-    pub(crate) is_stepping: bool,
+    pub(crate) is_lent: bool,
     /// If set, the replica is removed for this reason when it returns.
     pub(crate) removed: Option<&'static str>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct Absence {
 impl Absence {
     /// Schedules the replica's removal for when it returns. Returns `false` if no other thread has it.
     pub(crate) fn remove_later(&mut self, why: &'static str) -> bool {
-        self.removed = self.is_stepping.then_some(why);
-        self.is_stepping
+        self.removed = self.is_lent.then_some(why);
+        self.is_lent
     }
 }

@@ -1,4 +1,5 @@
-//! Handles the messages on the replica loop's streams to followers and leaders on other nodes.
+//! Handles the messages on the replica loop's streams to followers and leaders on other nodes. Most messages concern one
+//! replica. The exception is a *beat*, which is one heartbeat for all partitions on a stream.
 
 use metrics::counter;
 use quorate_replication::{

@@ -1,5 +1,6 @@
 //! The replica loop's part in transactions: keeping its image current (TX-4), listing open transactions, and reporting
-//! which outcomes it has settled (TX-11).
+//! *settlements*. A settlement says up to which metadata entry all logs that this node leads have committed their
+//! transaction markers. The image can forget the aborted transactions that all leaders have settled (TX-11).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use crate::calls::PartitionTransaction;
 use crate::replicas::mailbox::Inspection;
 use crate::replicas::replica_loop::ReplicaLoop;
 
-/// How often a node reports the transaction outcomes that it has settled.
+/// How often a node reports a settlement.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(10);
 /// Nothing is reported while the image holds fewer aborted transactions than this.
 const MIN_ABORTS_TO_SETTLE: usize = 1_000;
@@ -59,15 +60,15 @@ impl ReplicaLoop {
     }
 
     /// Reports the settlement that started one interval ago, and starts the next one.
-    pub(crate) fn settle_outcomes(&mut self, now: Duration) {
+    pub(crate) fn report_settlement(&mut self, now: Duration) {
         let image = self.hosting.image();
-        if now < self.settled_at + SETTLE_INTERVAL
+        if now < self.settlement_started_at + SETTLE_INTERVAL
             || image.transactions().aborts() < MIN_ABORTS_TO_SETTLE
         {
             return;
         }
 
-        self.settled_at = now;
+        self.settlement_started_at = now;
         let replica_of = |id: &_| self.slots.get(id).map(|slot| &slot.replica);
         let next = Settlement::begin(self.me, image, replica_of);
         let previous = std::mem::replace(&mut self.settlement, next);

@@ -17,8 +17,8 @@ const QUEUE_BYTES: usize = 16 << 20;
 /// with new records, and must not delay those that producers are waiting for.
 const READ_BYTES: usize = 2 << 20;
 
-/// The same limit for replicas that a move adds. They have a separate budget because they throttle themselves by delaying
-/// their acknowledgments, which must not slow down a returning replica (OPS-9).
+/// The same limit for replicas that are being moved to the follower. They throttle (*pace*) themselves by delaying their
+/// acknowledgments. With a shared budget, that would also slow down replicas that are catching up after an outage (OPS-9).
 const PACED_READ_BYTES: usize = 1 << 20;
 
 /// The longest pause after a read.
@@ -27,8 +27,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The bytes that a message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64;
 
-/// A share of [`READ_BYTES`]. When dropped, it is released after a pause as long as the time for which it was held. Catching
-/// up therefore takes at most half of the time, and leaves the rest of the CPU and the disk to other work.
+/// The part of the read budget ([`READ_BYTES`]) that one read holds. When dropped, it is released only after a pause
+/// that lasts as long as it was held. Catching up therefore takes at most half of the time, and leaves the rest of the
+/// CPU and the disk to other work.
 pub(crate) struct ReadShare {
     bytes: Option<OwnedSemaphorePermit>,
     since: Instant,
@@ -89,7 +90,8 @@ impl QueueLevel {
     pub(crate) fn on_sent(&self, message: &ToFollower) -> bool {
         let bytes = cost(message);
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
-        before - bytes < QUEUE_BYTES / 2 && self.replica_loop_waits.swap(false, Ordering::AcqRel)
+        let is_half_free = before - bytes < QUEUE_BYTES / 2;
+        is_half_free && self.replica_loop_waits.swap(false, Ordering::AcqRel)
     }
 }
 

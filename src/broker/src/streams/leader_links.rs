@@ -16,6 +16,7 @@ use crate::replicas::mailbox::{LinkId, Mail, Mailbox};
 use crate::streams::lost_leaders::LostLeaders;
 use crate::transport::ReplicationTransport;
 
+/// One stream to a leader, from the attempt to open it until it ends.
 struct Link {
     id: LinkId,
     /// `None` while connecting.
@@ -157,7 +158,7 @@ async fn run_link(
     lost: LostLeaders,
     cancel: CancellationToken,
 ) {
-    let pump = async {
+    let forward_messages = async {
         let mut stream = transport.open(leader, &endpoint).await?;
         mailbox.notify(Mail::LeaderStreamOpened {
             leader,
@@ -179,7 +180,7 @@ async fn run_link(
         Ok::<_, crate::transport::TransportError>(())
     };
 
-    if let Some(Err(error)) = cancel.run_until_cancelled(pump).await {
+    if let Some(Err(error)) = cancel.run_until_cancelled(forward_messages).await {
         debug!(%leader, %error, "could not open a replication stream to the leader");
     }
     mailbox.notify(Mail::LeaderStreamClosed { leader, link: id });

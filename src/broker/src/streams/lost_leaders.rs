@@ -1,5 +1,5 @@
-//! Tracks leaders whose connection has just broken, or that have just gone silent. The image still shows them as leaders
-//! until the controller has decided whether to fence them.
+//! Tracks *lost* leaders: those whose connection has just broken, or whose pulses (node-to-node heartbeats) have just
+//! stopped. The image still shows them as leaders until the controller has decided whether to fence them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

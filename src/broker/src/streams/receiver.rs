@@ -1,4 +1,4 @@
-//! The receiving end of a follower's queue. The gRPC stream sends what it returns.
+//! The receiving end of the queue of messages to a follower. The gRPC stream takes the messages from it and sends them.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};

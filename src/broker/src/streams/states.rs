@@ -9,10 +9,10 @@ use quorate_types::NodeId;
 
 use crate::streams::follower_queue::FollowerQueue;
 
-/// If the replica loop has not run for this long, it counts as having been paused (R6).
+/// If the replica loop has not run for this long, it is assumed to have been paused, and `resumed_at` is set (R6).
 const MIN_PAUSE: Duration = Duration::from_millis(500);
 
-/// The queues to the followers, and the liveness information from the streams' beats.
+/// The queues to the followers, and the liveness information from the *beats* (one heartbeat per stream).
 pub(crate) struct ReplicaLoopStreams {
     pub(crate) followers: BTreeMap<StreamId, FollowerQueue>,
     pub(crate) beats: Beats,
@@ -33,9 +33,10 @@ impl ReplicaLoopStreams {
         }
     }
 
-    /// Must be called before each step of a replica, and in each turn of the replica loop.
+    /// Must be called before a replica handles an event, and in each iteration of the replica loop.
     pub(crate) fn note_awake(&mut self, now: Duration) {
-        if now > std::mem::replace(&mut self.awake_at, now) + MIN_PAUSE {
+        let previously_awake_at = std::mem::replace(&mut self.awake_at, now);
+        if now > previously_awake_at + MIN_PAUSE {
             self.resumed_at = Some(now);
         }
     }
