@@ -22,8 +22,8 @@ use crate::gateway::Gateway;
 
 /// How long the metadata quorum may take to decide a change.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval at which a pending change checks for a quorum outage. A quorum that has just recovered decides within
-/// this time.
+/// The interval at which a pending change checks for a quorum outage. The first check also waits this long, which gives a
+/// quorum that has just recovered enough time to decide the change.
 const OUTAGE_CHECK: Duration = Duration::from_secs(1);
 /// How long this node's image may take to show the change.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,8 +47,8 @@ pub struct NewTopic {
     pub assignment: Vec<Vec<NodeId>>,
 }
 
-/// Keeps long lists of unknown settings out of the metadata log, where every node would store them before they are
-/// rejected (SEC-34).
+/// Rejects overlong lists of settings before they are proposed. Otherwise, every node would store such a list in its
+/// metadata log, because a command is validated only when it is applied (SEC-34).
 fn check_setting_names<'a>(
     mut names: impl ExactSizeIterator<Item = &'a String>,
 ) -> Result<(), RequestError> {
@@ -115,7 +115,8 @@ impl Gateway {
     /// The replication factor of a new topic whose request does not specify one.
     fn default_replication_factor(&self) -> u32 {
         let image = self.image();
-        // Draining brokers count, because a drain can be canceled and must not give new topics fewer replicas.
+        // Exclude only brokers that are being removed. Draining brokers are included, because a drain can be canceled and
+        // must not give new topics fewer replicas.
         let brokers = image
             .brokers()
             .values()
@@ -364,11 +365,13 @@ impl<'a> Topics<'a> {
         let gateway = self.gateway;
         let topics = self.for_operation(Operation::Delete);
         let lookup = topics.find(key).await;
-        let is_by_cluster = matches!(&lookup, Err(error) if error.code == ErrorCode::TopicAuthorizationFailed)
+        let uses_cluster_permission = matches!(&lookup, Err(error) if error.code == ErrorCode::TopicAuthorizationFailed)
             && self.caller.may(Operation::Delete, Resource::CLUSTER);
-        let topic = if is_by_cluster {
+        let topic = if uses_cluster_permission {
+            // The lookup was denied for the topic, so repeat it with this node's own permissions.
+            let may_forward = false;
             gateway
-                .caller(Login::node(), false)
+                .caller(Login::node(), may_forward)
                 .topics()
                 .find(key)
                 .await?
@@ -377,13 +380,14 @@ impl<'a> Topics<'a> {
         };
 
         let topic_id = topic.id;
-        let resource = if is_by_cluster {
+        let resource = if uses_cluster_permission {
             Resource::CLUSTER
         } else {
             Resource::topic(topic.name.as_str())
         };
+        let validate_only = false;
         topics
-            .change(resource, Command::DeleteTopic { topic_id }, false)
+            .change(resource, Command::DeleteTopic { topic_id }, validate_only)
             .await?;
         self.charge_partitions(topic.partitions);
 

@@ -19,10 +19,12 @@ pub struct Caller {
     /// When a node acts for a client, the tenant that is charged for the use of shared limits.
     pub(crate) charged_to: Option<Tenant>,
     may_forward: bool,
-    /// When the current request was fully received. One quorum confirmation that starts after this time covers all
-    /// denials in the request (SEC-18); with `None`, each denial waits for a new one. Clear it after the request.
+    /// When the current request was fully received. Clear it after the request.
+    ///
+    /// Before a node denies access, it confirms with the quorum that its image is current (SEC-18). One confirmation that
+    /// starts after this time covers all denials in the request. With `None`, each denial waits for a new confirmation.
     pub request_time: Option<Instant>,
-    /// Computed on first use and cached, because every batch needs it.
+    /// The owner that is encoded in the caller's producer IDs. Cached on first use, because every batch needs it.
     pub(crate) producer_owner: OnceLock<ProducerOwner>,
 }
 
@@ -114,8 +116,8 @@ impl Caller {
     /// The metadata, including every change that was committed before this call. `None` if the quorum does not confirm
     /// that in time.
     ///
-    /// It is safe to call this before authorization, because callers without any permission share the rate-limited
-    /// confirmations that denials use (SEC-18).
+    /// It is safe to call this before authorization. A caller without any permission cannot put load on the quorum this
+    /// way, because it only gets the shared, rate-limited confirmation that also precedes a denial of access (SEC-18).
     #[boxed]
     pub async fn fresh_metadata(&self) -> Option<Arc<MetadataImage>> {
         if self.has_permissions() {
@@ -161,7 +163,7 @@ impl Caller {
         }
     }
 
-    /// Replica moves, broker marks and cluster settings.
+    /// Replica moves, the draining and removal of brokers, and cluster settings.
     pub fn replicas(&self) -> Replicas<'_> {
         Replicas {
             caller: self,

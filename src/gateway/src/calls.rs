@@ -61,7 +61,7 @@ pub struct OffsetLookup {
 }
 
 impl OffsetLookup {
-    /// A confirmed lookup with `read_committed` isolation, at any leader epoch.
+    /// A lookup with `read_committed` isolation, at any leader epoch, for which the quorum must confirm the leadership.
     pub fn of(position: OffsetPosition) -> Self {
         Self {
             position,

@@ -85,15 +85,15 @@ impl Caller {
             .await
     }
 
-    /// Proposes a command so that its cluster events identify the caller (SEC-28).
+    /// Proposes a command together with the caller's identity, which then appears in the resulting cluster events (SEC-28).
     async fn propose_with_requester(
         &self,
         command: Command,
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
-        let is_named =
+        let names_requester =
             self.login().method != LoginMethod::None || self.gateway.security().1 == Mode::On;
-        let requester = is_named.then(|| Command::RequestedBy {
+        let requester = names_requester.then(|| Command::RequestedBy {
             who: self.login().to_string(),
         });
         self.gateway
@@ -121,6 +121,7 @@ impl Caller {
                     "other logouts are waiting for the metadata quorum",
                 )
             })?;
+        // An earlier logout may already have ended this session.
         if self.gateway.security().0.has_outdated_cookie(login) {
             return Ok(());
         }
@@ -211,6 +212,7 @@ impl Caller {
                 .iter()
                 .map(|index| changes[*index].clone())
                 .collect();
+            // The first security change also sets the cluster's secret key.
             if !self.gateway.security().0.has_key() {
                 batch.push(SecurityChange::InitKey(Secret::new(
                     rand::random::<[u8; 32]>(),
@@ -222,6 +224,7 @@ impl Caller {
                 .propose_with_requester(command, DECISION_TIMEOUT)
                 .await?
             {
+                // `item.group` is the index of the rejected change in the command.
                 let rejections = refused
                     .iter()
                     .filter_map(|item| Some((*indexes.get(item.group as usize)?, item.code)));

@@ -68,7 +68,8 @@ impl Election {
 
 impl<'a> Topics<'a> {
     /// Elects leaders, and returns one result for each partition, in order. An unclean election requires the topic's
-    /// `unclean.leader.election.enable`. It chooses the longest log, even if that replica is an incomplete copy (OPS-8).
+    /// `unclean.leader.election.enable`. It chooses the longest log, even if that replica was added by a move and has
+    /// never caught up (OPS-8).
     ///
     /// # Errors
     /// For a partition: `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE` or
@@ -122,6 +123,7 @@ impl<'a> Topics<'a> {
         let after = self.caller.newest_metadata().await;
         let outcomes = partitions.iter().zip(checks).map(|(id, result)| {
             result?;
+            // The election has succeeded if it is no longer needed.
             match election.check_needed(&after, id) {
                 Ok(()) => Err(election.failure()),
                 Err(error) if error.code == ErrorCode::ElectionNotNeeded => Ok(()),

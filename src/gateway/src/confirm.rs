@@ -36,7 +36,7 @@ impl Caller {
             _ => return Err(error),
         }
 
-        // If a second cluster exists, the client probably means that one, where its topic still exists (M33).
+        // If nodes of a second cluster have been seen, the client may mean that cluster, where its topic still exists (M33).
         if let Some(conflict) = self.gateway.quorum().second_cluster() {
             let message = format!("{} ({})", conflict.headline(), error.message);
             return Err(RequestError::new(ErrorCode::LeaderNotAvailable, message));
@@ -55,7 +55,8 @@ impl Caller {
     }
 }
 
-/// Rejects a write if this cluster was formed by accident while the original one still exists (M33).
+/// Rejects a write if this cluster was probably formed by accident: it is new, and nodes of the original cluster still
+/// exist (M33).
 ///
 /// # Errors
 /// `LEADER_NOT_AVAILABLE`, so that clients retry until the original cluster is back.
@@ -95,6 +96,7 @@ impl Gateway {
             return Err(RequestError::new(ErrorCode::NotLeaderOrFollower, message));
         };
 
+        // The role that this node had at the lookup, which it must still have in the fresh image.
         let tenure = Tenure::Leader(partition.id, partition.registration.leader_epoch);
         if tenure.holds(self.me(), Some(&image)) {
             Ok(image)

@@ -38,8 +38,8 @@ pub struct GatewayConfig {
     pub replication_factor: u32,
     /// The settings of a new topic, unless the request overrides them.
     pub topic_defaults: BTreeMap<String, String>,
-    /// The maximum number of long polls that this node has waiting at other nodes. A stream needs one for each
-    /// partition that it waits for; without one, it polls the partition every 250 ms.
+    /// The maximum number of long polls that this node has waiting at other nodes. A stream needs one long poll for each
+    /// partition that it waits for. If none is available, the stream polls that partition every 250 ms instead.
     pub forwarded_polls: usize,
     /// The minimum interval between two quorum confirmations for logins and denied requests. It limits the load that
     /// password guessing can put on the quorum (SEC-18).
@@ -114,6 +114,7 @@ pub(crate) struct QuotaBuckets {
 pub(crate) struct AccessState {
     /// The latest confirmation of users and permissions. The lock is held while one is in progress.
     pub(crate) last_confirmation: tokio::sync::Mutex<Option<Confirmation>>,
+    /// Tracks the transactions of older Kafka clients, which keep one producer epoch for all their transactions (TX-12).
     pub(crate) kept_epochs: Mutex<KeptEpochs>,
     pub(crate) producers: ProducerPool,
     pub(crate) passwords: Mutex<PasswordChecks>,
@@ -121,8 +122,8 @@ pub(crate) struct AccessState {
     pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     /// Login attempts that wait for their password to be hashed.
     pub(crate) password_queue: LoginQueue,
-    /// Login attempts that wait for their user's budget of password checks. They have their own queue so that they
-    /// cannot crowd out other users.
+    /// Login attempts that wait because their user has used up its budget of password checks (a rate limit). They have
+    /// their own queue so that they cannot crowd out other users.
     pub(crate) budget_queue: LoginQueue,
     /// Failed login attempts whose response is being delayed.
     pub(crate) delay_queue: LoginQueue,
@@ -139,7 +140,7 @@ pub(crate) struct AccessState {
 /// The maximum number of passwords per user name and network that wait to be hashed. Each delays other users by a few
 /// milliseconds.
 const MAX_HASHES_PER_USER: usize = 2;
-/// The maximum number of attempts per user name and network that wait for their budget or for a delayed rejection.
+/// The maximum number of attempts per user name and network in `budget_queue`, and also in `delay_queue`.
 const MAX_WAITING_PER_USER: usize = 64;
 /// The maximum number of `validate_only` topic changes that are evaluated concurrently.
 const MAX_PREVIEWS: usize = 4;

@@ -56,7 +56,8 @@ impl<'a> Groups<'a> {
         self.gateway.broker().groups().timing()
     }
 
-    /// The route to a group's coordinator, and the state of the group's shard from which it was derived.
+    /// The route to a group's coordinator. Groups are hashed to shards, each of which has one coordinator, and this also
+    /// returns the state of the group's shard.
     ///
     /// # Errors
     /// `COORDINATOR_NOT_AVAILABLE`; `NOT_COORDINATOR` if another node coordinates the group and the request may not be

@@ -62,11 +62,11 @@ impl Caller {
             loop {
                 let image = images.borrow_and_update().clone();
                 // Most log entries are offset commits, which change no leader. Skip the hash for those.
-                let is_same = last_image.as_ref().is_some_and(|last| {
+                let has_same_leaders = last_image.as_ref().is_some_and(|last| {
                     last.partitions().ptr_eq(image.partitions())
                         && last.shards().ptr_eq(image.shards())
                 });
-                if !is_same && image.applied().index >= client_version.applied {
+                if !has_same_leaders && image.applied().index >= client_version.applied {
                     if version(&image).epochs != client_version.epochs {
                         return;
                     }

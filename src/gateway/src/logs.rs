@@ -213,7 +213,7 @@ impl<'a> Logs<'a> {
             return Ok((self.check_fetched(partition, result).await?, memory));
         };
 
-        // Memory can be reserved only once the response has arrived and its size is known, so it must be small.
+        // Memory can be reserved only once the response has arrived and its size is known, so keep the response small.
         position.max_bytes = position.max_bytes.min(MAX_FORWARDED_BYTES);
         let response = if holder == Holder::Stream && !limits.max_wait.is_zero() {
             let poll = self.poll_remote(&leader, partition, position, limits);
@@ -280,7 +280,7 @@ impl<'a> Logs<'a> {
     }
 
     /// Converts the result of a local fetch into the client's result. Before it reports divergence or a non-retriable
-    /// error, it confirms that this node is still the leader, because a replaced one lacks newer records (R18).
+    /// error, it confirms that this node is still the leader, because a replaced leader lacks newer records (R18).
     ///
     /// # Errors
     /// As for [`Self::fetch`].
@@ -546,8 +546,10 @@ impl<'a> Logs<'a> {
     ) -> Vec<Option<Offset>> {
         let caller = self.caller.forwarding();
         let logs = caller.logs();
-        let ask =
-            |partition| async move { logs.end_of_log(&partition, OffsetPosition::Latest).await };
+        let ask = |partition| async move {
+            logs.unconfirmed_offset(&partition, OffsetPosition::Latest)
+                .await
+        };
         logs.ask_leaders(topic, partitions, ask).await
     }
 
@@ -562,8 +564,8 @@ impl<'a> Logs<'a> {
         let logs = caller.logs();
         let ask = |partition| async move {
             let (start, end) = join(
-                logs.end_of_log(&partition, OffsetPosition::Earliest),
-                logs.end_of_log(&partition, OffsetPosition::Latest),
+                logs.unconfirmed_offset(&partition, OffsetPosition::Earliest),
+                logs.unconfirmed_offset(&partition, OffsetPosition::Latest),
             )
             .await;
             Some(start?..end?)
@@ -578,12 +580,12 @@ impl<'a> Logs<'a> {
         let caller = self.caller.forwarding();
         let logs = caller.logs();
         let position = OffsetPosition::RecordsEnd;
-        let ask = |partition| async move { logs.end_of_log(&partition, position).await };
+        let ask = |partition| async move { logs.unconfirmed_offset(&partition, position).await };
         logs.ask_leaders(topic, partitions, ask).await
     }
 
-    /// Asks the leader for the start or end of a log, without confirming its leadership.
-    async fn end_of_log(
+    /// Asks the leader for the offset at a position in its log, without having the quorum confirm the leadership.
+    async fn unconfirmed_offset(
         self,
         partition: &PartitionMetadata,
         position: OffsetPosition,

@@ -28,7 +28,8 @@ struct CheckedCommit {
 
 impl<'a> Groups<'a> {
     /// Validates a commit against this node's image. Rejects the offsets of partitions that do not exist, that the
-    /// caller may not read, or that the member does not own. Denials are logged only if the image `is_confirmed`.
+    /// caller may not read, or that the member does not own. Denials are written to the audit log only if
+    /// `is_image_confirmed`, which means that the quorum has just confirmed the image as current.
     ///
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` and `OFFSET_METADATA_TOO_LARGE` reject the whole commit.
@@ -37,7 +38,7 @@ impl<'a> Groups<'a> {
         group: &GroupId,
         by: Option<&Committer>,
         offsets: &[NamedOffset<'_>],
-        is_confirmed: bool,
+        is_image_confirmed: bool,
     ) -> Result<CheckedCommit, RequestError> {
         let invalid = |why: String| Err(RequestError::new(ErrorCode::InvalidRequest, why));
         if offsets.is_empty() {
@@ -75,7 +76,7 @@ impl<'a> Groups<'a> {
                 Ok(partition) => partition.id,
                 Err(error) if error.code == ErrorCode::InvalidTopic => return Err(error),
                 Err(error) => {
-                    if is_confirmed {
+                    if is_image_confirmed {
                         self.caller.note_refusal(&error);
                     }
                     commit.refused.push((index, error.code));
@@ -129,12 +130,14 @@ impl<'a> Groups<'a> {
             ));
         }
 
-        let mut commit = self.check_commit(&group, by.as_ref(), offsets, false)?;
+        let is_image_confirmed = false;
+        let mut commit = self.check_commit(&group, by.as_ref(), offsets, is_image_confirmed)?;
         if !commit.refused.is_empty() {
             // The rejections may be due to a stale image, so check again with a fresh one.
             let unavailable = || self.error(&group, ErrorCode::CoordinatorNotAvailable);
             self.gateway.fresh_image().await.ok_or_else(unavailable)?;
-            commit = self.check_commit(&group, by.as_ref(), offsets, true)?;
+            let is_image_confirmed = true;
+            commit = self.check_commit(&group, by.as_ref(), offsets, is_image_confirmed)?;
         }
 
         Ok((
@@ -170,7 +173,8 @@ impl<'a> Groups<'a> {
         if deletions > 0 {
             self.authorize(Operation::Delete, group.as_str()).await?;
         }
-        if deletions < offsets.len().max(1) {
+        let only_deletes = deletions > 0 && deletions == offsets.len();
+        if !only_deletes {
             self.authorize(Operation::Read, group.as_str()).await?;
         }
 
@@ -179,11 +183,13 @@ impl<'a> Groups<'a> {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
 
-        let mut commit = self.check_commit(group, by.as_ref(), offsets, false)?;
+        let is_image_confirmed = false;
+        let mut commit = self.check_commit(group, by.as_ref(), offsets, is_image_confirmed)?;
         if !commit.refused.is_empty() {
             // The rejections may be due to a stale image, so check again with a fresh one.
             self.gateway.confirm_coordinating(group, shard).await?;
-            commit = self.check_commit(group, by.as_ref(), offsets, true)?;
+            let is_image_confirmed = true;
+            commit = self.check_commit(group, by.as_ref(), offsets, is_image_confirmed)?;
         }
 
         let mut rejections = commit.refused;

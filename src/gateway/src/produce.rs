@@ -100,8 +100,8 @@ impl<'a> Logs<'a> {
         reservation.await.map_err(|error| produce_error(&error))
     }
 
-    /// Submits a batch to the leader on this node. Waits for memory and for a busy disk, but not for the
-    /// acknowledgment. Batches keep their order if each call returns before the next one starts.
+    /// Submits a batch to the leader on this node. Waits for memory, and is throttled if the disk is almost full, but does
+    /// not wait for the acknowledgment. Batches keep their order if each call returns before the next one starts.
     ///
     /// # Errors
     /// Authorization and quota errors, and those of [`Self::reserve_produce_memory`]. Nothing has been appended.
@@ -113,7 +113,7 @@ impl<'a> Logs<'a> {
     ) -> Result<StartedProduce, RequestError> {
         self.admit(&partition, &call).await?;
         let size = call.batch.size();
-        self.pay_for_write(size).await?;
+        self.spend_write_quota(size).await?;
 
         let started_at = Instant::now();
         let memory_size = reserved_bytes(&call, accounted_by);
@@ -146,7 +146,7 @@ impl<'a> Logs<'a> {
             .flatten()
             .map(|batch| batch.call.batch.size());
         let bytes = sizes.sum();
-        if let Err(error) = self.pay_for_write(bytes).await {
+        if let Err(error) = self.spend_write_quota(bytes).await {
             let refuse = |batch: Result<_, _>| batch.and(Err(error.clone()));
             return batches.into_iter().map(refuse).collect();
         }
@@ -184,7 +184,7 @@ impl<'a> Logs<'a> {
     }
 
     /// Charges `bytes` to the caller's produce quota, and waits until the quota allows the write (SEC-30).
-    async fn pay_for_write(self, bytes: usize) -> Result<(), RequestError> {
+    async fn spend_write_quota(self, bytes: usize) -> Result<(), RequestError> {
         self.caller
             .quotas()
             .spend(QuotaKind::ProducerByteRate, bytes as f64)
@@ -205,7 +205,8 @@ impl<'a> Logs<'a> {
         self.authorize(Operation::Write, partition).await?;
         refuse_accidental_cluster(self.gateway)?;
 
-        // The leader rejects transactional batches whose ID does not belong to a transactional producer.
+        // A transactional batch whose ID does not belong to a transactional producer needs no check here, because the
+        // leader rejects it.
         let transaction = call.batch.header().transaction();
         let Some(key) = transaction.filter(|key| key.id.transactional_number().is_some()) else {
             return Ok(());
@@ -270,7 +271,8 @@ impl Gateway {
     }
 
     /// Converts the local leader's result for a batch into the client's result. Before it returns a non-retriable
-    /// error, it confirms that this node is still the leader, because a replaced one lacks newer sequence numbers (R18).
+    /// error, it confirms that this node is still the leader, because a replaced leader does not know the producer's
+    /// newer sequence numbers (R18).
     ///
     /// # Errors
     /// The leader's error, which identifies the current leader if that is another node.

@@ -38,7 +38,7 @@ impl Caller {
         };
         match self
             .gateway
-            .propose(vec![command], self.gateway.request_timeout(0))
+            .propose(vec![command], self.gateway.config().default_timeout)
             .await?
         {
             Outcome::ProducerIds { first, count } => {
@@ -69,7 +69,7 @@ impl Caller {
         let command = Command::BumpProducerEpoch { id, epoch };
         match self
             .gateway
-            .propose(vec![command], self.gateway.request_timeout(0))
+            .propose(vec![command], self.gateway.config().default_timeout)
             .await?
         {
             Outcome::ProducerEpoch { id, epoch } => Ok((id, epoch)),
@@ -78,8 +78,8 @@ impl Caller {
     }
 
     /// Rejects a batch with an old producer epoch once the quorum has assigned a newer one, even in partitions that
-    /// the new epoch has not written to (R11). A higher epoch is always accepted, because Kafka's Java producer
-    /// increments its epoch by itself.
+    /// the new epoch has not written to (R11). An epoch above the quorum's is always accepted, because Kafka's Java
+    /// producer increments its epoch by itself.
     ///
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.

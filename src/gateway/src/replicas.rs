@@ -1,5 +1,5 @@
-//! Reassigns partitions, marks brokers and changes cluster settings on request (OPS-3). Each call returns once the
-//! quorum has decided the change and this node's image shows it.
+//! Reassigns partitions, marks brokers for draining or removal, and changes cluster settings on request (OPS-3). Each
+//! call returns once the quorum has decided the change and this node's image shows it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -217,6 +217,7 @@ impl<'a> Replicas<'a> {
                 )
                 .await?
             {
+                // `item.group` is the index of the rejected change in the command.
                 for item in refused {
                     let error =
                         RequestError::new(item.code, "a concurrent change was applied first");
@@ -319,8 +320,9 @@ impl<'a> Replicas<'a> {
         .await
     }
 
-    /// Elects the live copy with the longest log in each of these partitions that has no leader and allows unclean
-    /// elections. A copy is a replica that has never caught up (OPS-8). Returns the partitions that got a leader.
+    /// Holds unclean elections among *copies*: replicas that a move has added and that have never caught up (OPS-8). In
+    /// each of these partitions that has no leader and allows unclean elections, elects the live copy with the longest
+    /// log. Returns the partitions that got a leader.
     pub(crate) async fn elect_copies(
         self,
         image: &MetadataImage,

@@ -1,5 +1,9 @@
 //! Initializes transactional producers, admits their batches and offsets, and ends their transactions (TX-1 to TX-4,
 //! TX-12). Any node can handle these requests, because the quorum makes the decisions.
+//!
+//! A transaction is identified by its *key*: a producer ID and an epoch. Normally, each transaction gets a new epoch.
+//! Older Kafka clients *keep* one epoch for all their transactions, so the node must *resolve* which transaction each of
+//! their requests belongs to.
 
 pub(crate) mod node_producers;
 pub(crate) mod open_transactions;
@@ -228,7 +232,8 @@ impl<'a> Transactions<'a> {
     }
 
     /// Looks up the producer that `key` belongs to, and checks that the caller may write with it. If this node's image
-    /// has not reached `key` yet, it waits for a newer one. `name` is the request's transactional ID, if it has one.
+    /// does not show the transaction `key` or a later one yet, waits for a newer image. `name` is the request's
+    /// transactional ID, if it has one.
     ///
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_PRODUCER_ID_MAPPING`; `COORDINATOR_NOT_AVAILABLE` if the quorum cannot
@@ -273,6 +278,7 @@ impl<'a> Transactions<'a> {
             _ => return Err(mapping_error()),
         }
 
+        // The producer must wait if its tenant has too many aborted transactions that the image still remembers (TX-11).
         if image.transactions().must_wait(producer) {
             return Err(refusal(ErrorCode::CoordinatorLoadInProgress));
         }
@@ -312,8 +318,9 @@ impl<'a> Transactions<'a> {
         } = client;
         self.producer(Some(name), named).await?;
 
-        // Only the first announcement of a transaction needs a log entry. Check the local image first, so that a first
-        // announcement does not wait for a confirmation as well.
+        // The client announces a transaction with every AddPartitionsToTxn or AddOffsetsToTxn request, but only the first
+        // needs a metadata log entry. Check the local image first, so that this first request does not have to wait for a
+        // confirmed image in addition to its entry.
         if connection.has_announced(named, &self.gateway.image())
             && connection.has_announced(named, &*self.confirmed_image().await?)
         {

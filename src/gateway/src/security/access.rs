@@ -66,7 +66,7 @@ fn is_anonymous_without_permissions(login: &Login, security: &Security) -> bool 
 }
 
 impl Caller {
-    /// Decides whether the caller would be admitted in `mode` and, if `permission` is set, whether it has that too.
+    /// Decides whether the cluster would admit the caller in `mode`. If `permission` is set, the caller must also have it.
     pub(crate) fn decide(
         &self,
         security: &Security,
@@ -116,8 +116,8 @@ impl Caller {
         Tenant::Principal(self.login().principal.clone())
     }
 
-    /// Checks a permission against this node's image, which may be stale. In `trial` mode, it records what `on` mode
-    /// would deny.
+    /// Checks a permission against this node's image, which may be stale. In the security mode `trial`, the request is
+    /// allowed, but it is recorded in the audit log if the mode `on` would deny it.
     ///
     /// # Errors
     /// As for [`Self::authorize`], except that denials are not confirmed with the quorum.
@@ -156,8 +156,8 @@ impl Caller {
             .await
     }
 
-    /// Runs an access check. If it denies the caller, repeats it on an image that the quorum has confirmed, and writes
-    /// a second denial to the audit log.
+    /// Runs an access check. If it denies the caller, repeats it on an image that the quorum has confirmed. If the caller
+    /// is denied again, writes that denial to the audit log.
     pub(crate) async fn confirm_refusal<T>(
         &self,
         check: impl Fn() -> Result<T, RequestError>,

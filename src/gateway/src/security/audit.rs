@@ -41,7 +41,7 @@ impl<K> Default for AuditTable<K> {
 
 impl<K: Ord> AuditTable<K> {
     /// Counts an occurrence and returns its entry. If the table is full, evicts the older half first.
-    fn count(&mut self, login: &Login, key: K, now: Timestamp) -> &mut AuditEntry {
+    fn record(&mut self, login: &Login, key: K, now: Timestamp) -> &mut AuditEntry {
         let full_key = (login.principal.clone(), login.host, key);
         if self.0.len() >= MAX_ENTRIES && !self.0.contains_key(&full_key) {
             let mut times: Vec<Timestamp> = self.0.values().map(|entry| entry.last).collect();
@@ -79,7 +79,7 @@ struct LineBudget {
 }
 
 impl LineBudget {
-    /// If the entry may be logged now, returns the number of its occurrences since it was last logged.
+    /// Takes one line from the budget if the entry may be logged now, and returns its occurrences since it was last logged.
     fn take(&mut self, entry: &mut AuditEntry) -> Option<u64> {
         let now = entry.last;
         if entry
@@ -138,13 +138,13 @@ impl Audit {
         let state = &mut *self.state(security);
         let entry = state
             .clients
-            .count(login, login.is_encrypted, Timestamp::now());
+            .record(login, login.is_encrypted, Timestamp::now());
 
         // A client that remains active is logged once per hour.
-        let is_new = entry
+        let is_due = entry
             .logged
             .is_none_or(|(at, _)| entry.last.millis() - at.millis() > HOUR_MS);
-        if login.method != LoginMethod::None && is_new && state.lines.take(entry).is_some() {
+        if login.method != LoginMethod::None && is_due && state.lines.take(entry).is_some() {
             let principal = login.principal.as_str();
             let client_id = &*login.client_id;
             info!(target: "quorate::audit", principal, host = %login.host, method = %login.method, client_id, "logged in");
@@ -156,7 +156,7 @@ impl Audit {
         let state = &mut *self.state(security);
         let entry = state
             .refusals
-            .count(login, why.to_owned(), Timestamp::now());
+            .record(login, why.to_owned(), Timestamp::now());
         entry.trial = None;
 
         if let Some(count) = state.lines.take(entry) {
@@ -176,7 +176,7 @@ impl Audit {
         why: String,
     ) {
         let state = &mut *self.state(security);
-        let entry = state.refusals.count(login, why.clone(), Timestamp::now());
+        let entry = state.refusals.record(login, why.clone(), Timestamp::now());
         entry.trial.get_or_insert_with(|| {
             (
                 operation,
@@ -222,7 +222,7 @@ impl Audit {
         let mut clients = Vec::new();
         for (_, entry) in state.clients.recent(now) {
             let login = &entry.login;
-            // In `off` mode, requests are not checked, so only the login can show a future denial.
+            // In `off` mode, requests are not checked. Only the login itself can show that `on` mode would deny the client.
             let why = match security.policy.mode {
                 Mode::Off if lacks_tls(login) => Some("it does not use TLS".to_owned()),
                 Mode::Off if !security.has_rights(login) => {
@@ -230,7 +230,8 @@ impl Audit {
                 }
                 _ => None,
             };
-            refusals.extend(why.map(|why| refusal(entry, why, true)));
+            let is_trial = true;
+            refusals.extend(why.map(|why| refusal(entry, why, is_trial)));
 
             clients.push(SeenClient {
                 principal: login.principal.to_string(),

@@ -1,5 +1,5 @@
-//! Associates a client's connections and streams with its login. They count toward its share of the node's connections
-//! (SEC-32), and are closed when the login expires or is revoked (SEC-33).
+//! Associates a client's connections and streams with its login. The connections count toward the client's share of the
+//! node's connection limit (SEC-32), and are closed when the login expires or is revoked (SEC-33).
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ impl Caller {
 }
 
 impl CallerConnection<'_> {
-    /// Assigns the connection to the caller, so that it counts toward the caller's share and is closed when the login
-    /// ends. Returns the tenant that the caller's requests are charged to.
+    /// Assigns the connection to the caller, so that it counts toward the caller's share of the connection limit and is
+    /// closed when the login ends. Returns the tenant that the caller's requests are charged to.
     ///
     /// Returns `None` if the caller is not admitted or has no permissions. Such a caller keeps the limits of an
     /// unauthenticated client, and does not take over a connection from another caller.
@@ -46,6 +46,7 @@ impl CallerConnection<'_> {
 
         let logins = &caller.gateway.access().open_logins;
         if mode == Mode::On && !security.has_rights(caller.login()) {
+            // If nobody else has logged in on the connection, it is still closed when this login ends.
             if peer.is_pending() {
                 peer.end_with(logins, &caller.login);
             }
@@ -90,8 +91,8 @@ impl CallerConnection<'_> {
         self.claim()
     }
 
-    /// Like [`Self::arrive`], for a call whose limits are fixed when it starts. Before it restricts an authenticated
-    /// caller, it confirms with the quorum that the caller was not just granted a permission (SEC-18).
+    /// Like [`Self::arrive`], for a call whose limits are fixed when it starts. If an authenticated caller seems to have
+    /// no permissions, this first confirms with the quorum that none has just been granted (SEC-18).
     ///
     /// # Errors
     /// As for [`Self::claim`].

@@ -1,8 +1,8 @@
 //! Fetches and caches the public keys of the cluster's token issuer. A node saves the last valid key set in a file, so
 //! that logins work after a restart even while the issuer is down (SEC-17).
 //!
-//! Clients treat a rejection as final. A token with an unknown key is therefore rejected only if the key set was
-//! requested after the token arrived. If the node is rate-limited or cannot fetch the keys, the error is retriable.
+//! Clients treat a rejection as final. A token with an unknown key is therefore rejected only if the node began to fetch
+//! the key set after the token arrived. If the node is rate-limited or cannot fetch the keys, the error is retriable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -99,7 +99,8 @@ impl IssuerKeys {
             Some(keys) => keys.verify(issuer, token, now),
             None => Err(TokenError::UnknownKey),
         };
-        let is_current = || self.with_cache(issuer, |cache| cache.fetched_at > Some(arrived_at));
+        let has_fetched_since_arrival =
+            || self.with_cache(issuer, |cache| cache.fetched_at > Some(arrived_at));
 
         let mut outcome = check();
         if outcome != Err(TokenError::UnknownKey) {
@@ -111,7 +112,7 @@ impl IssuerKeys {
         self.load_file(issuer).await;
         outcome = check();
         if outcome == Err(TokenError::UnknownKey)
-            && !is_current()
+            && !has_fetched_since_arrival()
             && self.with_cache(issuer, |cache| cache.take_from_budget(Instant::now()))
         {
             self.fetch(issuer).await;
@@ -119,7 +120,8 @@ impl IssuerKeys {
         }
 
         let problem = self.problem(issuer);
-        if outcome != Err(TokenError::UnknownKey) || is_current() && problem.is_none() {
+        let has_current_keys = || has_fetched_since_arrival() && problem.is_none();
+        if outcome != Err(TokenError::UnknownKey) || has_current_keys() {
             return Ok(outcome);
         }
 

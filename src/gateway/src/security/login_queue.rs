@@ -1,6 +1,7 @@
 //! Bounds the number of waiting login attempts, so that no single user name or address can lock others out (SEC-20).
 //!
-//! An attempt is not authenticated yet, so unlike other shared limits (SEC-31), this one cannot charge a principal.
+//! Other shared limits are divided among principals (SEC-31). This one cannot be, because a login attempt is not
+//! authenticated yet.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use quorate_auth::{Principal, network_of};
 const SHARDS: usize = 16;
 /// The maximum number of attempts in one shard, not counting reserved slots.
 const MAX_ATTEMPTS: usize = 128;
-/// Additional slots per shard for addresses that hold none. There is one for every address of an IPv4 /24 network.
+/// Additional slots per shard for addresses that have no attempt waiting yet. There are enough for every address of an
+/// IPv4 /24 network.
 const RESERVED_SLOTS: usize = 256;
 /// The maximum number of attempts from one address.
 const MAX_PER_ADDRESS: usize = 96;

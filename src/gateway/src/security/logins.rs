@@ -20,7 +20,7 @@ use crate::security::login_queue::QueueFull;
 
 /// The maximum time for checking a password and delaying its rejection. Clients wait at least 10 s for a login.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The polling interval of an attempt that is waiting for its turn.
+/// The polling interval of an attempt that is waiting for its budget of password checks, or for a slot in a queue.
 const TURN_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a SCRAM login waits for the quorum. It is short, so that existing users can log in during an election.
 const SALT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -42,12 +42,12 @@ pub struct ScramLogin {
     user: Principal,
     /// The keys that the challenge was created with.
     keys: ScramKeys,
-    /// The version of the user that the keys belong to.
+    /// The version of the user's credentials: the metadata log index at which the keys were set.
     version: RaftIndex,
     challenge: ScramChallenge,
 }
 
-fn busy<E>(_: E) -> RequestError {
+fn busy_error<E>(_: E) -> RequestError {
     let why = "too many concurrent authentication attempts; try again later";
     RequestError::new(ErrorCode::ThrottlingQuotaExceeded, why)
 }
@@ -100,7 +100,8 @@ impl Logins {
     /// `THROTTLING_QUOTA_EXCEEDED` if it would have to wait for more than 10 s.
     #[boxed]
     pub async fn throttle_connection(&self) -> Result<(), RequestError> {
-        let caller = self.gateway.caller(self.by_connection(), false);
+        let may_forward = false;
+        let caller = self.gateway.caller(self.by_connection(), may_forward);
         caller
             .quotas()
             .spend(QuotaKind::ConnectionCreationRate, 1.0)
@@ -117,7 +118,8 @@ impl Logins {
         let error = RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
         let principal = user.cloned().unwrap_or_else(Principal::anonymous);
         let login = self.connection.named(principal, LoginMethod::None, None);
-        self.gateway.caller(login, false).note_refusal(&error);
+        let may_forward = false;
+        self.gateway.caller(login, may_forward).note_refusal(&error);
         error
     }
 
@@ -184,6 +186,7 @@ impl Logins {
         Ok(login)
     }
 
+    /// Runs `action` on the record of failed logins for this user and this connection's network.
     fn with_failures<T>(
         &self,
         user: &Principal,
@@ -197,8 +200,8 @@ impl Logins {
         )
     }
 
-    /// Takes one password check from the budget of this user and network, waiting if necessary (SEC-20). Returns
-    /// `false` without taking one if the password with this hash is already known to be wrong.
+    /// Takes one password check from the budget (a rate limit) of this user and network, waiting if necessary (SEC-20).
+    /// Returns `false` without taking one if the password with this hash is already known to be wrong.
     ///
     /// The budget is charged before the outcome is known. Otherwise, an attacker could avoid the charge by abandoning
     /// each attempt that does not succeed immediately.
@@ -221,11 +224,15 @@ impl Logins {
             }
 
             if Instant::now() >= deadline {
-                return Err(busy(()));
+                return Err(busy_error(()));
             }
             if slot.is_none() {
                 let queue = &self.gateway.access().budget_queue;
-                slot = Some(queue.enter(self.connection.host, user).map_err(busy)?);
+                slot = Some(
+                    queue
+                        .enter(self.connection.host, user)
+                        .map_err(busy_error)?,
+                );
             }
             sleep(TURN_INTERVAL).await;
         }
@@ -258,7 +265,7 @@ impl Logins {
             }
             None if is_delayed => {
                 sleep_until(deadline.into()).await;
-                busy(())
+                busy_error(())
             }
             None => error,
         }
@@ -289,8 +296,8 @@ impl Logins {
             return Ok(None);
         }
 
-        // The budget of checks bounds the attempts that wait here. An earlier attempt may verify the same password in
-        // the meantime, in which case this one needs no slot.
+        // The budget of checks bounds the number of attempts that wait in this loop. An earlier attempt may verify the
+        // same password in the meantime, in which case this attempt needs neither hashing nor a slot in the queue.
         let slot = loop {
             if access.passwords.lock().accepted.get(user) == Some(&hash) {
                 break None;
@@ -298,13 +305,13 @@ impl Logins {
             match access.password_queue.enter(self.connection.host, user) {
                 Ok(slot) => break Some(slot),
                 Err(QueueFull::ForUser) if Instant::now() < deadline => sleep(TURN_INTERVAL).await,
-                Err(full) => return Err(busy(full)),
+                Err(full) => return Err(busy_error(full)),
             }
         };
 
         if let Some(_slot) = slot {
             let guard = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
-            let guard = guard.map_err(busy)?;
+            let guard = guard.map_err(busy_error)?;
 
             // Clients with the same outdated password may all have arrived before the first one was checked.
             if self.with_failures(user, |failures, _| failures.is_known_wrong(&hash)) {
@@ -318,7 +325,7 @@ impl Logins {
                 let _guard = guard;
                 first.accepts(&password) || second.accepts(&password)
             });
-            if !is_correct.await.map_err(busy)? {
+            if !is_correct.await.map_err(busy_error)? {
                 self.with_failures(user, |failures, _| failures.remember_wrong(hash));
                 return Ok(None);
             }
@@ -367,7 +374,11 @@ impl Logins {
                 // because each of its attempts has its own connection.
                 let queue = &self.gateway.access().delay_queue;
                 let _slot = if self.delays_refusals(&user) {
-                    Some(queue.enter(self.connection.host, &user).map_err(busy)?)
+                    Some(
+                        queue
+                            .enter(self.connection.host, &user)
+                            .map_err(busy_error)?,
+                    )
                 } else {
                     None
                 };
@@ -422,7 +433,7 @@ impl Logins {
             current_keys != keys || current_version != version
         };
 
-        // Each proof differs, so a repeated wrong password cannot be recognized.
+        // A SCRAM proof differs in every attempt, so there is no hash by which to recognize a repeated wrong password.
         let attempt = async {
             self.begin_check(&user, None, deadline).await?;
             let response = challenge.verify(message);
@@ -449,7 +460,7 @@ impl Logins {
         }
     }
 
-    /// Logs in with a token from the cluster's issuer (SEC-17). The login may have expired up to 30 s ago.
+    /// Logs in with a token from the cluster's issuer (SEC-17). The returned login may have expired up to 30 s ago.
     #[boxed]
     pub async fn by_token(&self, token: &Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;

@@ -20,7 +20,8 @@ use crate::gateway::QuotaBuckets;
 
 /// The maximum number of buckets on a node. Beyond it, new client IDs and addresses share one bucket per user.
 const MAX_BUCKETS: usize = 20_000;
-/// The longest debt that a request waits out without checking again, and the longest wait while it holds memory.
+/// A request simply sleeps for a debt up to this long, without checking the quota again. It is also the longest time for
+/// which a request waits while it holds memory.
 const MAX_QUEUED: Duration = Duration::from_secs(10);
 /// How long a request waits for a larger debt to fall to [`MAX_QUEUED`].
 const MAX_DEBT_WAIT: Duration = Duration::from_secs(50);
@@ -138,7 +139,7 @@ impl Quotas<'_> {
     }
 
     /// Like [`Self::throttle`], for heartbeats, commits and other requests that would fail if they were delayed. They
-    /// wait only if the caller's debt is so long that all its other requests are rejected, and never for a super user.
+    /// wait only if the caller's debt is so long that all its other requests are rejected. A super user's never wait.
     ///
     /// # Errors
     /// As for [`Self::throttle`].
@@ -161,7 +162,7 @@ impl Quotas<'_> {
             let debt = bucket.debt(now);
             if debt <= MAX_QUEUED {
                 bucket.charge(amount, now);
-                // A new connection also waits for its own cost, because no later request would (KIP-612).
+                // A new connection also waits for the debt that it has just added, because no later request would (KIP-612).
                 if kind == QuotaKind::ConnectionCreationRate {
                     return bucket.debt(now).min(MAX_QUEUED);
                 }

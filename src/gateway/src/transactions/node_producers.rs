@@ -1,8 +1,8 @@
 //! Lets the node act as a transactional producer on behalf of its clients, so that they need no producer ID, epoch or
 //! sequence numbers (TX-14).
 //!
-//! A client can name a *writer*, which is a transactional ID, and number its transactions so that a retry is committed
-//! only once. Otherwise, it borrows one of the node's own producers.
+//! A client can name itself with a transactional ID, and is then called a *writer*. A writer can number its transactions,
+//! so that a retry is committed only once. Any other client borrows one of the node's own producers.
 
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_macros::boxed;
@@ -106,7 +106,7 @@ impl<'a> Transactions<'a> {
 }
 
 impl NodeProducer {
-    /// Whether this node's image shows that another node has initialized the producer in the meantime.
+    /// Whether this node's image shows that another node has initialized the producer since this node did.
     pub fn is_used_by_another_node(&self) -> bool {
         let image = self.client.gateway.image();
         let producer = image.transactions().by_name(&self.init.name);
@@ -115,12 +115,13 @@ impl NodeProducer {
 
     /// The caller with which the node writes the batches. It has all permissions, so authorize the client first.
     pub fn writer(&self) -> Caller {
-        let mut node = self.client.gateway.caller(Login::node(), true);
+        let may_forward = true;
+        let mut node = self.client.gateway.caller(Login::node(), may_forward);
         node.charged_to = Some(self.client.tenant());
         node
     }
 
-    /// Whether this node's image shows that the producer's writer has committed this number or a higher one.
+    /// Whether this node's image shows that the writer has committed the transaction with this number or a later one.
     pub fn has_written(&self, number: u64) -> bool {
         let image = self.client.gateway.image();
         image
@@ -188,10 +189,11 @@ impl NodeProducer {
             "a number on a shared producer would discard the transactions of other clients as duplicates"
         );
 
+        let commits = true;
         self.end(EndTransaction {
             offsets,
             number,
-            ..EndTransaction::new(key, true)
+            ..EndTransaction::new(key, commits)
         })
         .await
     }
@@ -199,12 +201,14 @@ impl NodeProducer {
     /// Aborts the transaction. If that fails, the next initialization or the timeout aborts it.
     #[boxed]
     pub async fn abort(&self, key: TransactionKey) {
-        let _undecided = self.end(EndTransaction::new(key, false)).await;
+        let commits = false;
+        let _undecided = self.end(EndTransaction::new(key, commits)).await;
     }
 
+    /// Ends the transaction. Returns `false` if it was aborted as a duplicate of one that the writer has already committed.
     async fn end(&self, end: EndTransaction) -> Result<bool, RequestError> {
         let gateway = &self.client.gateway;
-        let (next, is_done) = match self
+        let (next, ended_as_requested) = match self
             .client
             .transactions()
             .change_transaction(TransactionChange::End(end))
@@ -222,7 +226,7 @@ impl NodeProducer {
             ready.clear();
         }
         ready.insert(self.init.name.clone(), (next, self.init.timeout_ms));
-        Ok(is_done)
+        Ok(ended_as_requested)
     }
 }
 

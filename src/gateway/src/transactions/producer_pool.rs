@@ -23,13 +23,14 @@ pub(crate) struct ProducerPool {
 
 #[derive(Default)]
 pub(crate) struct PoolState {
-    /// One lock for each named writer. A call holds it for its whole transaction.
+    /// One lock for each *writer*, which is a client with its own transactional ID. A call holds it for its transaction.
     locks: BTreeMap<TransactionalId, Weak<tokio::sync::Mutex<()>>>,
     /// The node's own idle producers, each with the tenant that used it last.
     free: Vec<(Tenant, TransactionalId)>,
     /// The number of its own producers that the node has created.
     created: usize,
-    /// The producers whose open transaction this process knows to be empty, with its key and timeout in milliseconds.
+    /// The producers that need no initialization, because this process ended their last transaction. Each has the key and
+    /// the timeout in milliseconds of its next transaction.
     pub(crate) ready: BTreeMap<TransactionalId, (TransactionKey, u32)>,
 }
 
