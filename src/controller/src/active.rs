@@ -1,5 +1,6 @@
-//! The controller's main loop. It waits until this node leads the metadata quorum, and then feeds heartbeats, pulses and
-//! probe results to `liveness` and executes its actions, until the node loses the leadership.
+//! The controller's main loop. It waits until this node leads the metadata quorum. Until the node loses the leadership,
+//! the loop then feeds `liveness`, which decides when to fence a broker, and executes its actions. The inputs are the
+//! brokers' heartbeats, *pulses* (frequent heartbeats that nodes exchange directly), and the results of probes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -130,8 +131,8 @@ impl Controller {
             aligned_interval(PulseTiming::new(self.timing.session_timeout).interval);
 
         let mut actions = Vec::new();
-        // The death of the previous leader may already have been detected, so examine the current value too. If another
-        // voter noticed it first, this node detects it shortly.
+        // This node may have detected the death of the previous leader before this call, so examine the current value of
+        // the channel too. If only another voter has noticed it so far, the value changes shortly.
         let mut dead_leader = self.quorum.dead_leader();
         dead_leader.mark_changed();
 
@@ -187,8 +188,9 @@ impl Controller {
         }
     }
 
-    /// Fences the broker of the former quorum leader. A new probe might fail to confirm that its process is gone: if its
-    /// container's network has been removed too, nothing is there to refuse the connection.
+    /// Fences the broker of the former quorum leader, whose process the quorum has already found dead. It is not probed
+    /// again, because that might prove nothing: if its container's network has been removed too, nothing is there to
+    /// refuse the connection.
     fn on_dead_leader(
         &self,
         dead_leader: Option<DeadLeader>,
@@ -292,8 +294,8 @@ impl Controller {
                     let _ = results.send(TaskResult::Probed(probe, result));
                 });
             }
-            // A cluster that was created by accident must not accumulate uptime, so that it continues to count as new
-            // and to reject writes (M33).
+            // A cluster that was created by accident rejects writes only while its recorded uptime is short. Drop the
+            // proposal, so that it continues to reject them (M33).
             Action::Propose {
                 node,
                 command: Command::CountUptime,

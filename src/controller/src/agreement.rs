@@ -3,7 +3,7 @@
 //!
 //! A node that differs from the active controller must stop. If most nodes differ from the controller, the controller
 //! itself must stop, so that one faulty node cannot take down all the others. Therefore no node is told to stop until a
-//! majority of the live nodes is on one side, or all of them have been compared.
+//! majority of the live nodes agrees with the controller, a majority differs from it, or all have been compared.
 
 use std::collections::BTreeMap;
 
@@ -64,7 +64,7 @@ impl ImageChecker {
         agrees: bool,
         live_nodes: &[NodeId],
     ) -> Verdict {
-        // A node that differed still counts after it is gone.
+        // Forget the nodes that are gone, except those that differed: they remain evidence against the controller.
         self.comparisons.retain(|node, comparison| {
             live_nodes.contains(node) || matches!(comparison, Comparison::Differs(_))
         });
@@ -90,8 +90,9 @@ impl ImageChecker {
         let differing_count = differing.clone().count();
         let diverged_at = differing.min().unwrap_or(index);
 
-        // A node that agreed only before the images diverged may be on either side now, so it counts for neither.
+        // A node that agreed only before the images diverged may agree or differ by now, so it is in neither count.
         let still_agrees = |comparison: &&Comparison| matches!(comparison, Comparison::Same(index) if *index >= diverged_at);
+        // The 1 here and in `total` is the controller itself.
         let agreeing_count = 1 + self.comparisons.values().filter(still_agrees).count();
 
         let not_compared =

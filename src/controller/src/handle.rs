@@ -30,8 +30,8 @@ pub struct NotActive {
 pub struct HeartbeatReply {
     /// The part that `liveness` decides.
     pub answer: HeartbeatAnswer,
-    /// The last log entry that the controller had applied. The reply counts as contact with the controller only once the
-    /// broker has applied this entry too, so that a broker that was replaced while it was frozen finds out first (R6).
+    /// The last log entry that the controller had applied. The reply renews the broker's session only once the broker has
+    /// applied this entry too. A broker that lost its leaderships while it was frozen thus learns of that first (R6).
     pub applied: RaftIndex,
     /// Set if the broker's metadata image differs from the controller's, in which case the broker must stop.
     pub image_differs: Option<Difference>,

@@ -96,9 +96,10 @@ fn needs_replanning(old: &MetadataImage, new: &MetadataImage) -> bool {
             })
             .collect::<Vec<_>>()
     };
-    old.settings() != new.settings()
-        || !old.moves().ptr_eq(new.moves()) && !old.moves().is_subset(new.moves())
-        || !old.brokers().ptr_eq(new.brokers()) && states(old) != states(new)
+    // `ptr_eq` is a shortcut that skips the comparison of an unchanged map.
+    let has_move_ended = || !old.moves().ptr_eq(new.moves()) && !old.moves().is_subset(new.moves());
+    let has_broker_changed = || !old.brokers().ptr_eq(new.brokers()) && states(old) != states(new);
+    old.settings() != new.settings() || has_move_ended() || has_broker_changed()
 }
 
 async fn plan_in_term(
@@ -165,11 +166,12 @@ async fn plan_in_term(
     }
 }
 
+/// Proposes the plan's moves, and the removal of leaving brokers that have no replicas left, unless they are voters.
 async fn propose(quorum: &QuorumHandle, term: Term, plan: &Plan) {
     let voters = quorum.describe().voters;
     let emptied = plan.emptied.iter().copied();
-    let observers = emptied.filter(|(node, _)| voters.iter().all(|voter| voter.id.node != *node));
-    let mut commands: Vec<_> = observers
+    let non_voters = emptied.filter(|(node, _)| voters.iter().all(|voter| voter.id.node != *node));
+    let mut commands: Vec<_> = non_voters
         .map(|(node, epoch)| Command::ForgetBroker { node, epoch })
         .collect();
     if !plan.changes.is_empty() {

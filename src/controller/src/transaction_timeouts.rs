@@ -1,7 +1,7 @@
 //! Aborts the transactions that the image shows as ongoing for longer than their timeout (TX-9).
 //!
-//! Partition leaders time out the transactions that have records. This module covers transactions without any records,
-//! whose staged offsets would otherwise block the next owner of their partitions.
+//! Partition leaders time out the transactions that have records. This module covers transactions without any records.
+//! Their pending offset commits would otherwise block the consumer that is assigned those partitions next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
