@@ -77,7 +77,7 @@ pub(crate) fn quorum_config(
 }
 
 pub(crate) fn broker_config(settings: &NodeSettings) -> BrokerConfig {
-    let groups = GroupTiming::default();
+    let defaults = GroupTiming::default();
 
     BrokerConfig {
         node: settings.node_id,
@@ -111,15 +111,15 @@ pub(crate) fn broker_config(settings: &NodeSettings) -> BrokerConfig {
                 settings.group_session_timeout,
                 settings.group_session_timeout_max,
             ),
-            max_members: settings.group_max_members.unwrap_or(groups.max_members),
+            max_members: settings.group_max_members.unwrap_or(defaults.max_members),
             max_classic_members: settings
                 .group_max_members
-                .unwrap_or(groups.max_classic_members),
+                .unwrap_or(defaults.max_classic_members),
             max_classic_bytes: settings.group_max_bytes,
             max_groups: settings.max_groups,
             offsets_retention: settings.offsets_retention,
             controller_timeout: settings.broker_session_timeout,
-            ..groups
+            ..defaults
         },
         scrub: ScrubConfig {
             interval: settings.scrub_interval,

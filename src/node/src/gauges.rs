@@ -231,7 +231,7 @@ impl Gauges {
         );
     }
 
-    /// Each leader reports the lag of its own partitions, so that each line comes from exactly one node.
+    /// Writes the lag of consumer groups. A node reports only the partitions that it leads, so that no series is duplicated.
     fn groups(&self, out: &mut Exposition, image: &MetadataImage) {
         out.gauge(
             "quorate_group_lag",
@@ -320,6 +320,7 @@ impl Gauges {
         }
     }
 
+    /// Writes the metrics of *pulses*, the frequent heartbeats that nodes exchange to detect unreachable machines.
     fn pulses(&self, out: &mut Exposition) {
         let name = "quorate_pulse_gap_max_seconds";
         out.gauge(

@@ -43,8 +43,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The minimum time allowed for closing the metadata log, even if the shutdown deadline has passed.
 const METADATA_CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The time allowed for closing the logs before a restart under a new directory id. It is long because their recovery may
-/// still be running.
+/// The time allowed for closing the logs before a restart under a new directory id. It is long because the recovery of
+/// the logs may still be running.
 const MAX_RECOVERY_TIME: Duration = Duration::from_secs(3600);
 
 /// Optional process-wide facilities that the node uses.
@@ -54,7 +54,8 @@ pub struct NodeTools {
     pub log_level: Option<LogControl>,
     /// The recorder of the process's metrics.
     pub metrics: Option<Metrics>,
-    /// Overrides the interval between confirmations of denied requests (SEC-18), for a test that causes thousands of them.
+    /// Overrides the minimum interval between the quorum confirmations that precede a denial of access (SEC-18). It is for
+    /// a test that causes thousands of denials.
     pub confirm_interval: Option<Duration>,
 }
 
@@ -377,8 +378,8 @@ impl Node {
         }
     }
 
-    /// Restarts the node under a new directory id, so that the cluster treats it like a new disk that already has records
-    /// (R9).
+    /// Restarts the node under a new directory id. The cluster then treats the restored directory like a replaced disk,
+    /// although it already has records (R9).
     async fn restart_as(self, id: DirectoryId) -> Result<Self, NodeError> {
         warn!(directory = %id, "the data directory is an older copy of itself; restarting with a new directory id");
         let settings = self.settings.clone();

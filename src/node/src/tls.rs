@@ -150,7 +150,8 @@ impl TlsManager {
             let image = Arc::clone(&images.borrow_and_update());
             let security = image.security();
             let version = (image.cluster_id(), security.policy, security.revoked.len());
-            if applied_version.replace(version) != Some(version) {
+            let previous_version = applied_version.replace(version);
+            if previous_version != Some(version) {
                 self.apply(&image);
             }
 
@@ -190,7 +191,7 @@ impl TlsManager {
 
     /// Keeps the policy, the credentials and the token issuer's keys up to date, until the future is dropped.
     pub(crate) async fn run(self, quorum: QuorumHandle, gateway: Gateway) {
-        let files = async {
+        let reload_credentials = async {
             loop {
                 self.reload().await;
                 if self.tls.has_certificate() {
@@ -199,14 +200,18 @@ impl TlsManager {
                 sleep(CHECK_INTERVAL).await;
             }
         };
-        let issuer = async {
+        let refresh_issuer_keys = async {
             loop {
                 gateway.refresh_issuer_keys().await;
                 sleep(CHECK_INTERVAL).await;
             }
         };
 
-        tokio::join!(self.follow_policy(&quorum), files, issuer);
+        tokio::join!(
+            self.follow_policy(&quorum),
+            reload_credentials,
+            refresh_issuer_keys
+        );
     }
 
     /// Builds this node's report for `quorate security`.
