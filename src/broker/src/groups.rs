@@ -175,7 +175,10 @@ impl Groups {
             for (first_index, answer) in answers {
                 // If the broker stops meanwhile, the part may already have been proposed.
                 let part = answer.await.unwrap_or(Err(GroupError::Undecided))?;
-                refusals.extend(part.into_iter().map(|(item, code)| (first_index + item, code)));
+                refusals.extend(
+                    part.into_iter()
+                        .map(|(item, code)| (first_index + item, code)),
+                );
             }
             Ok(refusals)
         };

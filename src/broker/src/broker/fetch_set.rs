@@ -318,7 +318,9 @@ impl FetchSet {
                 let aborted = hosted.reader.aborted(slice.from..slice.to);
                 // A truncation or compaction since the read may have removed markers, and aborted records would then look
                 // committed. Discard what was read in that case (TX-6).
-                if hosted.state().leading != state.leading || hosted.reader.rewrites() != rewrites_before {
+                if hosted.state().leading != state.leading
+                    || hosted.reader.rewrites() != rewrites_before
+                {
                     slice.bytes = Bytes::new();
                     slice.to = partition_read.next;
                 } else {
@@ -424,7 +426,8 @@ impl FetchSet {
 
     /// Collects the results of all partitions, including those without records.
     fn finish(&self, mut response: Response) -> FetchedSet {
-        let is_controller_silent = || self.broker.controller_silence() > self.broker.inner.session_timeout;
+        let is_controller_silent =
+            || self.broker.controller_silence() > self.broker.inner.session_timeout;
         let is_cut_off = response.bytes == 0 && !response.is_complete && is_controller_silent();
         let result = |id: &TopicPartition| {
             let fetched = match response.partitions.remove(id) {

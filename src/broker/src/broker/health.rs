@@ -130,11 +130,14 @@ impl Broker {
         let session_timeout = self.inner.session_timeout;
         let grace_until = Instant::now() + session_timeout;
         loop {
-            let is_cut_off = || self.controller_silence() > session_timeout && Instant::now() >= grace_until;
+            let is_cut_off =
+                || self.controller_silence() > session_timeout && Instant::now() >= grace_until;
             // Thousands of requests may be waiting, so sleep until the earliest time at which one could have to give up.
             let stalls_in = session_timeout.saturating_sub(self.inner.progress.stall().duration);
             let grace = grace_until.saturating_duration_since(Instant::now());
-            let cut_off_in = session_timeout.saturating_sub(self.controller_silence()).max(grace);
+            let cut_off_in = session_timeout
+                .saturating_sub(self.controller_silence())
+                .max(grace);
             let ends_in = until.saturating_duration_since(Instant::now());
             let pause = stalls_in
                 .min(cut_off_in)

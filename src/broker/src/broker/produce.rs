@@ -60,7 +60,10 @@ impl PendingProduce {
     /// # Errors
     /// [`ProduceError`]; [`ProduceError::LeadershipLost`] if the broker stops meanwhile.
     pub async fn wait(self) -> Result<Produced, ProduceError> {
-        let answer = self.broker.wait_unless_blocked(self.until, self.answer).await?;
+        let answer = self
+            .broker
+            .wait_unless_blocked(self.until, self.answer)
+            .await?;
         let produced = answer.unwrap_or(Err(ProduceError::LeadershipLost))?;
 
         // If the process was paused while the batch was queued, the lease may have expired before the append (M29).
@@ -172,7 +175,9 @@ impl Broker {
                 };
                 // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
                 // `answer`, and the caller gets an error.
-                let _dropped = self.wait_unless_blocked(until, inner.mailbox.send(mail)).await;
+                let _dropped = self
+                    .wait_unless_blocked(until, inner.mailbox.send(mail))
+                    .await;
             }
             Err(error) => {
                 count_error(&error);

@@ -436,7 +436,9 @@ fn change_size(change: &AlterGroup) -> Size {
     };
     let members = change.members.iter().map(|member| {
         let partition_count = member.release.len() + member.revoke.len() + member.assign.len();
-        MEMBER_BYTES + PARTITION_BYTES * partition_count + member.profile.as_ref().map_or(0, profile)
+        MEMBER_BYTES
+            + PARTITION_BYTES * partition_count
+            + member.profile.as_ref().map_or(0, profile)
     });
 
     Size {

@@ -45,7 +45,10 @@ impl ReplicaLoop {
     pub(crate) fn on_new_views(&mut self, partitions: Vec<TopicPartition>) {
         let now = self.clock.now();
         let is_many = partitions.len() > MANY_VIEWS;
-        if is_many && self.deferred.views.is_empty() && !self.deferred.prune_and_list_busy(now).is_empty() {
+        if is_many
+            && self.deferred.views.is_empty()
+            && !self.deferred.prune_and_list_busy(now).is_empty()
+        {
             self.deferred.views_due_at = now + DELAY_AFTER_MANY_VIEWS;
         }
 
