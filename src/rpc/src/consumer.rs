@@ -76,7 +76,7 @@ impl GrpcServices {
         let max_wait = Duration::from_millis(request.max_wait_ms.into()).min(MAX_WAIT);
 
         if let Route::Remote(leader) = caller.logs().leader(&partition)? {
-            // No memory is reserved for the response until it has arrived and its size is known, so it must be small.
+            // The response arrives before memory can be reserved for it, so ask the leader for a small one.
             request.max_bytes = max_bytes.min(MAX_FORWARDED_BYTES);
             request.topic_id = topic_id_of(&partition);
             let response: v1::FetchResponse = self
@@ -94,6 +94,7 @@ impl GrpcServices {
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             last_fetched_epoch: leader_epoch(request.last_fetched_epoch)?,
             seen_epoch: leader_epoch(request.seen_leader_epoch)?,
+            // Fail the fetch if an unclean election has lost records that this client read or would read next.
             ignores_losses: false,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
@@ -156,6 +157,7 @@ impl GrpcServices {
         let lookup = OffsetLookup {
             position,
             current_epoch: leader_epoch(request.current_leader_epoch)?,
+            // Unless the client opts out, the metadata quorum must confirm that this node is still the leader.
             is_confirmed: !request.unconfirmed,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };

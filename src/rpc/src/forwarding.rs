@@ -26,7 +26,7 @@ pub(crate) fn topic_id_of(partition: &PartitionMetadata) -> Option<Bytes> {
 pub(crate) struct RemoteCoordinator<'a> {
     pub(crate) endpoint: &'a Endpoint,
     pub(crate) group: &'a GroupId,
-    /// The state of the group's shard when the coordinator was looked up.
+    /// The state of the group's shard (the set of groups that share a coordinator) when the coordinator was looked up.
     pub(crate) shard: Shard,
 }
 

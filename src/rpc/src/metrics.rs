@@ -141,16 +141,19 @@ impl Methods {
             }
         }
 
-        add("/grpc.health.v1.Health/Check".to_owned(), false, false);
-        add("/grpc.health.v1.Health/Watch".to_owned(), false, true);
+        // The health and reflection services are not in the descriptors.
+        const SINGLE: bool = false;
+        const STREAM: bool = true;
+        add("/grpc.health.v1.Health/Check".to_owned(), SINGLE, SINGLE);
+        add("/grpc.health.v1.Health/Watch".to_owned(), SINGLE, STREAM);
         for version in ["v1", "v1alpha"] {
             let service = format!("/grpc.reflection.{version}.ServerReflection");
-            add(format!("{service}/ServerReflectionInfo"), true, true);
+            add(format!("{service}/ServerReflectionInfo"), STREAM, STREAM);
         }
 
         Self {
             by_path,
-            other: Arc::new(Method::new(port, OTHER.to_owned(), false, false)),
+            other: Arc::new(Method::new(port, OTHER.to_owned(), SINGLE, SINGLE)),
         }
     }
 

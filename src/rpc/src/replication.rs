@@ -139,11 +139,13 @@ impl ReplicationService {
         Self { me, broker, quorum }
     }
 
-    /// Chooses the replica loop's runtime for the connection of a replication stream (S25).
+    /// Returns the rule that moves the connection of a replication stream to the runtime of the replica loop (S25).
     pub fn runtime_choice(&self) -> RuntimeChoice {
         let broker = self.broker.clone();
         Arc::new(move |path| {
-            (path == STREAM_PATH).then(|| broker.replica_loop_runtime().cloned())?
+            (path == STREAM_PATH)
+                .then(|| broker.replica_loop_runtime().cloned())
+                .flatten()
         })
     }
 
@@ -173,7 +175,9 @@ impl ReplicationService {
     }
 
     async fn stream(&self, body: Body) -> Result<Response, Status> {
-        if self.broker.replica_loop_runtime().map(Handle::id) != Some(Handle::current().id()) {
+        // The stream must run on the replica loop's runtime, to which `runtime_choice` moves its connection.
+        let replica_loop_runtime = self.broker.replica_loop_runtime().map(Handle::id);
+        if replica_loop_runtime != Some(Handle::current().id()) {
             return Err(Status::unavailable(
                 "this node is recovering its logs or is blocked",
             ));
@@ -267,19 +271,19 @@ impl Stream for LeaderMessages {
             },
         };
 
-        let mut batch = vec![first];
-        while is_small(&batch[0])
-            && batch.len() < self.max_combined
+        let mut combined = vec![first];
+        while is_small(&combined[0])
+            && combined.len() < self.max_combined
             && let Poll::Ready(Some(message)) = self.queue.poll_recv(cx)
         {
             if !is_small(&message) {
                 self.next = Some(message);
                 break;
             }
-            batch.push(message);
+            combined.push(message);
         }
 
-        let messages = batch.into_iter().map(leader_to_proto).collect();
+        let messages = combined.into_iter().map(leader_to_proto).collect();
         Poll::Ready(Some(leader_messages(messages)))
     }
 }
@@ -307,7 +311,7 @@ impl ReplicationLink {
         let channel = channel.map_err(|error| error.to_string())?;
 
         let (outgoing, mut queue) = mpsc::channel(FOLLOWER_QUEUE);
-        // The leader's greeting says how many messages may be combined. The queue is empty until it has arrived.
+        // The leader's greeting says how many messages may be combined. Nothing is queued before that greeting arrives.
         let limit = Arc::new(AtomicUsize::new(1));
         let shared_limit = Arc::clone(&limit);
         let message = proto::follower_message::Message::Hello(hello(self.me, to, &self.quorum));

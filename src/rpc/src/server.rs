@@ -180,18 +180,21 @@ async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) ->
     }
 }
 
-/// Authenticates a connection by its client certificate, without waiting for its first call. Returns the tenant that
-/// the connection counts toward.
+/// Authenticates a connection by its client certificate, without waiting for its first call. Returns the tenant: the
+/// principal whose share of the port's limits the connection uses.
 fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
     peer.certificate.as_ref()?;
 
-    let caller = gateway.caller(Logins::new(gateway, peer).by_connection(), false);
-    // If the certificate's share of connections is exhausted, each call fails with that error, unless it has other
-    // credentials.
+    let login = Logins::new(gateway, peer).by_connection();
+    let may_forward = false;
+    let caller = gateway.caller(login, may_forward);
+    // Count the connection toward the principal's share of connections. If that share is used up, the error is ignored
+    // here, because each call on the connection will fail with it, unless the call has other credentials.
     caller.on(peer).claim().ok().flatten()
 }
 
-/// Passes each new connection to the server for its HTTP/2 window. `servers` has one entry for each of [`WINDOWS`].
+/// Chooses an HTTP/2 window size for each new connection, and passes the connection to the server that is configured
+/// with that size. `servers` has one entry for each of [`WINDOWS`].
 async fn dispatch_connections(
     incoming: impl Stream<Item = io::Result<Connection>>,
     gateway: Gateway,
@@ -243,8 +246,8 @@ pub async fn serve_clients(
 ) -> Result<(), tonic::transport::Error> {
     let port = Port::new("clients", &settings);
     let (reporter, health) = health_reporter();
-    let others = with_limit_before_login(with_health(services.console, health));
-    let router = client_services(&services.grpc, &port).merge(others);
+    let console_and_health = with_limit_before_login(with_health(services.console, health));
+    let router = client_services(&services.grpc, &port).merge(console_and_health);
 
     let gateway = services.grpc.gateway().clone();
     let handshakes = Handshakes::with_clients(gateway.config().tls.clone());

@@ -2,8 +2,9 @@
 //! which joins the group, sends heartbeats, reads the assigned partitions within the client's
 //! credit, commits offsets, and leaves the group when the call ends.
 //!
-//! The client's credit limits the records in flight, and this node reads at most a few fetches ahead. The numbers of
-//! commits in flight and of unread responses are limited too. The node ends the call if the client reads nothing for
+//! *Credit* is the number of bytes that the client is willing to receive. It limits the records in flight, and this
+//! node reads at most a few fetches ahead. The numbers of commits in flight and of unread responses are limited too.
+//! The node ends the call if the client reads nothing for
 //! [`GrpcConfig::client_read_timeout`](crate::GrpcConfig::client_read_timeout).
 
 mod call;

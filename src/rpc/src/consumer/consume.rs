@@ -46,7 +46,7 @@ impl GrpcServices {
         let starts = partition_starts(request, topic.partitions)?;
         let isolation = quorate_wire::isolation(request.isolation).map_err(invalid_request)?;
         let max_bytes = max_fetch_bytes(request.max_bytes);
-        let has_permit_each = starts.len() <= READ_PERMITS;
+        let has_permit_per_partition = starts.len() <= READ_PERMITS;
         let read_permits = read_permits();
 
         let readers = starts.into_iter().map(|(partition, start)| {
@@ -64,14 +64,15 @@ impl GrpcServices {
             reader.until_end = request.until_end;
             reader.as_batches = request.batches;
             reader.response_limit = response_limit(request.receive_limit_bytes);
-            reader.has_permit_each = has_permit_each;
+            reader.has_permit_per_partition = has_permit_per_partition;
             read_partition(reader).boxed()
         });
 
         let responses = stream::select_all(readers);
-        // An error ends the stream.
+        // The stream ends after its first error.
         let responses = responses.scan(false, |has_failed, item| {
-            let is_open = !std::mem::replace(has_failed, *has_failed || item.is_err());
+            let is_open = !*has_failed;
+            *has_failed |= item.is_err();
             std::future::ready(is_open.then_some(item))
         });
         Ok(responses.boxed())

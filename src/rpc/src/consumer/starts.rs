@@ -24,16 +24,16 @@ pub(crate) fn partition_starts(
     request: &v1::ConsumeRequest,
     count: u32,
 ) -> Result<Vec<(PartitionId, Start)>, ErrorInfo> {
-    use v1::consume_request::Start as Common;
-    use v1::partition_start::Start as Own;
+    use v1::consume_request::Start as RequestStart;
+    use v1::partition_start::Start as PartitionStart;
 
     let position = |number: i32| {
         let position = v1::Position::try_from(number);
         position.map_err(|_| invalid_request(format!("{number} is not a valid position")))
     };
     let default_start = match request.start {
-        Some(Common::Position(number)) => Start::Position(position(number)?),
-        Some(Common::TimestampMs(millis)) => Start::Timestamp(millis),
+        Some(RequestStart::Position(number)) => Start::Position(position(number)?),
+        Some(RequestStart::TimestampMs(millis)) => Start::Timestamp(millis),
         None => Start::Position(v1::Position::Latest),
     };
 
@@ -72,14 +72,14 @@ pub(crate) fn partition_starts(
         }
 
         let start = match entry.start {
-            Some(Own::Offset(number)) => {
+            Some(PartitionStart::Offset(number)) => {
                 let offset = Offset::from_signed(number).map_err(invalid_request)?;
                 let epoch = entry.last_fetched_epoch.map(LeaderEpoch::from_signed);
                 let epoch = epoch.transpose().map_err(invalid_request)?;
                 Start::Offset(offset, epoch)
             }
-            Some(Own::Position(number)) => Start::Position(position(number)?),
-            Some(Own::TimestampMs(millis)) => Start::Timestamp(millis),
+            Some(PartitionStart::Position(number)) => Start::Position(position(number)?),
+            Some(PartitionStart::TimestampMs(millis)) => Start::Timestamp(millis),
             None => default_start,
         };
         starts.push((partition, start));

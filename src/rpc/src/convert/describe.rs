@@ -274,6 +274,8 @@ pub(crate) fn broker(
     }
 }
 
+/// Converts a broker's decommissioning state: it keeps its replicas (`Stays`), they are moved to other brokers
+/// (`Drains`), or they are moved and the broker is then removed from the cluster (`Leaves`).
 pub(crate) fn broker_mark(mark: BrokerMark) -> v1::BrokerMark {
     match mark {
         BrokerMark::Stays => v1::BrokerMark::Stays,

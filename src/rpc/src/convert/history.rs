@@ -108,6 +108,7 @@ pub(crate) fn history(history: &ClusterHistory, span: HistorySpan) -> v1::Histor
     }
 }
 
+/// Parses another node's response, which is that node's part of the cluster's history.
 pub(crate) fn part(history: v1::History) -> HistoryPart {
     let entries = history.series.into_iter();
     HistoryPart {

@@ -11,8 +11,8 @@ use quorate_wire::WireError;
 const MAX_DECOMPRESSED: usize = 64 << 20;
 /// The approximate size of a record without its key, value and headers, including its encoding.
 const RECORD_OVERHEAD: usize = 32;
-/// Maximum number of headers of a record in a response. This is needed because a response has at least one record,
-/// whose headers are built before their memory is reserved (SEC-35).
+/// Maximum number of headers of a record in a response. The memory budget cannot bound them, because a response always
+/// includes its first record, and that record's headers are decoded before their memory is reserved (SEC-35).
 const MAX_HEADERS: usize = 100_000;
 const TOO_MANY_HEADERS: BatchError = BatchError::Records(
     "a record has more than 100,000 headers, so it can be read only as part of a whole batch",
@@ -31,8 +31,8 @@ pub(crate) struct DecodedRecords {
 /// Decodes the records of a batch with offsets in `from..until`, in chunks of about `chunk_bytes`.
 ///
 /// Stops after `max_bytes`, but returns at least one record. If records remain, `next` of the last chunk is below the
-/// batch's end. With `copies`, the records get their own memory, so that a few of them do not keep the whole fetched or
-/// decompressed batch alive.
+/// batch's end. With `copy_records`, the records get their own memory, so that a few of them do not keep the whole
+/// fetched or decompressed batch alive.
 ///
 /// # Errors
 /// [`BatchError`] if the first requested record, or one before it, cannot be read. If a later record cannot be read,
@@ -43,10 +43,10 @@ pub(crate) fn decode_batch(
     until: Option<Offset>,
     chunk_bytes: usize,
     max_bytes: usize,
-    copies: bool,
+    copy_records: bool,
 ) -> Result<Vec<DecodedRecords>, BatchError> {
     let mut chunks = decode_chunks(batch, from, until, chunk_bytes, max_bytes)?;
-    if copies {
+    if copy_records {
         for chunk in &mut chunks {
             copy_fields(&mut chunk.records);
         }

@@ -59,7 +59,7 @@ pub struct Peers {
     connector: Connector,
     /// The addresses of the nodes that are not fenced.
     serving: watch::Receiver<Addresses>,
-    _follower: AbortOnDropHandle<()>,
+    _image_watcher: AbortOnDropHandle<()>,
 }
 
 /// The error for a response that contains an out-of-range value.
@@ -72,7 +72,7 @@ pub(crate) fn milliseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)
 }
 
-fn bytes_of(number: usize) -> u32 {
+fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -132,7 +132,7 @@ impl Peers {
             cluster_header: OnceLock::new(),
             connector: Connector::between_nodes(tls),
             serving: receiver,
-            _follower: AbortOnDropHandle::new(tokio::spawn(follow)),
+            _image_watcher: AbortOnDropHandle::new(tokio::spawn(follow)),
         }
     }
 
@@ -147,15 +147,16 @@ impl Peers {
         header.clone()
     }
 
-    /// Resolves when the node goes from active to fenced. It may then never respond, but other nodes have taken over
-    /// its partitions and groups.
+    /// Resolves when the node goes from active to fenced. A fenced node may never respond, and other nodes have taken
+    /// over its partitions and groups, so there is no point in waiting for it.
     pub(crate) fn fenced(&self, node: &Endpoint) -> impl Future<Output = ()> + Send + use<> {
         let address = node.clone();
         let mut addresses = self.serving.clone();
         async move {
-            for expected in [true, false] {
+            // First wait until the node is serving, then until it no longer is.
+            for is_serving in [true, false] {
                 let change =
-                    addresses.wait_for(|addresses| addresses.contains(&address) == expected);
+                    addresses.wait_for(|addresses| addresses.contains(&address) == is_serving);
                 if change.await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -232,8 +233,8 @@ impl Forward for Peers {
             partition: partition.id.partition.to_signed(),
             offset: position.offset.to_signed(),
             // 0 would select the default.
-            max_bytes: bytes_of(position.max_bytes).max(1),
-            min_bytes: bytes_of(limits.min_bytes),
+            max_bytes: saturating_u32(position.max_bytes).max(1),
+            min_bytes: saturating_u32(limits.min_bytes),
             max_wait_ms: milliseconds(limits.max_wait),
             current_leader_epoch: position.current_epoch.map(LeaderEpoch::to_signed),
             last_fetched_epoch: position.last_fetched_epoch.map(LeaderEpoch::to_signed),

@@ -247,6 +247,8 @@ async fn group_lag(
             };
             let numbers: Vec<_> = partitions.iter().map(|id| id.partition).collect();
             let logs = caller.logs();
+            // Lag is measured up to a partition's "lag end": the high watermark, moved back past any trailing
+            // transaction markers and aborted records.
             let (lag_ends, ranges) = join(
                 logs.lag_ends(topic, &numbers),
                 logs.log_ranges(topic, &numbers),
@@ -263,7 +265,7 @@ async fn group_lag(
                     _ => next,
                 };
                 let owner = owners.get(id);
-                // The two lookups may see different states of the log.
+                // The two lookups may see different states of the log, so cap the lag end at the reported high watermark.
                 let lag_end = lag_end.min(range.as_ref().map(|log| log.end));
                 let lag = lag_end.zip(next).map(|(end, next)| end.since(next));
                 v1::GroupOffset {

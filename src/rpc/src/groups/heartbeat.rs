@@ -130,7 +130,7 @@ impl GrpcServices {
     }
 }
 
-/// How long the member's heartbeat may wait for a new assignment, so that the next one arrives in time.
+/// How long the member's heartbeat may wait for a new assignment, so that its next heartbeat arrives in time.
 fn max_heartbeat_wait(image: &MetadataImage, heartbeat: &Heartbeat) -> Duration {
     let group = image.consumer_members(&heartbeat.group);
     let session_timeout_ms = group
@@ -161,8 +161,8 @@ fn parse_heartbeat(
     })
 }
 
-/// Parses the partitions in a message, and omits those that are not in this node's image. The coordinator's image has
-/// every partition that the group has assigned to the member.
+/// Parses the partitions in a message, and omits those that are not in this node's image. On the coordinator, this
+/// omits no assigned partition, because its image has every partition that the group has assigned to the member.
 pub(crate) fn existing_partitions(
     caller: &Caller,
     image: &MetadataImage,

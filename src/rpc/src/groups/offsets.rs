@@ -67,7 +67,7 @@ impl GrpcServices {
         let committer = parse_committer(request)?;
 
         let has_deletions = request.offsets.iter().any(|offset| offset.offset.is_none());
-        // For Kafka's tools, a coordinator deletes offsets on behalf of a member of a classic group.
+        // A member of a classic group may delete offsets, because the coordinator does that for Kafka's tools.
         let is_classic = caller.metadata().consumer_members(&id).is_none();
         if committer.is_some() && has_deletions && !is_classic {
             let message = "a member cannot delete committed offsets (`offset` is missing); delete them without \
@@ -110,7 +110,7 @@ impl GrpcServices {
         })
     }
 
-    /// Validates the offsets of a transaction. If one is rejected, all are.
+    /// Validates the offsets that a transaction commits. If one offset is rejected, the whole transaction is.
     pub(crate) async fn transaction_offsets(
         &self,
         request: Option<&v1::CommitOffsetsRequest>,
@@ -160,19 +160,20 @@ impl GrpcServices {
             .await?;
 
         let image = image_with_commits(caller).await?;
-        let filter = requested_partitions(&request.partitions, caller)?;
+        let requested = requested_partitions(&request.partitions, caller)?;
         let after = request.after.as_ref().map(parse_page_cursor).transpose()?;
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
 
         let committed = image.offsets(&group);
+        // A request without topics asks for all topics that the caller may describe.
         let is_requested = |partition: &TopicPartition| {
-            let numbers = filter.get(&partition.topic_id);
-            let is_among = |numbers: &BTreeSet<_>| {
+            let numbers = requested.get(&partition.topic_id);
+            let includes_partition = |numbers: &BTreeSet<_>| {
                 numbers.is_empty() || numbers.contains(&partition.partition)
             };
             let topic = image.topic(partition.topic_id);
             let is_shown = || topic.is_some_and(|topic| caller.topics().is_visible(topic));
-            filter.is_empty() && is_shown() || numbers.is_some_and(is_among)
+            (requested.is_empty() && is_shown()) || numbers.is_some_and(includes_partition)
         };
         let offsets = committed
             .range((from, Bound::Unbounded))
@@ -184,7 +185,7 @@ impl GrpcServices {
             let group_and_topic = image.group(&group).zip(image.topic(**id));
             group_and_topic.is_some_and(|(group, topic)| group.waited_for(topic))
         };
-        let new_topics = filter.keys().filter(is_new);
+        let new_topics = requested.keys().filter(is_new);
 
         let mut page = Page::default();
         Ok(v1::FetchOffsetsResponse {

@@ -2,6 +2,8 @@
 //!
 //! Nothing is retried, because a request that was sent and not answered may have arrived (R11). If a
 //! request was not sent, its error says so.
+//!
+//! A *tenant* is the principal whose share of a node's limits a request uses.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -32,7 +34,7 @@ use crate::server::cluster_check::ClusterHeader;
 const QUEUE: usize = 64;
 /// The interval at which requests are checked for timeouts.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The stream of a tenant is closed after this long without a request.
+/// A stream that was opened for one tenant is closed after this long without a request.
 const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type ProduceResult = Result<v1::ProduceResponse, ErrorInfo>;
@@ -198,6 +200,7 @@ impl LeaderForwarder {
             () = context.fenced => Status::unavailable(NODE_FENCED),
         };
 
+        // A request that was never sent is safe to retry. One that is in flight may have arrived.
         let error = |retry| ErrorInfo::from(forward_error(&status).into_leader_error(retry));
         self.requests.close();
         while let Ok(produce) = self.requests.try_recv() {

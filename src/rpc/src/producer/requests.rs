@@ -130,9 +130,9 @@ impl GrpcServices {
         })
     }
 
-    /// Reserves memory for a request that is forwarded, because it waits on this node too. Its records are encoded as a
-    /// batch, which takes much less memory. The time spent waiting for memory is deducted from the request's timeout.
-    /// Returns the memory and the timeout for the forwarded call.
+    /// Reserves memory for a request that is forwarded, because it also waits on this node. The request's records are
+    /// first encoded as a batch, which takes much less memory than separate records. The time spent waiting for memory
+    /// is deducted from the request's timeout. Returns the memory and the timeout for the forwarded call.
     pub(crate) async fn reserve_memory(
         &self,
         request: &mut v1::ProduceRequest,

@@ -30,7 +30,7 @@ use crate::stream_responses::serve_on_task;
 /// leads, with up to five requests each, and partitions that wait for their followers must not block the others. With
 /// the default settings, the produce memory is exhausted before this limit.
 const MAX_IN_FLIGHT: usize = 32_768;
-/// The lower limit that applies while the client is not reading its responses.
+/// Replaces `MAX_IN_FLIGHT` while the client is not reading its responses.
 const MAX_IN_FLIGHT_UNREAD: usize = 1_024;
 /// Maximum number of buffered responses that the client has not read, in addition to one for each request in flight.
 const MAX_UNREAD: usize = 64;
@@ -68,12 +68,13 @@ impl GrpcServices {
         let read_timeout = self.config().client_read_timeout;
         let mut read_deadline = pin!(sleep(read_timeout));
         let mut is_open = true;
-        let mut end = Ok(());
+        let mut stream_result = Ok(());
 
         while is_open || starting.is_some() || !pending.is_empty() || unread.is_some() {
-            let limit = unread
-                .as_ref()
-                .map_or(MAX_IN_FLIGHT, |_| MAX_IN_FLIGHT_UNREAD);
+            let limit = match unread {
+                Some(_) => MAX_IN_FLIGHT_UNREAD,
+                None => MAX_IN_FLIGHT,
+            };
             let response = tokio::select! {
                 biased;
                 reservation = responses.reserve(), if unread.is_some() => {
@@ -84,7 +85,7 @@ impl GrpcServices {
                     continue;
                 }
                 Some(response) = pending.next(), if unread.is_none() => response,
-                Some(response) = maybe(&mut starting) => {
+                Some(response) = await_if_some(&mut starting) => {
                     starting = None;
                     pending.push(response);
                     continue;
@@ -99,7 +100,7 @@ impl GrpcServices {
                             starting = Some(Box::pin(start));
                         }
                         Ok(None) => is_open = false,
-                        Err(status) => { is_open = false; end = Err(status); }
+                        Err(status) => { is_open = false; stream_result = Err(status); }
                     }
                     continue;
                 }
@@ -119,7 +120,7 @@ impl GrpcServices {
                 Err(TrySendError::Closed(_)) => return Ok(()),
             }
         }
-        end
+        stream_result
     }
 
     /// Submits a request to its leader, on this node or another. The returned future waits for the result.
@@ -179,7 +180,7 @@ impl GrpcServices {
 }
 
 /// Awaits the future if there is one, and otherwise returns `None` immediately.
-async fn maybe<T>(pending: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
+async fn await_if_some<T>(pending: &mut Option<BoxFuture<'_, T>>) -> Option<T> {
     match pending {
         Some(future) => Some(future.await),
         None => None,

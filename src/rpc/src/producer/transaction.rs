@@ -1,4 +1,7 @@
 //! `ProduceTransaction`: runs a whole transaction in one call, with this node acting as the producer (TX-14).
+//!
+//! To make retries safe, a client may send a transactional ID (the *writer*) and number its transactions from 1. A call
+//! writes nothing if the writer has already committed that transaction number or a higher one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,13 +37,14 @@ struct Write {
 struct CheckedCall {
     writes: BTreeMap<TopicPartition, Vec<Write>>,
     offsets: Option<TransactionOffsets>,
+    /// The transaction number, if the client has named a writer.
     number: Option<u64>,
     deadline: Instant,
     /// Cancelled when the client stops waiting.
     cancel: CancellationToken,
 }
 
-/// The response to a writer whose transaction number has already been committed.
+/// The response to a retry: the writer has already committed this transaction number.
 fn already_committed() -> v1::ProduceTransactionResponse {
     v1::ProduceTransactionResponse {
         writes: Vec::new(),
@@ -71,7 +75,8 @@ impl GrpcServices {
         let number = request.number;
 
         let call = match self.check_call(request, timeout, caller).await {
-            // If the first attempt committed, the member may have lost its partitions since then.
+            // A retry of a committed transaction can fail the checks, for example if the group has rebalanced since.
+            // Report it as committed instead.
             Err(_) if caller.transactions().has_written(&name, number).await => {
                 return Ok(already_committed());
             }
@@ -79,8 +84,8 @@ impl GrpcServices {
         };
 
         // The timeout is rounded up to whole minutes, because changing it requires initializing the producer again.
-        let producer_timeout =
-            Duration::from_secs(timeout.as_secs() / 60 * 60 + 60).min(max_timeout);
+        let rounded_minutes = timeout.as_secs() / 60 + 1;
+        let producer_timeout = Duration::from_secs(rounded_minutes * 60).min(max_timeout);
         let acquisition =
             caller
                 .transactions()
@@ -176,8 +181,8 @@ impl GrpcServices {
 
             let key =
                 with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
-            let writer = producer.writer();
-            let writes = self.write_all(call, key, &writer);
+            let producer_caller = producer.writer();
+            let writes = self.write_all(call, key, &producer_caller);
             let result = call.cancel.run_until_cancelled(writes).await;
             let error = match result.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
                 Ok(writes) => {
@@ -201,8 +206,8 @@ impl GrpcServices {
             };
 
             // These errors mean that the cluster aborted the transaction, because this node was fenced or another node
-            // has taken over the writer.
-            let was_aborted = matches!(
+            // has taken over the writer. Only then is the transaction started over.
+            let was_fenced = matches!(
                 error.code,
                 ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
             );
@@ -214,7 +219,7 @@ impl GrpcServices {
                 )));
             }
 
-            if !was_aborted || Instant::now() >= call.deadline {
+            if !was_fenced || Instant::now() >= call.deadline {
                 return Err(error);
             }
             // If two nodes both started over, they would fence each other forever.
@@ -231,7 +236,7 @@ impl GrpcServices {
         &self,
         call: &CheckedCall,
         key: TransactionKey,
-        writer: &Caller,
+        producer_caller: &Caller,
     ) -> Result<Vec<v1::ProduceResponse>, ErrorInfo> {
         let partition_writes = call.writes.values().map(async |writes| {
             let mut sequence = Sequence::ZERO;
@@ -253,7 +258,7 @@ impl GrpcServices {
                         ..write.request.clone()
                     };
                     async {
-                        self.start_produce(request, writer, self.transaction_writes())
+                        self.start_produce(request, producer_caller, self.transaction_writes())
                             .await?
                             .await
                     }

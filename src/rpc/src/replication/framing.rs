@@ -28,8 +28,8 @@ const BYTES_KEY: u8 = (6 << 3) | 2;
 
 /// A message that can be written to a replication stream.
 pub(super) trait WireMessage: Message + Sized {
-    /// Appends the message's encoding to `head`. The tail of the encoding may be returned instead, which avoids copying
-    /// it.
+    /// Appends the message's encoding to `head`. An implementation may leave out the last bytes of the encoding and
+    /// return them instead, which avoids copying them.
     fn write(self, head: &mut BytesMut) -> Bytes {
         self.encode_raw(head);
         Bytes::new()
@@ -96,6 +96,7 @@ impl<S: Stream> MessageBody<S> {
         let length = self.buffer.len() - start - PREFIX_BYTES + rest.len();
         (&mut self.buffer[start + 1..]).put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 
+        // A small tail is cheaper to copy than to send in a frame of its own.
         if rest.len() < SHARED_FRAME_BYTES / 4 {
             self.buffer.put_slice(&rest);
         } else {

@@ -1,4 +1,6 @@
 //! Converts replication messages to protobuf and back.
+//!
+//! A *beat* is one heartbeat for all partitions on a stream. A `Heartbeat` concerns a single partition.
 
 use std::ops::Range;
 
@@ -299,6 +301,7 @@ pub(crate) fn leader_to_proto(message: ToFollower) -> proto::LeaderMessage {
     }
 }
 
+/// The number of offsets that have been deleted from the first batch, if the log starts in the middle of that batch.
 fn deleted_in_batch(start: LogStart) -> u64 {
     start.offset.get() - start.batch.get()
 }

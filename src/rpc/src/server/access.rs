@@ -28,24 +28,24 @@ const MAX_CLIENT_ID: usize = 255;
 /// The check that a call must pass before its method runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MethodRule {
-    /// The gateway authorizes each resource that the request names. The call first waits for this quota, or is
-    /// throttled as urgent if there is none.
-    Named(Option<QuotaKind>),
+    /// The gateway later authorizes each resource that the request names. The call first waits for the given quota. A
+    /// call without one is *urgent*: it waits only if the caller is so far over its quotas that other calls are rejected.
+    PerResource(Option<QuotaKind>),
     /// The caller needs this permission on the cluster.
     Cluster(Operation),
 }
 
 fn rule_of(path: &str) -> Option<MethodRule> {
-    use MethodRule::{Cluster, Named};
+    use MethodRule::{Cluster, PerResource};
 
     if path.starts_with("/grpc.reflection.") {
-        return Some(Named(None));
+        return Some(PerResource(None));
     }
 
     Some(match path.strip_prefix("/quorate.v1.")? {
-        "Producer/Produce" => Named(Some(QuotaKind::ProducerByteRate)),
-        // Streams and fetches wait for their quotas later, as they read. Requests of group members and leaders are
-        // urgent.
+        "Producer/Produce" => PerResource(Some(QuotaKind::ProducerByteRate)),
+        // These calls are urgent. Streams and fetches wait for their quotas later, as they read. Heartbeats, commits
+        // and leader lookups would fail if they were delayed.
         "Producer/ProduceStream"
         | "Consumer/Fetch"
         | "Consumer/FetchStream"
@@ -56,9 +56,9 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Transactions/ProduceTransaction"
         | "Transactions/EndTransaction"
         | "Cluster/Describe"
-        | "Security/Alter" => Named(None),
+        | "Security/Alter" => PerResource(None),
         "Admin/CreateTopic" | "Admin/AddPartitions" | "Admin/DeleteTopic" => {
-            Named(Some(QuotaKind::ControllerMutationRate))
+            PerResource(Some(QuotaKind::ControllerMutationRate))
         }
         "Producer/InitProducer"
         | "Consumer/ListOffsets"
@@ -73,7 +73,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Admin/ListTopics"
         | "Admin/DescribeTopic"
         | "Cluster/DescribePartitions"
-        | "Cluster/DescribeLog" => Named(Some(QuotaKind::RequestPercentage)),
+        | "Cluster/DescribeLog" => PerResource(Some(QuotaKind::RequestPercentage)),
         "Cluster/DescribeNode"
         | "Cluster/ReadHistory"
         | "Cluster/ListIncidents"
@@ -138,7 +138,8 @@ async fn serve(
     let identification = admission.log_in(peer, identify(gateway, peer, &head));
     let (caller, tenant) = identification.await?.map_err(into_status)?;
     let (permit, body) = admission.admit(tenant, method, body)?;
-    // A forwarded stream needs no watch, because the forwarding node ends it together with the client's stream.
+    // A stream ends when its login expires or is revoked. A forwarded stream needs no such watch, because the
+    // forwarding node ends it together with the client's stream.
     let login = (method.streams && !peer.is_internal).then(|| caller.on(peer).watch_login());
 
     apply_rule(&caller, rule).await.map_err(into_status)?;
@@ -151,7 +152,7 @@ async fn serve(
     Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
 }
 
-/// Returns the caller, and the tenant that the call is charged to. A caller without any permission has no tenant.
+/// Returns the caller, and the tenant whose share of the limits the call uses. A caller without any permission has none.
 async fn identify(
     gateway: &Gateway,
     peer: &Peer,
@@ -183,7 +184,8 @@ async fn identify(
         }
     };
 
-    let mut caller = gateway.caller(login, !is_forwarded && header(NO_FORWARD).is_none());
+    let may_forward = !is_forwarded && header(NO_FORWARD).is_none();
+    let mut caller = gateway.caller(login, may_forward);
     if let Some(tenant) = header(FORWARDED_TENANT) {
         let charged_caller = caller
             .on(peer)
@@ -193,14 +195,15 @@ async fn identify(
     }
 
     caller.check_login().await?;
+    // Count the connection toward the caller's share of connections.
     let tenant = caller.on(peer).arrive_confirmed().await?;
     Ok((caller, tenant))
 }
 
 async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {
     match rule {
-        MethodRule::Named(None) => caller.quotas().throttle_urgent().await?,
-        MethodRule::Named(Some(quota)) => caller.quotas().throttle(quota).await?,
+        MethodRule::PerResource(None) => caller.quotas().throttle_urgent().await?,
+        MethodRule::PerResource(Some(quota)) => caller.quotas().throttle(quota).await?,
         MethodRule::Cluster(operation) => caller.authorize(operation, Resource::CLUSTER).await?,
     }
     Ok(())

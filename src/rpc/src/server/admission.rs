@@ -2,8 +2,8 @@
 //! streams, and the bytes of requests that are being received. A request is in progress until its
 //! response has been handed to the connection.
 //!
-//! A call is admitted after it has been authenticated, and each tenant gets a share of every limit (SEC-31). Callers
-//! without any permission do not count against these limits (SEC-32).
+//! A call is admitted after it has been authenticated, and each tenant (principal) gets a share of every limit
+//! (SEC-31). Callers without any permission have a small limit of their own instead (SEC-32).
 //!
 //! When a limit is reached, requests are rejected immediately with a typed error, so that no queue grows without bound.
 
@@ -154,7 +154,7 @@ impl Admission {
 }
 
 /// Limits the requests to the console and the health checks, which have no admission control of their own. A request
-/// counts while its connection is unauthenticated, and a health watch always counts.
+/// needs a permit only if its connection is unauthenticated. A health watch always needs one.
 pub(crate) fn with_limit_before_login(services: Router) -> Router {
     let shared = Arc::new(Semaphore::new(MAX_UNIDENTIFIED_CALLS));
     services.route_layer(from_fn_with_state(shared, limit_before_login))
@@ -181,6 +181,7 @@ async fn limit_before_login(
     }
     response.map(|body| {
         Body::new(body.map_frame(move |frame| {
+            // The closure owns the permit, so it is held until the body is dropped.
             let _permit = &permit;
             frame
         }))

@@ -122,12 +122,12 @@ impl RequestBody {
             Some(reservation) => reservation.merge(permit),
             none => *none = Some(permit),
         }
-        self.count(&bytes);
+        self.on_received(&bytes);
         bytes
     }
 
     fn accept_unauthorized(&mut self, bytes: Bytes) -> Result<Bytes, Status> {
-        self.count(&bytes);
+        self.on_received(&bytes);
         let size = bytes
             .len()
             .max(self.framing.incomplete + self.framing.missing);
@@ -140,8 +140,9 @@ impl RequestBody {
         Ok(bytes)
     }
 
-    fn count(&mut self, bytes: &[u8]) {
-        // In a stream, bytes after the end of a message belong to the next one, which has just begun.
+    /// Updates the position in the message stream, the receive deadline and the metrics.
+    fn on_received(&mut self, bytes: &[u8]) {
+        // Each message of a stream has its own deadline, so clear it when a message is complete.
         if self.framing.advance(bytes) && self.method.streams_requests {
             self.deadline = None;
         }

@@ -1,5 +1,5 @@
-//! Rejects controller sessions and forwarded requests that come from another cluster (M33). Raft, pulses and
-//! replication carry the cluster ID in their own messages.
+//! Rejects controller sessions and forwarded requests that come from another cluster (M33). Raft, replication and the
+//! heartbeats between nodes (pulses) carry the cluster ID in their own messages.
 
 use axum::Router;
 use axum::extract::{Request, State};

@@ -14,8 +14,9 @@ use quorate_net::{CONNECTION_WINDOW, SharedLimit, SharedPermit};
 /// The window of each tier in bytes, the largest first. The last tier is available to any number of connections.
 pub(crate) const WINDOWS: [u32; 3] = [CONNECTION_WINDOW, 2 << 20, MIN_WINDOW_BYTES];
 
-/// Returns the stream window for a connection with this window. A throttled produce is not read, so two of ordinary
-/// size could otherwise fill a small connection window and block the heartbeats and commits on that connection.
+/// Returns the stream window for a connection with this window. The node does not read a produce request while it is
+/// throttled. If each stream could use half of a small connection window, two such requests of ordinary size would fill
+/// it, and block the heartbeats and commits on that connection.
 pub(crate) fn stream_window(window: u32) -> u32 {
     if window < CONNECTION_WINDOW {
         window / 8

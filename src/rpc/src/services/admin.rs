@@ -32,7 +32,8 @@ impl GrpcServices {
             ..NewTopic::default()
         };
 
-        let topic = caller.topics().create(new, false).await?;
+        let validate_only = false;
+        let topic = caller.topics().create(new, validate_only).await?;
         let description = topic.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
         Ok(description.unwrap_or_default())
     }
@@ -120,7 +121,11 @@ impl Admin for GrpcServices {
         let caller = caller_of(&request)?;
         let v1::AlterTopicRequest { name, set, unset } = request.into_inner();
         let values = set.into_iter().collect();
-        let result = caller.topics().alter(&name, values, unset, false).await;
+        let validate_only = false;
+        let result = caller
+            .topics()
+            .alter(&name, values, unset, validate_only)
+            .await;
         let topic = describe::topic(&caller, &caller.metadata(), &result.map_err(into_status)?);
         Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
     }
@@ -132,7 +137,8 @@ impl Admin for GrpcServices {
         let caller = caller_of(&request)?;
         let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
         let topics = caller.topics();
-        let addition = topics.add_partitions(&name, partitions, Vec::new(), false);
+        let validate_only = false;
+        let addition = topics.add_partitions(&name, partitions, Vec::new(), validate_only);
         let topic = addition.await.map_err(into_status)?;
         // Read the image only now, because an earlier one would lack the new partitions.
         let topic = describe::topic(&caller, &caller.metadata(), &topic);

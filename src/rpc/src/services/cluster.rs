@@ -69,7 +69,8 @@ async fn authorize_describe(
     let mut denials = HashMap::new();
     for name in &request.topics {
         let topic = Resource::topic(name);
-        // The first denial has confirmed that the image is current, so the other topics need only a local check.
+        // `authorize` confirms with the quorum that the image is current before it denies access. After one denial,
+        // the other topics therefore need only a local check.
         let authorization = if denials.is_empty() {
             caller.authorize(Operation::Describe, topic).await
         } else {
@@ -206,6 +207,7 @@ impl Cluster for GrpcServices {
     ) -> Result<Response<v1::History>, Status> {
         let query = history::query(request.get_ref());
         let span = query.span;
+        // A client gets the history of all nodes. A request from another node asks only for this node's part.
         let cluster_history = if caller_of(&request)?.may_forward() {
             self.insight().history(query).await
         } else {

@@ -1,4 +1,6 @@
 //! The `Replicas` service: replica moves, draining of brokers, balancing, and cluster settings.
+//!
+//! A broker's *mark* is its decommissioning state: whether it stays, is drained, or is drained and then removed.
 
 use quorate_config::Throttle;
 use quorate_gateway::{ReassignOptions, Reassigned, Target};
@@ -255,9 +257,10 @@ impl Replicas for GrpcServices {
         let request = request.into_inner();
         if !request.set.is_empty() || !request.unset.is_empty() {
             let set = request.set.into_iter().collect();
+            let dry_run = false;
             caller
                 .replicas()
-                .alter_settings(set, request.unset, false)
+                .alter_settings(set, request.unset, dry_run)
                 .await
                 .map_err(into_status)?;
         }

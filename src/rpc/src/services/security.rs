@@ -21,19 +21,18 @@ const MAX_CHANGES: usize = 1_000;
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which turning security on waits for the nodes to load and test their new certificates.
 const TLS_READY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of obstacles that are listed in an error.
+/// Maximum number of obstacles (reasons why a change is not safe yet) that are listed in an error.
 const MAX_LISTED_OBSTACLES: usize = 20;
 
 /// The report of each node, or `None` if it did not respond.
 type Reports = BTreeMap<NodeId, Option<SecurityReport>>;
 
-/// Returns the reasons why the nodes could not communicate with security on. With `force`, nodes that do not respond
-/// are ignored.
-fn node_obstacles(reports: &Reports, force: bool) -> BTreeSet<String> {
+/// Returns the reasons why the nodes could not communicate with security on.
+fn node_obstacles(reports: &Reports, ignore_unresponsive: bool) -> BTreeSet<String> {
     let mut obstacles = BTreeSet::new();
     for (node, report) in reports {
         let Some(report) = report else {
-            if !force {
+            if !ignore_unresponsive {
                 obstacles.insert(format!(
                     "node {node} is not responding; use --force to continue without it"
                 ));
@@ -74,10 +73,8 @@ fn fail_on_obstacles(headline: &str, obstacles: &BTreeSet<String>) -> Result<(),
         return Ok(());
     }
 
-    let more = obstacles
-        .len()
-        .checked_sub(MAX_LISTED_OBSTACLES + 1)
-        .map(|rest| format!("and {} more", rest + 1));
+    let unlisted = obstacles.len().saturating_sub(MAX_LISTED_OBSTACLES);
+    let more = (unlisted > 0).then(|| format!("and {unlisted} more"));
     let lines: Vec<String> = obstacles
         .iter()
         .take(MAX_LISTED_OBSTACLES)
@@ -107,10 +104,13 @@ impl GrpcServices {
     }
 
     /// Fails if turning security on would split the cluster or lock out clients (SEC-4).
-    async fn check_switch(&self, caller: &Caller, force: bool) -> Result<(), RequestError> {
+    async fn check_turning_on(&self, caller: &Caller, force: bool) -> Result<(), RequestError> {
         let deadline = Instant::now() + TLS_READY_TIMEOUT;
         let mut reports = self.security_reports(caller).await;
-        while !node_obstacles(&reports, true).is_empty() && Instant::now() < deadline {
+        // Wait for the nodes that respond. Those that do not respond are reported below.
+        let ignore_unresponsive = true;
+        while !node_obstacles(&reports, ignore_unresponsive).is_empty() && Instant::now() < deadline
+        {
             sleep(TLS_READY_TIMEOUT / 20).await;
             reports = self.security_reports(caller).await;
         }
@@ -123,6 +123,7 @@ impl GrpcServices {
             .values()
             .flatten()
             .flat_map(|report| &report.refusals);
+        // A trial refusal is a request that was allowed, but would have been refused with security on.
         let locked_out = refusals.filter(|refusal| refusal.is_trial && !force);
         fail_on_obstacles(
             "turning security on would lock out these clients, which were active in the last hour (run \
@@ -179,7 +180,7 @@ impl GrpcServices {
         for change in &changes {
             match change {
                 SecurityChange::SetPolicy(policy) if policy.mode == Mode::On && !is_on => {
-                    self.check_switch(caller, request.force).await?;
+                    self.check_turning_on(caller, request.force).await?;
                 }
                 SecurityChange::Revoke(fingerprint, _) if tls.is_trusted_authority(fingerprint) => {
                     let why = "this CA is in ca.crt, so nodes would still accept the certificates that it signs; \

@@ -39,8 +39,8 @@ impl GrpcServices {
             ..EndTransaction::new(key, request.commit)
         };
         let next = match caller.transactions().end(None, end).await {
-            // The response to the commit was lost, and another instance has since taken over and aborted the next
-            // transaction.
+            // This is a retry of a commit whose response was lost. Another instance of the producer has since fenced
+            // this one, but the commit itself succeeded, so report success.
             Err(error)
                 if error.code == ErrorCode::ProducerFenced
                     && request.commit

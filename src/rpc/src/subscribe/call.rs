@@ -48,7 +48,7 @@ struct Call {
     heartbeats: Heartbeats,
     credit: Credit,
     /// The time at which to release the revoked partitions that the client is not using.
-    give_up_at: Option<Instant>,
+    release_unused_at: Option<Instant>,
     readers: PartitionReaders,
     /// The names of the topics that have been announced to the client.
     topic_names: BTreeMap<TopicId, String>,
@@ -58,15 +58,15 @@ struct Call {
     commits: FuturesUnordered<BoxFuture<'static, Result<CommitResult, ErrorInfo>>>,
     /// The transaction of the most recent commit with writes.
     last_transaction: Option<MemberTransaction>,
-    /// The partitions that the client has released, each with the transaction that must end first.
-    give_ups: BTreeMap<TopicPartition, MemberTransaction>,
+    /// The partitions that the client wants to release, each with the transaction that must end before the node does so.
+    pending_releases: BTreeMap<TopicPartition, MemberTransaction>,
     /// Whether the member has lost a partition with uncommitted records. If it receives those records again, the
     /// client's two commits for them cannot be told apart, so no further commit may have writes (I25).
     has_lost_records: bool,
     /// The total size of the requests in `commits`.
     commit_bytes: usize,
-    /// The `auto_commit` commit in flight for the member's current ID. It resolves to the offsets if the coordinator
-    /// accepted or rejected them.
+    /// The `auto_commit` commit in flight for the member's current ID. It resolves to its offsets once the coordinator
+    /// has accepted or rejected them, and to an empty list if the outcome is unknown.
     progress_commit: Option<BoxFuture<'static, PartitionOffsets>>,
     /// Responses for the client. Records are added only while it is empty.
     outbox: VecDeque<QueuedResponse>,
@@ -91,12 +91,12 @@ impl Call {
             member: Member::new(new_member_id(), options.auto_commit, Duration::ZERO),
             heartbeats: Heartbeats::new(&options, &caller),
             readers: PartitionReaders::new(&services, &caller),
-            give_up_at: None,
+            release_unused_at: None,
             topic_names: BTreeMap::new(),
             topic_ids: BTreeMap::new(),
             commits: FuturesUnordered::new(),
             last_transaction: None,
-            give_ups: BTreeMap::new(),
+            pending_releases: BTreeMap::new(),
             has_lost_records: false,
             commit_bytes: 0,
             progress_commit: None,

@@ -26,12 +26,13 @@ use crate::services::GrpcServices;
 pub(super) const AUTO_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client's commit is retried.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for one attempt. By then, another node may have become the coordinator.
+/// The timeout for one attempt. After this long, another node may have become the coordinator, so the commit is retried.
 const ATTEMPT_TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, OffsetAndEpoch)>;
 
-/// The most recent transaction of a member. Later commits wait for it, because they would skip its input if it failed.
+/// The most recent transaction of a member. Later commits wait for it: if it fails, they must not move the offsets past
+/// the records whose results it should have written.
 #[derive(Clone)]
 pub(super) struct MemberTransaction {
     /// The request, until the transaction begins. Until then, later commits are merged into it.
@@ -84,7 +85,7 @@ pub(super) struct CheckedCommit {
 /// The result of a client's commit.
 pub(super) struct CommitResult {
     pub(super) answer: v1::subscribe_response::Committed,
-    /// The size of the request, which has counted against the call's limit until now.
+    /// The size of the request, which counted toward the call's limit on the bytes of commits in flight.
     pub(super) bytes: usize,
     /// The offsets that the coordinator has acknowledged.
     pub(super) committed: PartitionOffsets,
@@ -231,7 +232,8 @@ pub(super) fn commit_for_client(
         ..
     } = commit;
 
-    let response = (!offsets.is_empty() || refused.is_empty()).then(|| {
+    let all_refused_here = offsets.is_empty() && !refused.is_empty();
+    let response = (!all_refused_here).then(|| {
         send_commit(
             services,
             caller,

@@ -2,7 +2,8 @@
 //! `auto_commit`, the credit that the client returns also shows which records it has processed. This module performs no
 //! I/O.
 //!
-//! A response costs a few bytes more than its size, so the credit also limits the number of responses.
+//! A *delivery* is a response with records. It is *finished* once the client has returned all credit that was spent on
+//! it. A response costs a few bytes more than its size, so the credit also limits the number of responses.
 
 use std::collections::VecDeque;
 
@@ -36,7 +37,7 @@ pub(super) struct Credit {
     limit: u64,
     /// Responses in flight with their costs, in the order sent.
     sent: VecDeque<(Delivery, u64)>,
-    /// Returned credit that does not cover the first response in flight yet.
+    /// Credit that the client has returned, but that is not yet enough to finish the first delivery in `sent`.
     returned: u64,
 }
 
@@ -56,7 +57,7 @@ impl Credit {
         })
     }
 
-    /// Whether another response may be sent, which may be larger than the remaining credit.
+    /// Whether another response may be sent. That response may cost more than the remaining credit.
     pub(super) fn is_available(&self) -> bool {
         self.used < self.limit
     }

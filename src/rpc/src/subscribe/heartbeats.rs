@@ -50,8 +50,9 @@ pub(super) struct Heartbeats {
 impl Heartbeats {
     pub(super) fn new(options: &SubscribeOptions, caller: &Caller) -> Self {
         let timing = caller.groups().timing();
+        let (_shortest, default_session, _longest) = timing.session;
         let session = match options.profile.session_timeout_ms {
-            0 => timing.session.1,
+            0 => default_session,
             requested => Duration::from_millis(requested.into()),
         };
         // A static member's previous instance may not have left, in which case its session has to expire first.
@@ -71,8 +72,8 @@ impl Heartbeats {
         }
     }
 
-    /// Called when the session may have expired. A heartbeat with the same member ID finds out: after an outage, the
-    /// coordinator still knows the member and returns its partitions to it.
+    /// Called when the session may have expired. The next heartbeat keeps the member ID, to find out whether it has:
+    /// after an outage of the cluster, the coordinator still knows the member and returns its partitions to it.
     pub(super) fn on_session_end(&mut self) {
         self.in_flight = None;
         self.backoff = MIN_BACKOFF;
@@ -150,11 +151,11 @@ impl Heartbeats {
     /// Returns `error` if the call cannot continue.
     pub(super) fn retry(&mut self, error: ErrorInfo, is_joining: bool) -> Result<(), ErrorInfo> {
         let now = Instant::now();
-        let is_over = self.join_deadline.is_some_and(|deadline| now >= deadline);
+        let join_timed_out = self.join_deadline.is_some_and(|deadline| now >= deadline);
         // This error may come from a former coordinator that is cut off, so the member keeps its partitions until its
         // session expires.
         let is_fenced = error.code == ErrorCode::FencedMemberEpoch && !is_joining;
-        if !is_fenced && (is_over || !error.code.is_retriable()) {
+        if !is_fenced && (join_timed_out || !error.code.is_retriable()) {
             return Err(error);
         }
 
@@ -197,8 +198,8 @@ impl Heartbeats {
         });
         let has_ended = timeout(LEAVE_TIMEOUT, &mut leaving).await.is_ok();
 
-        // Sessions do not expire during an outage, so the client's next member would have to wait for this one. Keep
-        // trying.
+        // Keep trying in the background. Sessions do not expire during an outage of the cluster, so a client that
+        // subscribes again afterward would have to wait for this member's session to time out.
         if !has_ended && has_joined {
             let stopping = services.subscriptions().stopping.clone();
             let until_stopped = async move { stopping.run_until_cancelled(leaving).await };

@@ -21,7 +21,7 @@ use crate::forwarding::retry::with_retries;
 use crate::groups::offsets::image_with_commits;
 use crate::services::GrpcServices;
 
-/// A partition in one of its assignments to the member.
+/// A partition and the ID of its assignment. The ID tells apart separate assignments of that partition to the member.
 pub(super) type AssignmentKey = (TopicPartition, AssignmentId);
 
 /// An event from the reader of a partition.

@@ -1,7 +1,9 @@
 //! Reads one partition for a stream, in a loop of fetches that survives leader changes.
 //!
 //! The reader is at most one fetch ahead of the client. Fetching records requires a read permit, of which each stream
-//! has a few. Waiting for new records does not.
+//! has a few. Waiting for new records does not require one.
+//!
+//! The first response for a partition *announces* its start offset to the client, even if it has no records.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,16 +31,16 @@ use super::responses::{
 use crate::consumer::starts::Start;
 use crate::services::GrpcServices;
 
-/// At most this many partitions of a stream are being read, or have records that the client has not
-/// received. Each may use 64 KiB without a reservation (`STREAM` in `src/config/src/node.rs` accounts for
-/// it). Anything above that counts against the memory that all streams share.
+/// The number of read permits of a stream. At most this many of its partitions are being read, or have records that the
+/// client has not received. Each of those partitions may use 64 KiB without a reservation (`STREAM_MEMORY` in
+/// `src/config/src/node.rs` accounts for it). Anything above that counts against the memory that all streams share.
 pub(super) const READ_PERMITS: usize = 4;
 /// The most bytes that a client may request in one fetch.
 const MAX_FETCH_BYTES: u32 = 8 << 20;
-/// A client that reads the next response within `FAST` is keeping up. One that takes longer than `SLOW` is falling
-/// behind.
-const FAST: Duration = Duration::from_millis(10);
-const SLOW: Duration = Duration::from_millis(200);
+/// A client that reads the next response within this time is keeping up.
+const FAST_CLIENT_TIME: Duration = Duration::from_millis(10);
+/// A client that takes longer than this to read the next response is falling behind.
+const SLOW_CLIENT_TIME: Duration = Duration::from_millis(200);
 /// How long a leader may wait for records before it answers a fetch.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The first pause between attempts. It doubles up to `MAX_BACKOFF`.
@@ -48,8 +50,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// The result of a fetch.
 struct FetchOutcome {
     leader_epoch: LeaderEpoch,
-    /// At most the reader's offset if nothing was returned, so that the next fetch waits for
-    /// records.
+    /// The leader's high watermark. If the fetch returned nothing, it is lowered to the reader's offset, so that the
+    /// next fetch waits for records.
     high_watermark: Offset,
     /// The read permit that the fetch acquired, if the reader did not have one.
     read_permit: Option<OwnedSemaphorePermit>,
@@ -123,9 +125,9 @@ pub(crate) struct PartitionReader {
     high_watermark: Offset,
     /// Shared by the partitions of the stream.
     read_permits: Arc<Semaphore>,
-    /// Whether the stream has a read permit for each of its partitions.
-    pub(super) has_permit_each: bool,
-    /// This partition's permit, until a fetch returns records.
+    /// Whether the stream has at least as many read permits as partitions. A reader then keeps its permit while it waits.
+    pub(super) has_permit_per_partition: bool,
+    /// The read permit that this reader has acquired for its next fetch. It then moves to `fetch_permits`.
     read_permit: Option<OwnedSemaphorePermit>,
     /// Permits of the last fetch.
     fetch_permits: Arc<FetchPermits>,
@@ -164,7 +166,7 @@ impl PartitionReader {
             is_announced: false,
             high_watermark: Offset::ZERO,
             read_permits: Arc::clone(read_permits),
-            has_permit_each: false,
+            has_permit_per_partition: false,
             read_permit: None,
             fetch_permits: Arc::default(),
         }
@@ -248,9 +250,9 @@ impl PartitionReader {
             return;
         };
         let reading_time = sent_at.elapsed();
-        if reading_time < FAST {
+        if reading_time < FAST_CLIENT_TIME {
             self.fetch_bytes = (self.fetch_bytes * 2).min(self.max_fetch_bytes);
-        } else if reading_time > SLOW {
+        } else if reading_time > SLOW_CLIENT_TIME {
             self.fetch_bytes = (self.fetch_bytes / 2)
                 .max(MIN_FETCH_BYTES)
                 .min(self.max_fetch_bytes);
@@ -302,7 +304,7 @@ impl PartitionReader {
         self.find_start().await?;
         // The first fetch does not wait for records, because its response announces the start offset.
         let should_wait = self.is_announced && self.next >= self.high_watermark;
-        if self.has_permit_each || !should_wait {
+        if self.has_permit_per_partition || !should_wait {
             self.acquire_read_permit().await;
         }
 
@@ -362,8 +364,8 @@ impl PartitionReader {
         Ok(())
     }
 
-    /// Whether fetch memory is scarce. If so, a fetch requests only as much as the stream's own share can hold, because
-    /// the rest would be dropped and read again.
+    /// Whether the shared fetch memory is scarce. If so, a fetch requests only as much as it may hold without a
+    /// reservation, because the rest would be dropped and read again.
     fn is_memory_scarce(&self) -> bool {
         let bytes = usize::try_from(self.fetch_bytes).unwrap_or(usize::MAX);
         self.caller.logs().fetch_memory().is_scarce(bytes)

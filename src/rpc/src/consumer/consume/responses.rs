@@ -205,7 +205,7 @@ impl ResponseBuilder {
         let caller = self.caller.clone();
         let budget = caller.logs().fetch_memory();
         let is_scarce = fetched_bytes > UNRESERVED_BYTES && budget.is_scarce(fetched_bytes);
-        let all_copied = is_scarce || batches.iter().all(is_compressed);
+        let copies_all_records = is_scarce || batches.iter().all(is_compressed);
 
         // Copied and decompressed records need memory of their own.
         let has_reservation = reservation.is_some();
@@ -217,36 +217,40 @@ impl ResponseBuilder {
             (MAX_READY_BYTES, None)
         };
 
-        let mut copied = 0;
+        let mut copied_bytes = 0;
         for batch in batches {
-            if copied >= limit {
+            if copied_bytes >= limit {
                 break;
             }
-            let remaining = limit - copied;
-            let is_first = responses.ready.is_empty();
+            let remaining = limit - copied_bytes;
+            let is_first_batch = responses.ready.is_empty();
             let epoch = batch.leader_epoch();
             let end = batch.end_offset();
             let size = batch.size();
             let is_compressed = is_compressed(&batch);
-            let copies = is_scarce || is_compressed;
-            let Some(chunks) = self.decode(batch, copies, remaining, is_first).await? else {
+            let copy_records = is_scarce || is_compressed;
+            let Some(chunks) = self
+                .decode(batch, copy_records, remaining, is_first_batch)
+                .await?
+            else {
                 break;
             };
 
-            if copies {
+            if copy_records {
                 let bytes: usize = chunks.iter().map(|chunk| chunk.bytes).sum();
                 if bytes > remaining && !has_reservation {
                     // A single record is larger than the budget.
-                    if !is_first {
+                    if !is_first_batch {
                         break;
                     }
                     if is_compressed {
                         // A fetch must not hold memory while it waits for more.
                         return Ok(BuildResult::NeedsMemory(bytes.saturating_add(size)));
                     }
+                    // Keep the fetch's reservation, which is large enough for the copy of an uncompressed record.
                     memory = responses.fetch_memory.take();
                 }
-                copied += bytes;
+                copied_bytes += bytes;
             }
 
             self.push_records(&mut responses, &template, chunks, epoch);
@@ -256,9 +260,9 @@ impl ResponseBuilder {
             }
         }
 
-        shrink(&mut memory, copied);
+        shrink(&mut memory, copied_bytes);
         responses.decoded_memory = memory;
-        if all_copied {
+        if copies_all_records {
             // The records no longer refer to the fetched bytes.
             responses.fetch_memory = None;
         }
@@ -288,19 +292,20 @@ impl ResponseBuilder {
     /// Decodes the requested records of a batch, up to about `max_bytes` but at least one record. Stops before a record
     /// that cannot be decoded or is too large for the client.
     ///
-    /// If that is the very first record, the first batch of a fetch returns an error. A later batch returns `None`, so
-    /// that the client gets the responses built so far, and the next fetch starts with that batch.
+    /// If the first requested record is such a record, the result depends on `is_first_batch`. The first batch of a
+    /// fetch returns an error. A later batch returns `None`, so that the client gets the responses built so far, and
+    /// the next fetch starts with that batch.
     async fn decode(
         &self,
         batch: Batch,
-        copies: bool,
+        copy_records: bool,
         max_bytes: usize,
-        is_first: bool,
+        is_first_batch: bool,
     ) -> Result<Option<Vec<DecodedRecords>>, ErrorInfo> {
         let end = batch.end_offset();
-        let mut chunks = match self.decode_chunks(batch, copies, max_bytes).await {
+        let mut chunks = match self.decode_chunks(batch, copy_records, max_bytes).await {
             Ok(chunks) => chunks,
-            Err(_) if !is_first => return Ok(None),
+            Err(_) if !is_first_batch => return Ok(None),
             Err(error) => return Err(self.corrupt(&error.to_string(), Some(end))),
         };
 
@@ -308,7 +313,7 @@ impl ResponseBuilder {
         let Some(index) = chunks.iter().position(is_too_large) else {
             return Ok(Some(chunks));
         };
-        if index == 0 && is_first {
+        if index == 0 && is_first_batch {
             let chunk = &chunks[0];
             let first = chunk.records.first();
             let offset = first.and_then(|record| Offset::from_signed(record.offset).ok());
@@ -324,14 +329,15 @@ impl ResponseBuilder {
     async fn decode_chunks(
         &self,
         batch: Batch,
-        copies: bool,
+        copy_records: bool,
         max_bytes: usize,
     ) -> Result<Vec<DecodedRecords>, BatchError> {
         let from = self.next;
         let until = self.until;
         let chunk_bytes = RESPONSE_BYTES.min(max_bytes).min(self.response_limit);
         let is_compressed = is_compressed(&batch);
-        let decode = move || decode_batch(&batch, from, until, chunk_bytes, max_bytes, copies);
+        let decode =
+            move || decode_batch(&batch, from, until, chunk_bytes, max_bytes, copy_records);
         if !is_compressed {
             return decode();
         }

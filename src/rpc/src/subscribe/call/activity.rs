@@ -12,39 +12,39 @@ use tokio::time::Instant;
 use super::Call;
 
 impl Call {
-    /// Whether the client has to return credit or release partitions.
+    /// Whether the client still has to return credit (which acknowledges responses) or release revoked partitions.
     pub(super) fn owes_answer(&self) -> bool {
         self.credit.is_used() || self.member.has_revoked()
     }
 
-    /// Returns the instant at which the client will have been silent for `time`.
-    fn silent_at(&self, time: Duration) -> Instant {
-        self.started + self.member.silent_since().unwrap_or_default() + time
+    /// Returns the instant at which the client will have sent no message for `silence`.
+    fn silence_deadline(&self, silence: Duration) -> Instant {
+        self.started + self.member.silent_since().unwrap_or_default() + silence
     }
 
-    /// Called after the client has committed, because it may now hold no more records of its revoked partitions.
+    /// Schedules another attempt to release revoked partitions, because the client may have committed their last records.
     pub(super) fn on_records_committed(&mut self) {
         if self.member.has_revoked() {
-            self.give_up_at = Some(self.silent_at(SILENT_AFTER));
+            self.release_unused_at = Some(self.silence_deadline(SILENT_AFTER));
         }
     }
 
     /// Returns the time at which the node ends the call, unless the client sends a message first.
-    pub(super) fn hang_deadline(&self) -> Option<Instant> {
+    pub(super) fn answer_deadline(&self) -> Option<Instant> {
         self.owes_answer()
-            .then(|| self.silent_at(self.options.rebalance_timeout))
+            .then(|| self.silence_deadline(self.options.rebalance_timeout))
     }
 
     /// Releases the revoked partitions that a silent client is not using, and reports the others to the coordinator as
     /// in use.
-    pub(super) fn give_up_unused(&mut self) {
-        self.give_up_at = None;
+    pub(super) fn release_unused(&mut self) {
+        self.release_unused_at = None;
         // A client that has sent a message recently may still be processing its records, so check again later.
         if !self.member.is_silent_for(SILENT_AFTER, self.now()) {
-            self.give_up_at = Some(self.silent_at(SILENT_AFTER));
+            self.release_unused_at = Some(self.silence_deadline(SILENT_AFTER));
         } else if self.member.has_revoked() {
             for partition in self.member.releasable() {
-                self.give_up(&partition);
+                self.release(&partition);
             }
             self.heartbeat_now();
         }

@@ -68,16 +68,18 @@ impl Call {
                 for partition in
                     existing_partitions(&self.caller, &self.caller.metadata(), &give_up.partitions)?
                 {
+                    // With `auto_commit`, the partition is released below, once its progress is committed. Otherwise
+                    // the release waits for a transaction in progress, which may commit the partition's offset.
                     match &self.last_transaction {
                         _ if self.options.auto_commit => self.member.abandon(&partition),
                         Some(transaction) if !transaction.has_ended() => {
-                            self.give_ups.insert(partition, transaction.clone());
+                            self.pending_releases.insert(partition, transaction.clone());
                         }
-                        _ => self.give_up(&partition),
+                        _ => self.release(&partition),
                     }
                 }
                 if self.options.auto_commit {
-                    self.give_up_finished();
+                    self.release_finished();
                 }
             }
             // `serve` handles this message before it gets here.
@@ -147,11 +149,12 @@ impl Call {
 
         if self.options.auto_commit {
             for Delivery { assigned, end } in deliveries {
-                if self.member.state(&assigned.0, assigned.1).is_some() {
-                    self.member.on_processed(&assigned.0, end);
+                let (partition, assignment_id) = assigned;
+                if self.member.state(&partition, assignment_id).is_some() {
+                    self.member.on_processed(&partition, end);
                 }
             }
-            self.give_up_finished();
+            self.release_finished();
         }
         true
     }
@@ -160,7 +163,7 @@ impl Call {
         self.commit_bytes = self.commit_bytes.saturating_sub(result.bytes);
 
         if self.options.auto_commit {
-            // Otherwise the next automatic commit would undo this one.
+            // Move the processed position to the committed one. Otherwise the next automatic commit would undo this one.
             for (partition, position) in &result.committed {
                 if self.member.check_commit(partition, position.0).is_ok() {
                     self.member.on_processed(partition, *position);
@@ -174,11 +177,11 @@ impl Call {
         }
         self.queue(ServerMessage::Committed(result.answer));
 
-        for (partition, transaction) in std::mem::take(&mut self.give_ups) {
+        for (partition, transaction) in std::mem::take(&mut self.pending_releases) {
             if transaction.has_ended() {
-                self.give_up(&partition);
+                self.release(&partition);
             } else {
-                self.give_ups.insert(partition, transaction);
+                self.pending_releases.insert(partition, transaction);
             }
         }
     }

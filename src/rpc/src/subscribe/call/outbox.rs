@@ -49,6 +49,7 @@ impl Call {
         self.queue(ServerMessage::Assigned(answer::Assigned { partitions }));
     }
 
+    /// Tells the client that reading a partition failed. `next` is the offset at which reading continues, if it does.
     pub(super) fn queue_interrupted(
         &mut self,
         partition: &TopicPartition,
@@ -84,6 +85,7 @@ impl Call {
         };
 
         let bytes = cost(records.encoded_len());
+        // The client had nothing to answer until now, so its time to respond starts with this response.
         if !self.owes_answer() {
             self.member.on_sign_of_life(self.now());
         }

@@ -25,7 +25,7 @@ impl Call {
     /// Handles the result of a heartbeat.
     pub(super) fn on_heartbeat(&mut self, heartbeat: HeartbeatResult) -> Result<(), ErrorInfo> {
         self.heartbeats.in_flight = None;
-        if self.check_session() {
+        if self.end_session_if_expired() {
             return Ok(());
         }
 
@@ -55,7 +55,8 @@ impl Call {
         let sent_at = heartbeat.sent;
         let revoked = self.member.on_answer(incarnation, sent_at, answer);
 
-        // If the coordinator responded without holding the heartbeat, pause before the next one to avoid a busy loop.
+        // Unless the epoch has changed, send the next heartbeat no sooner than half an interval after this one. This
+        // avoids a busy loop if the coordinator responds without waiting for a new assignment.
         let pause = if self.member.epoch() == former_epoch {
             (sent_at + self.member.interval() / 2).saturating_sub(self.now())
         } else {
@@ -68,6 +69,7 @@ impl Call {
             self.queue(ServerMessage::Joined(answer::Joined { member_id }));
         }
         if !revoked.is_empty() {
+            // The client had nothing to answer until now, so its time to respond starts with this revocation.
             if !owed_answer {
                 self.member.on_sign_of_life(self.now());
             }
@@ -76,7 +78,7 @@ impl Call {
 
         self.start_assigned();
         if self.options.auto_commit {
-            self.give_up_finished();
+            self.release_finished();
         }
         Ok(())
     }
@@ -98,7 +100,7 @@ impl Call {
         let exists = |partition: &TopicPartition| image.partition(partition).is_some();
         let (revoked, deleted): (Vec<_>, Vec<_>) = partitions.into_iter().partition(exists);
         if !revoked.is_empty() {
-            self.give_up_at = Some(Instant::now() + SILENT_AFTER);
+            self.release_unused_at = Some(Instant::now() + SILENT_AFTER);
             let partitions = by_topic(&image, revoked.into_iter());
             self.queue(ServerMessage::Revoked(answer::Revoked { partitions }));
         }
@@ -112,16 +114,16 @@ impl Call {
 
     /// With `auto_commit`, commits the client's progress, and releases the revoked partitions whose records are all
     /// committed.
-    pub(super) fn give_up_finished(&mut self) {
+    pub(super) fn release_finished(&mut self) {
         if self.member.has_revoked() {
             self.commit_progress();
             for partition in self.member.releasable() {
-                self.give_up(&partition);
+                self.release(&partition);
             }
         }
     }
 
-    pub(super) fn give_up(&mut self, partition: &TopicPartition) {
+    pub(super) fn release(&mut self, partition: &TopicPartition) {
         if self.member.release(partition) {
             self.start_assigned();
             self.heartbeat_now();
@@ -153,9 +155,9 @@ impl Call {
         self.report_lost();
     }
 
-    /// Checks whether the session may have expired. If so, other members may already be reading its partitions, so this
-    /// member loses all of them and sends no more of their records.
-    pub(super) fn check_session(&mut self) -> bool {
+    /// Ends the session if it may have expired, and returns whether it did so. Other members may already be reading the
+    /// partitions then, so this member loses all of them and sends no more of their records.
+    pub(super) fn end_session_if_expired(&mut self) -> bool {
         let is_over = self.member.expire(self.now());
         if is_over {
             self.on_session_end();

@@ -15,7 +15,7 @@ impl Call {
         assigned: Option<AssignmentKey>,
         event: ReadEvent,
     ) -> Result<(), ErrorInfo> {
-        if self.check_session() {
+        if self.end_session_if_expired() {
             return Ok(());
         }
 
@@ -40,7 +40,8 @@ impl Call {
                 if let Some(new_id) = new_id {
                     let assigned = (partition, new_id);
                     self.readers.read(assigned, *reader);
-                    // The client reaches the new offset once it has processed all earlier responses.
+                    // Record the jump as a delivery that costs no credit. It is finished once the client has processed
+                    // all earlier responses. Returning 0 bytes of credit finishes it now if there are none.
                     self.credit.spend(0, Delivery { assigned, end });
                     self.on_credit(0);
                 }

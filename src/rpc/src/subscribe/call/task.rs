@@ -27,7 +27,7 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The node stops reading the client's messages while this many commits are in flight, or this many responses are
 /// unread.
 const MAX_WAITING: usize = 64;
-/// It also stops while the commits in flight have this many bytes. A single commit may be larger.
+/// The node also stops reading them while the commits in flight have this many bytes. A single commit may be larger.
 const MAX_COMMIT_BYTES: usize = 1 << 20;
 
 /// The reason why a call ends.
@@ -91,8 +91,8 @@ pub(in crate::subscribe) async fn run(
         CallEnd::Failed(status) => {
             let _ = error_sender.send(status);
             drop(out);
-            // The client may leave these messages unread for as long as its connection lasts, so
-            // release their memory now.
+            // The client may leave the responses in flight unread for as long as its connection lasts, so release
+            // their memory now.
             let in_flight = call.in_flight.iter().filter_map(Weak::upgrade);
             in_flight.for_each(|permits| permits.release());
             call.leave(implicit_leave).await;
@@ -115,7 +115,7 @@ fn shutting_down() -> ErrorInfo {
     ErrorInfo::new(ErrorCode::BrokerNotAvailable, message)
 }
 
-fn client_hangs(rebalance_timeout: Duration) -> Status {
+fn unresponsive_client_error(rebalance_timeout: Duration) -> Status {
     Status::deadline_exceeded(format!(
         "the client has not returned credit, committed, or released revoked partitions for \
          {rebalance_timeout:?} (`rebalance_timeout_ms`), so its partitions were assigned to other members; \
@@ -145,8 +145,8 @@ impl Call {
                 && self.commits.len() < MAX_WAITING
                 && self.commit_bytes < MAX_COMMIT_BYTES;
             let wants_records = !has_responses && self.credit.is_available();
-            let give_up_at = self.give_up_at;
-            let hang_deadline = self.hang_deadline();
+            let release_unused_at = self.release_unused_at;
+            let answer_deadline = self.answer_deadline();
             let next_heartbeat = self.heartbeats.due;
             let session_end = self.member.session_end().map(|end| self.started + end);
             let heartbeat = &mut self.heartbeats.in_flight;
@@ -155,9 +155,10 @@ impl Call {
             let result = tokio::select! {
                 reservation = out.reserve(), if has_responses => {
                     let Ok(slot) = reservation else { return CallEnd::Disconnected };
-                    self.check_session();
+                    self.end_session_if_expired();
                     if let Some(next) = self.outbox.pop_front() {
                         self.in_flight.extend(next.permits.as_ref().map(Arc::downgrade));
+                        // Only the last two responses can still be on their way to the client.
                         self.in_flight.drain(..self.in_flight.len().saturating_sub(2));
                         slot.send(next);
                     }
@@ -170,11 +171,11 @@ impl Call {
                     );
                     return CallEnd::Failed(Status::deadline_exceeded(message));
                 }
-                () = until(hang_deadline) => {
-                    return CallEnd::Failed(client_hangs(self.options.rebalance_timeout));
+                () = sleep_until_if_some(answer_deadline) => {
+                    return CallEnd::Failed(unresponsive_client_error(self.options.rebalance_timeout));
                 }
-                () = until(give_up_at) => {
-                    self.give_up_unused();
+                () = sleep_until_if_some(release_unused_at) => {
+                    self.release_unused();
                     Ok(())
                 }
                 () = out.closed() => return CallEnd::Disconnected,
@@ -188,25 +189,25 @@ impl Call {
                     Ok(None) => return CallEnd::RequestsClosed,
                     Err(status) => return end_after_receive_error(status),
                 },
-                Some(result) = maybe(heartbeat) => self.on_heartbeat(result),
+                Some(result) = await_if_some(heartbeat) => self.on_heartbeat(result),
                 () = sleep_until(next_heartbeat), if !is_in_flight => {
                     let now = self.now();
                     self.heartbeats.send(&self.services, &self.options, &self.caller, &mut self.member, now);
                     Ok(())
                 }
-                () = until(session_end) => {
-                    self.check_session();
+                () = sleep_until_if_some(session_end) => {
+                    self.end_session_if_expired();
                     Ok(())
                 }
                 (assigned, event) = self.readers.next(&self.options, wants_records) => {
                     self.on_read(assigned, event)
                 }
                 Some(result) = self.commits.next() => result.map(|result| self.on_commit_result(result)),
-                Some(offsets) = maybe(&mut self.progress_commit) => {
+                Some(offsets) = await_if_some(&mut self.progress_commit) => {
                     self.progress_commit = None;
                     self.member.on_committed(&offsets);
                     if !offsets.is_empty() {
-                        self.give_up_finished();
+                        self.release_finished();
                     }
                     Ok(())
                 }
@@ -274,14 +275,14 @@ impl Call {
 }
 
 /// Awaits the future if there is one, and otherwise returns `None` immediately.
-async fn maybe<T>(pending: &mut Option<BoxFuture<'static, T>>) -> Option<T> {
+async fn await_if_some<T>(pending: &mut Option<BoxFuture<'static, T>>) -> Option<T> {
     match pending {
         Some(future) => Some(future.await),
         None => None,
     }
 }
 
-async fn until(deadline: Option<Instant>) {
+async fn sleep_until_if_some(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => std::future::pending().await,
