@@ -52,8 +52,8 @@ impl Insight {
         self.state.quorum.missing_nodes()
     }
 
-    /// One sentence if this node cannot serve clients properly: too many controllers are missing, or it belongs to a
-    /// second cluster (M33).
+    /// One sentence if this node cannot serve clients properly: too many controllers are missing, or this node's cluster
+    /// ID conflicts with that of the other configured controllers (M33).
     pub fn outage_headline(&self) -> Option<String> {
         self.state.quorum.outage_headline()
     }
@@ -74,7 +74,7 @@ impl Insight {
         broker.is_some_and(|broker| self.state_of(broker) == BrokerState::Active)
     }
 
-    /// A partition's registration without the nodes that are unresponsive during an outage of the quorum.
+    /// A partition's leader and ISR (its registration), without the nodes that are unresponsive during a quorum outage.
     pub fn effective_registration(&self, registration: &Arc<Registration>) -> Arc<Registration> {
         let down = self.state.quorum.outage().unwrap_or_default().silent;
         if down.is_empty() {

@@ -63,17 +63,19 @@ pub(crate) fn leader_of(registration: &Registration, down: &[NodeId]) -> Option<
 
 impl PartitionCounts {
     /// Counts a partition. `down` lists dead nodes that are still in the metadata because the quorum has no leader to
-    /// remove them. A partition is offline if one of them leads it, and cannot take writes if one is in its ISR.
+    /// remove them. A partition is offline if its leader is in `down`. It cannot take `acks=all` writes if an ISR member
+    /// is in `down`, because the ISR cannot shrink without the quorum.
     fn add(&mut self, registration: &Registration, min_isr: usize, down: &[NodeId]) {
         let members = registration.isr.iter();
-        let isr = members.filter(|node| !down.contains(node)).count();
+        let live_isr = members.filter(|node| !down.contains(node)).count();
         let is_offline = leader_of(registration, down).is_none();
-        let is_stuck = isr < registration.isr.len();
+        let has_dead_isr_member = live_isr < registration.isr.len();
 
         self.partitions += 1;
         self.offline += u32::from(is_offline);
-        self.below_min_isr += u32::from(!is_offline && (isr < min_isr || is_stuck));
-        self.under_replicated += u32::from(is_stuck || registration.out_of_sync().next().is_some());
+        self.below_min_isr += u32::from(!is_offline && (live_isr < min_isr || has_dead_isr_member));
+        self.under_replicated +=
+            u32::from(has_dead_isr_member || registration.out_of_sync().next().is_some());
     }
 }
 
@@ -133,8 +135,8 @@ impl ClusterCounts {
     }
 }
 
-/// The latest counts and the inputs that they were computed from. Most metadata changes are offset commits, which do
-/// not touch these maps.
+/// The latest counts and the inputs that they were computed from. Most metadata changes are offset commits, which
+/// change neither `partitions` nor `topics`, so the counts stay valid.
 struct CachedCounts {
     partitions: OrdMap<TopicPartition, Arc<Registration>>,
     topics: OrdMap<TopicId, Topic>,

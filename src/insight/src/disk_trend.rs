@@ -33,7 +33,7 @@ impl DiskTrend {
     }
 
     /// The first sample, the last sample and the minutes between them, if they are at least `min_minutes` apart.
-    fn ends(&self, min_minutes: i64) -> Option<(Sample, Sample, u64)> {
+    fn first_and_last(&self, min_minutes: i64) -> Option<(Sample, Sample, u64)> {
         let first = *self.0.front()?;
         let last = *self.0.back()?;
         let minutes = last.minute - first.minute;
@@ -45,8 +45,8 @@ impl DiskTrend {
 
     /// The growth of this node's logs in bytes per hour; 0 if they shrink or there are too few samples.
     pub(crate) fn logs_per_hour(&self) -> u64 {
-        let ends = self.ends(MIN_TREND_MINUTES);
-        ends.map_or(0, |(first, last, minutes)| {
+        let first_and_last = self.first_and_last(MIN_TREND_MINUTES);
+        first_and_last.map_or(0, |(first, last, minutes)| {
             last.logs.saturating_sub(first.logs) * 60 / minutes
         })
     }
@@ -54,8 +54,8 @@ impl DiskTrend {
     /// The decrease of the free space in bytes per hour, from all writers. Other programs often write in short bursts,
     /// so this is 0 until there is a full hour of samples.
     pub(crate) fn used_per_hour(&self) -> u64 {
-        let ends = self.ends(MAX_SAMPLES as i64 - 1);
-        ends.map_or(0, |(first, last, minutes)| {
+        let first_and_last = self.first_and_last(MAX_SAMPLES as i64 - 1);
+        first_and_last.map_or(0, |(first, last, minutes)| {
             first.free.saturating_sub(last.free) * 60 / minutes
         })
     }

@@ -123,7 +123,7 @@ fn replication_advice(
     advice
 }
 
-/// Advice on electing an incomplete copy by hand, if one is on an active node (OPS-8).
+/// Advice on an unclean election by hand, if an active node has a replica that may lack acknowledged records (OPS-8).
 fn unclean_election_advice(
     image: &MetadataImage,
     registration: &Registration,

@@ -29,7 +29,7 @@ use crate::reports::NodeReport;
 
 /// How long a data loss or a segment repair remains a finding.
 const RECENT_MS: i64 = 24 * 3_600_000;
-/// A group is late if its oldest unread record is at least this old.
+/// A group is considered late if its oldest unread record is at least this many seconds old.
 const LATE_SECONDS: f32 = 60.0;
 /// The maximum number of late groups whose last hour of lag is examined.
 const MAX_LATE_EXAMINED: usize = 200;
@@ -145,7 +145,7 @@ impl Evidence<'_> {
 
     fn check_quorum(&mut self) {
         if let Some(missing) = &self.missing {
-            // If nodes of another cluster are the cause, `check_conflicts` reports that instead.
+            // If a node of another cluster answers at a missing controller's address, `check_conflicts` reports that.
             if missing.foreign.is_empty() {
                 self.add_missing_nodes(&missing.clone());
             }
@@ -160,10 +160,13 @@ impl Evidence<'_> {
             self.add(Severity::Critical, Subject::Cluster, what, why, advice);
         }
 
-        let lists = self.quorum.lists_differ.iter().cloned();
+        let controller_list_warnings = self.quorum.lists_differ.iter().cloned();
         let addresses = self.image.shared_addresses();
-        let shared = addresses.iter().map(ToString::to_string);
-        for warning in lists.chain(shared).collect::<Vec<_>>() {
+        let shared_address_warnings = addresses.iter().map(ToString::to_string);
+        for warning in controller_list_warnings
+            .chain(shared_address_warnings)
+            .collect::<Vec<_>>()
+        {
             let what = "The nodes have conflicting settings".to_owned();
             self.add(
                 Severity::Warning,
@@ -422,7 +425,7 @@ fn describe_inactive(
     starting: bool,
     event: Option<&ClusterEvent>,
 ) -> (Severity, &'static str, &'static str) {
-    let may_run = event.is_some_and(|last| {
+    let may_be_running = event.is_some_and(|last| {
         matches!(last.kind, EventKind::BrokerFenced) && !last.cause.starts_with(PROCESS_GONE)
     });
 
@@ -437,7 +440,7 @@ fn describe_inactive(
             "is starting",
             "Wait until it has recovered its logs.",
         ),
-        _ if may_run => (
+        _ if may_be_running => (
             Severity::Critical,
             "is not responding",
             "Resume or restart the node. It catches up automatically.",
@@ -452,6 +455,7 @@ fn describe_inactive(
 
 /// The growth of a lag in records per second, if the lag is more than 20% higher than five minutes ago.
 fn growth(samples: &[f32]) -> Option<f32> {
+    // Five minutes of samples, at one sample every 10 s.
     const STEPS: usize = 30;
     let now = current(samples, 1)?;
     let before = current(&samples[..samples.len().checked_sub(STEPS)?], 1)?;
@@ -525,6 +529,7 @@ impl Insight {
 
         evidence.check_conflicts();
         evidence.check_quorum();
+        // If controllers are missing, that finding already covers the partitions that are offline or reject writes.
         if evidence.missing.is_none() {
             evidence.check_offline_partitions();
             evidence.check_min_isr();

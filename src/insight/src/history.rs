@@ -2,9 +2,11 @@
 //!
 //! Each series has up to 948 samples of 4 bytes, at three levels of resolution: one per second for 5 minutes, one every
 //! 10 s for an hour, and one every 5 minutes for a day. Topics and groups have no per-second samples, and no series at
-//! all while they are idle.
+//! all while they are idle. A *step* is the interval between two samples of a level. Steps are numbered from the Unix
+//! epoch.
 //!
-//! Bounds: [`MAX_SERIES`] series, or 16 MB. At the limit, further topics and groups count only toward the totals.
+//! Bounds: [`MAX_SERIES`] series, or 16 MB. At the limit, further topics and groups get no series of their own, but are
+//! still included in the node's totals.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -157,10 +159,12 @@ pub struct History {
     began: Option<i64>,
 }
 
-/// The steps of `level` that ended between the seconds `last` and `now`.
+/// The steps of `level` that ended between the seconds `last` and `now`, limited to as many as the level retains.
 fn completed(last: i64, now: i64, level: usize) -> Range<i64> {
     let (step, count) = LEVELS[level];
-    (last / step).max(now / step - count)..now / step
+    let current_step = now / step;
+    let oldest_retained = current_step - count;
+    (last / step).max(oldest_retained)..current_step
 }
 
 fn is_per_topic_or_group(quantity: &Quantity) -> bool {
@@ -177,6 +181,7 @@ impl History {
     fn add(&mut self, level: usize, now: i64, mut samples: BTreeMap<Quantity, f32>) {
         let skipped = (self.newest[level] + 1).max(now - LEVELS[level].1)..now;
         for (quantity, series) in &mut self.series {
+            // Topics and groups are sampled at level 1, and all other quantities at level 0.
             if is_per_topic_or_group(quantity) == (level == 1) {
                 skipped
                     .clone()
@@ -234,7 +239,8 @@ impl History {
         let end = self.newest[level];
         let selection = self.series.iter().filter(|(quantity, _)| wants(quantity));
         let series = selection.map(|(quantity, samples)| {
-            let times = end + 1 - LEVELS[level].1..=end;
+            let first = end + 1 - LEVELS[level].1;
+            let times = first..=end;
             (
                 quantity.clone(),
                 times.map(|at| samples.get(level, at)).collect(),

@@ -17,7 +17,7 @@ pub struct HistoryQuery {
     pub topics: BTreeSet<TopicName>,
     /// The groups to include.
     pub groups: BTreeSet<GroupId>,
-    /// Selects only the last sample of every topic and group, instead of the above.
+    /// Selects only the last sample of every topic and group, and nothing else. `topics` and `groups` are ignored.
     pub latest: bool,
     /// With `latest`, also includes the current size of each topic.
     pub sizes: bool,

@@ -37,7 +37,7 @@ pub enum Subject {
 /// The kinds of incidents. Events of one incident have the same kind and subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IncidentKind {
-    /// A node gave up its roles.
+    /// A node went down or was stopped, and its partitions were handed over.
     Left,
     /// A node came back, or its replicas caught up.
     Returned,
@@ -184,7 +184,8 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
     }
 }
 
-/// Whether the event always starts a new incident, as changes to the cluster, a topic, a disk or a node's mark do.
+/// Whether the event always starts a new incident. Changes to the cluster, a topic or a disk do, and so do the draining
+/// and the removal of a node.
 fn starts_incident(event: &ClusterEvent) -> bool {
     matches!(
         event.subject,
@@ -277,7 +278,7 @@ impl Incident {
         } else if self.elections > 0 && self.kind != IncidentKind::Topic {
             let partitions = counted(self.elections.into(), "partition", "partitions");
             sentences.push(match self.kind {
-                // Count elections, not partitions: one may get a leader at once and its preferred leader later.
+                // Count elections, not partitions: a partition may get a leader at once, and its preferred leader later.
                 IncidentKind::Returned => {
                     let elections = counted(self.elections.into(), "leader was", "leaders were");
                     format!("{elections} elected.")
@@ -352,13 +353,14 @@ impl Incidents {
                 (Outage, "The metadata quorum has no leader", why)
             }
             (Some(began), []) => {
-                // The new leader may have committed entries before this node noticed it. End the outage before them.
+                // The new leader may have committed entries before this node noticed that there is a leader. Date the
+                // end of the outage just before the first incident that those entries caused.
                 let later = self.0.iter().filter(|incident| incident.first > outage_at);
-                let decision_times = later
+                let later_start_times = later
                     .map(|incident| incident.began)
                     .filter(|time| *time > began);
-                let before = |time: Timestamp| Timestamp::from_millis(time.millis() - 1);
-                time = decision_times.min().map_or(time, before).min(time);
+                let just_before = |time: Timestamp| Timestamp::from_millis(time.millis() - 1);
+                time = later_start_times.min().map_or(time, just_before).min(time);
                 let elapsed = time.millis().saturating_sub(began.millis());
                 let length = Duration::from_millis(u64::try_from(elapsed).unwrap_or_default());
                 let why = format!("it was without a leader for {}", duration(length));

@@ -58,7 +58,7 @@ pub(crate) struct InsightState {
     pub(crate) disk_trend: Mutex<DiskTrend>,
     pub(crate) history: Mutex<History>,
     pub(crate) histories: Mutex<CachedHistories>,
-    /// The latest loads of the brokers that take part in moves, and when they were fetched.
+    /// The latest loads (disk use and replica sizes) of the brokers that take part in moves, and when they were fetched.
     pub(crate) loads: parking_lot::Mutex<Option<(tokio::time::Instant, Arc<Loads>)>>,
     /// Held while the loads are fetched, so that concurrent requests share one fetch.
     pub(crate) loads_refresh: tokio::sync::Mutex<()>,

@@ -19,7 +19,7 @@ pub struct PartitionLag<'a> {
     pub partition: TopicPartition,
     /// The offset that the group reads next.
     pub next: Offset,
-    /// The number of offsets from `next` to the last record below the high watermark (TX-7).
+    /// The number of offsets from `next` to the high watermark, not counting trailing markers and aborted records (TX-7).
     pub lag: u64,
 }
 
@@ -40,7 +40,8 @@ pub(crate) fn offsets(
         let groups = image.groups().iter();
         groups.filter(move |(_, group)| group.members.is_empty() != has_members)
     };
-    let all_offsets = groups(true).chain(groups(false)).flat_map(|(group, _)| {
+    let (with_members, without_members) = (groups(true), groups(false));
+    let all_offsets = with_members.chain(without_members).flat_map(|(group, _)| {
         let offsets = image.offsets(group).into_iter();
         offsets.map(move |(partition, committed)| (group, partition, committed.offset))
     });

@@ -1,4 +1,7 @@
 //! Reports the progress of replica moves and drains, and what is blocking them.
+//!
+//! A *drain* moves all replicas off a broker. The broker's *mark* says whether it stays, is drained, or is drained and
+//! then removed. A broker's *load* is its report of its disk use and the size of each of its replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -117,7 +120,7 @@ impl Drain {
 }
 
 /// Why the planner is not moving replicas off dead and draining brokers, if it is paused.
-fn repairs_wait_for(image: &MetadataImage) -> Option<Pause> {
+fn planner_pause(image: &MetadataImage) -> Option<Pause> {
     if image.settings().balance == BalanceMode::Off {
         return Some(Pause::Off);
     }
@@ -125,7 +128,7 @@ fn repairs_wait_for(image: &MetadataImage) -> Option<Pause> {
 }
 
 /// Why a move is not copying, or `None` if it is.
-fn move_waits_for(
+fn move_blocked_reason(
     image: &MetadataImage,
     loads: &Loads,
     id: &TopicPartition,
@@ -137,8 +140,9 @@ fn move_waits_for(
 
     let throttle_reason = |throttle: Throttle, node: NodeId| {
         let rate = image.throttle(throttle, id, node)?;
-        let is_the_limit = rate < image.settings().move_bytes;
-        is_the_limit.then(|| format!("node {node} is throttled by {}={rate}", throttle.name()))
+        let is_stricter_than_move_bytes = rate < image.settings().move_bytes;
+        is_stricter_than_move_bytes
+            .then(|| format!("node {node} is throttled by {}={rate}", throttle.name()))
     };
     let reason_of = |node: NodeId| match image.broker(node) {
         _ if !image.is_active(node) => Some(format!("node {node} is down")),
@@ -152,7 +156,8 @@ fn move_waits_for(
             Some(_) if throttle_reason(Throttle::Follower, node).is_some() => {
                 throttle_reason(Throttle::Follower, node)
             }
-            // The replica has copied everything in a burst, and delays its last acknowledgment to stay within the limit.
+            // The new replica has copied everything in a burst, and delays its last acknowledgment to keep its average
+            // rate within `move-bytes`.
             Some(copy) if copy.bytes > 0 && copy.bytes >= loads.size(id, registration) => {
                 let limit = quorate_config::format_bytes(image.settings().move_bytes);
                 Some(format!("node {node} is throttled by move-bytes={limit}"))
@@ -170,7 +175,7 @@ fn move_waits_for(
     if reasons.is_empty() {
         return Some("too few of the target replicas are in sync".to_owned());
     }
-    // `None` sorts first, so the move counts as copying if any of its new replicas is.
+    // A replica that is copying has no reason (`None`), which sorts first. One such replica makes the result `None`.
     reasons.sort();
     reasons.swap_remove(0)
 }
@@ -191,7 +196,7 @@ fn progress(image: &MetadataImage, loads: &Loads, id: &TopicPartition) -> Option
         since: registration.moved_at.unwrap_or_default(),
         bytes: size * registration.adding.len() as u64,
         copied_bytes: copies.map(|replica| replica.bytes).sum(),
-        waits: move_waits_for(image, loads, id, registration),
+        waits: move_blocked_reason(image, loads, id, registration),
     })
 }
 
@@ -225,8 +230,8 @@ impl Insight {
             .map(|(_, loads)| loads)
     }
 
-    /// The loads of the brokers that take part in moves, or of all brokers if `of_all` is set.
-    async fn recent_loads(&self, image: &MetadataImage, of_all: bool) -> Arc<Loads> {
+    /// The loads of the brokers that take part in moves, or of every broker if `all_brokers` is set.
+    async fn recent_loads(&self, image: &MetadataImage, all_brokers: bool) -> Arc<Loads> {
         let _guard = self.state.loads_refresh.lock().await;
         if let Some(loads) = self.cached_loads(MAX_AGE) {
             return loads;
@@ -236,7 +241,7 @@ impl Insight {
         let mut nodes: BTreeSet<_> = registrations
             .flat_map(|partition| partition.adding.iter().copied().chain(partition.leader))
             .collect();
-        if of_all {
+        if all_brokers {
             nodes.extend(image.brokers().keys().copied());
         }
 
@@ -307,7 +312,7 @@ impl Insight {
 
         let mut obstacles: Vec<String> = lines.collect();
         let pause = if replicas > 0 && !mark.stays() {
-            repairs_wait_for(image)
+            planner_pause(image)
         } else {
             None
         };

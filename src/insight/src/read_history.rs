@@ -32,7 +32,7 @@ impl Insight {
             });
             part.series
                 .retain(|_, samples| samples.last().is_some_and(|last| *last > 0.0));
-            // The nodes' last samples must be merged with each other, even if one node is a step ahead.
+            // Give all nodes the same end, so that `merge` adds up their last samples even if one node is a sample ahead.
             part.end = 0;
             if query.sizes {
                 self.add_sizes(&mut part);

@@ -28,7 +28,7 @@ struct PreviousSample {
     at: Instant,
     totals: Totals,
     logs: BTreeMap<TopicPartition, HostedPartition>,
-    /// The last 10-second step for which topics and groups were sampled.
+    /// The number of the last 10-second interval (step) for which topics and groups were sampled.
     topics_step: i64,
     topics_at: Instant,
     lag: f32,
@@ -118,7 +118,7 @@ impl Insight {
             }
         }
 
-        let mut by_group: BTreeMap<&GroupId, PartitionLag<'_>> = BTreeMap::new();
+        let mut largest_lag_by_group: BTreeMap<&GroupId, PartitionLag<'_>> = BTreeMap::new();
         previous.lag = 0.0;
         for entry in lags(&image, &logs).filter(|entry| entry.lag > 0) {
             let Some(topic) = image.topic(entry.partition.topic_id) else {
@@ -127,13 +127,13 @@ impl Insight {
             add(Quantity::TopicLag(topic.name.clone()), entry.lag as f32);
             add(Quantity::GroupLag(entry.group.clone()), entry.lag as f32);
             previous.lag += entry.lag as f32;
-            let largest = by_group.entry(entry.group).or_insert(entry);
+            let largest = largest_lag_by_group.entry(entry.group).or_insert(entry);
             if entry.lag > largest.lag {
                 *largest = entry;
             }
         }
 
-        let mut worst: Vec<_> = by_group.into_iter().collect();
+        let mut worst: Vec<_> = largest_lag_by_group.into_iter().collect();
         let has_members = |id: &GroupId| {
             image
                 .group(id)

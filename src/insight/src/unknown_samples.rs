@@ -9,8 +9,9 @@ use crate::history::{HistoryPart, Quantity};
 use crate::lag::offsets;
 
 impl HistoryPart {
-    /// Sets the last samples to NaN where they are unknown, or were taken before writes stopped. The nodes in `down` count
-    /// as dead even if the image still shows them as leaders.
+    /// Sets a last sample to NaN if a leaderless partition makes it unknown. The write rate of a topic also becomes NaN
+    /// if none of its partitions accepts writes, because the sample dates from before the writes stopped. The nodes in
+    /// `down` count as dead even if the image still shows them as leaders.
     pub(crate) fn mark_unknown(
         &mut self,
         image: &MetadataImage,

@@ -33,8 +33,8 @@ impl Evidence<'_> {
         disks.extend(unreported);
 
         for (nodes, disk) in disks {
-            let is_full = self.add_full_disk(&nodes, DiskState::Full)
-                || self.add_full_disk(&nodes, DiskState::Low);
+            let is_full = self.report_if_in_state(&nodes, DiskState::Full)
+                || self.report_if_in_state(&nodes, DiskState::Low);
             if !is_full && let Some(disk) = disk {
                 self.add_forecast(&disk);
             }
@@ -42,7 +42,7 @@ impl Evidence<'_> {
     }
 
     /// Reports the disk if any of the nodes that share it is in `state`, and returns whether it did.
-    fn add_full_disk(&mut self, sharing: &[NodeId], state: DiskState) -> bool {
+    fn report_if_in_state(&mut self, sharing: &[NodeId], state: DiskState) -> bool {
         let is_in_state = |node: &NodeId| {
             let broker = self.image.broker(*node);
             broker.is_some_and(|broker| broker.disk == state)

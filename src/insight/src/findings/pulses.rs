@@ -1,5 +1,5 @@
-//! Findings from the pulses between nodes: broken links and mismatched session timeouts. This module also describes how
-//! quickly a vanished machine is detected (M27).
+//! Findings from the heartbeats that nodes exchange directly (pulses): broken links and mismatched session timeouts.
+//! This module also describes how quickly the cluster detects a *vanished* node, one whose pulses have stopped (M27).
 
 use std::time::Duration;
 
@@ -18,7 +18,9 @@ impl Evidence<'_> {
 
         let links = &report.cut_links;
         for (receiver, sender) in links.iter().copied() {
-            let what = match (links.contains(&(sender, receiver)), receiver < sender) {
+            let is_cut_both_ways = links.contains(&(sender, receiver));
+            // A link that is cut in both directions is listed twice. Report it once, under the lower node ID.
+            let what = match (is_cut_both_ways, receiver < sender) {
                 (true, true) => format!("Nodes {receiver} and {sender} cannot reach each other"),
                 (true, false) => continue,
                 (false, _) => {
@@ -52,7 +54,8 @@ impl Evidence<'_> {
 }
 
 impl Insight {
-    /// Describes how soon a vanished machine is detected: one line, plus one for each node that has a longer limit.
+    /// Describes how long a node may send no pulses before it is considered down: one line for the usual limit, plus
+    /// one for each node that has a longer limit.
     pub fn failure_detection(&self) -> Vec<String> {
         describe_limits(&self.state.quorum.with_pulses(Pulses::report))
     }

@@ -57,9 +57,9 @@ impl Evidence<'_> {
         }
 
         let security = self.image.security();
-        let is_undecided =
+        let policy_was_never_set =
             security.policy_version == RaftIndex::ZERO && self.image.cluster_id().is_some();
-        if is_undecided && security.policy.mode == Mode::Off {
+        if policy_was_never_set && security.policy.mode == Mode::Off {
             let what = "The cluster accepts unauthenticated clients from any address".to_owned();
             let why = "Anyone who can reach a port can read, write and delete all data.".to_owned();
             let advice = "Run `quorate security` to see how to secure the cluster.";

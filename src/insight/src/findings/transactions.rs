@@ -88,9 +88,9 @@ impl Insight {
         open.sort_by_key(|part| std::cmp::Reverse(part.age));
         let mut by_key = BTreeMap::<_, Vec<_>>::new();
         for part in open {
-            if by_key.contains_key(&part.key)
-                || part.age >= LONG_TRANSACTION && by_key.len() < MAX_REPORTED
-            {
+            let is_selected = by_key.contains_key(&part.key);
+            let may_select = part.age >= LONG_TRANSACTION && by_key.len() < MAX_REPORTED;
+            if is_selected || may_select {
                 by_key.entry(part.key).or_default().push(part);
             }
         }
