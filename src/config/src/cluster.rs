@@ -7,7 +7,7 @@ use crate::throttles::Throttle;
 use crate::topic_setting::InvalidSetting;
 use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
-/// Determines which replica moves the planner starts (OPS-18).
+/// Determines which replica moves the cluster starts automatically (OPS-18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BalanceMode {
     /// All moves.
@@ -31,7 +31,7 @@ pub struct ClusterSettings {
     pub move_bytes: u64,
     /// How long a broker must be down before its replicas move to other brokers. At least one second.
     pub replace_after: Duration,
-    /// Which replica moves the planner starts.
+    /// Which replica moves the cluster starts automatically.
     pub balance: BalanceMode,
     /// The maximum number of partitions in the cluster, which all tenants share (SEC-31). At least 1.
     pub max_partitions: u64,
@@ -52,7 +52,7 @@ impl ClusterSettings {
     /// The name of [`Self::move_bytes`].
     const MOVE_BYTES: &str = "move-bytes";
 
-    /// Applies `config` on top of the defaults. The rates of a [`Throttle`] are validated, but not included.
+    /// Applies `config` on top of the defaults. The rates of a [`Throttle`] are validated, but not returned.
     ///
     /// # Errors
     /// [`InvalidSetting`] for an unknown name, or a value out of range.

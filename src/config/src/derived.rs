@@ -42,8 +42,9 @@ const CONNECTIONS: &str = "max-connections";
 
 /// All derived settings. The test below shows their default values.
 static DERIVED: [Derived; 7] = [
-    // Requests are received on three ports, and produced records count twice (`NodeSettings::buffer_bound`), so the
-    // fractions add up to the whole: 2 × 1 + 3 × 2 + 2 + 1 = 11.
+    // The four shares of `memory` add up to the whole, because some budgets are used more than once
+    // (`NodeSettings::buffer_bound`): `produce-bytes` twice, and `request-bytes` once for each of the three ports.
+    // In elevenths: 2 × 1 + 3 × 2 + 2 + 1 = 11.
     fraction("produce-bytes", MEMORY, 1, 11),
     fraction("request-bytes", MEMORY, 2, 11),
     fraction("fetch-bytes", MEMORY, 2, 11),

@@ -12,6 +12,9 @@ use crate::units::{parse_bytes, parse_duration};
 
 /// Declares a table of settings, and a struct with a field for each. The doc comment of a field is the setting's help
 /// text. The fields in the braces after the struct's name are not settings, and start with their default values.
+///
+/// Each setting is written as `field: Type = constructor("name", arguments…);`. Its row in the table is
+/// `constructor("name", help, arguments…)`.
 macro_rules! settings {
     (
         $(#[$attribute:meta])* $settings:ident { $($(#[$comment:meta])* $other:ident: $other_type:ty,)* }
@@ -81,7 +84,8 @@ pub(crate) trait Field: Sized {
     fn read(values: &RawValues<'_>, name: &str) -> Option<Self>;
 }
 
-/// Implements [`Field`] for types that can be parsed from their own value, `text`, without any other setting.
+/// Implements [`Field`] for types that need no other setting. Each line is `expression => types;`, where the
+/// expression parses `text`, the setting's value.
 macro_rules! fields {
     ($text:ident; $($value:expr => $($type:ty),+;)+) => {
         $($(impl Field for $type {
@@ -111,7 +115,7 @@ fields! { text;
     if text == "uncompressed" { Some(Self::None) } else { text.parse().ok() } => Compression;
 }
 
-/// An optional setting. Values that mean "no value", such as -1 for no limit, also become `None`.
+/// An optional setting. A value that `T` cannot parse also becomes `None`, such as -1, which means no limit.
 impl<T: Field> Field for Option<T> {
     fn read(values: &RawValues<'_>, name: &str) -> Option<Self> {
         Some(T::read(values, name))

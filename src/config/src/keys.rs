@@ -95,8 +95,8 @@ settings! {
     /// Time allowed for a controlled shutdown after SIGTERM
     shutdown_timeout: Duration = key("shutdown-timeout", Kind::Duration(0..=HOUR), Some("10s"));
     /// How long a node may make no progress before it is fenced, which means that other nodes take
-    /// over its partitions. A node that most other nodes cannot hear at all is fenced after one
-    /// sixth of this time
+    /// over its partitions. A node is fenced sooner, after one sixth of this time, if a majority of
+    /// the other nodes receive no messages from it
     broker_session_timeout: Duration = key("broker-session-timeout", Kind::Duration(500..=5 * MINUTE), Some("3s"));
     /// Disk space to keep free for metadata and deletions. Defaults to 5% of the disk, with a
     /// minimum of 256 MiB and a maximum of 2 GiB, but never more than a quarter of the disk
@@ -120,8 +120,9 @@ settings! {
     /// its own timeout
     group_session_timeout: Duration = key("group-session-timeout", Kind::Duration(100..=HOUR), Some("45s"));
     /// Maximum number of consumer groups in the cluster. At the limit, creating a group deletes the
-    /// group that has been empty the longest, including its committed offsets. With ACLs, each user
-    /// gets a share, and only groups of the same user or of the user with the most are deleted
+    /// group that has been empty the longest, including its committed offsets. With ACLs, the limit
+    /// is divided among users, and the deleted group belongs either to the requesting user or to
+    /// the user who has the most groups
     max_groups: usize = key("max-groups", Kind::Count(1..=1_000_000), Some("10000"));
     /// Maximum total size of the members' subscriptions in a classic group (the kind that Kafka
     /// clients use). The same limit applies separately to their assignments. Members that exceed it

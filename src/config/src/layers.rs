@@ -319,7 +319,7 @@ fn is_service_link(suffix: &str, value: &OsStr) -> bool {
     let is_link = |start: usize| match &words[start..] {
         ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] => true,
         ["PORT", port, "TCP" | "UDP" | "SCTP", ..] => port.parse::<u16>().is_ok(),
-        // A misspelled setting could have this name too, so the value decides.
+        // `…_PORT` could also be a misspelled setting, so it counts as a service link only if its value is a URL.
         ["PORT"] => value.to_str().is_some_and(|text| text.contains("://")),
         _ => false,
     };

@@ -33,16 +33,16 @@ pub const MIN_WINDOW_BYTES: u32 = 512 << 10;
 const PORTS: u64 = 3;
 
 /// Memory in bytes of a node without clients.
-const BASE: u64 = 128 << 20;
+const BASE_MEMORY: u64 = 128 << 20;
 /// Memory in bytes of one connection.
-const CONNECTION: u64 = 48 << 10;
+const CONNECTION_MEMORY: u64 = 48 << 10;
 /// Memory in bytes of one long-lived stream.
-const STREAM: u64 = 320 << 10;
+const STREAM_MEMORY: u64 = 320 << 10;
 /// Memory in bytes of the fetches that wait on `FetchStream` calls (`src/rpc/src/services.rs`).
 const WAITING_FETCHES: u64 = 96 << 20;
 
 /// Memory in bytes that the group coordinator uses for joining and classic members (`src/group/src/timing.rs`).
-const COORDINATOR: u64 = 128 << 20;
+const COORDINATOR_MEMORY: u64 = 128 << 20;
 /// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/src/quorum/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;
 /// Memory in bytes of the key maps of four concurrent compaction passes (`src/broker/src/disk/work.rs`).
@@ -148,8 +148,8 @@ impl NodeSettings {
     }
 
     /// The longest time that a voter waits for the metadata leader before it starts an election: a third of
-    /// `broker-session-timeout`, clamped to between 1 and 3 seconds. This timer is only the fallback for failures that
-    /// probes and pulses do not detect (M18).
+    /// `broker-session-timeout`, clamped to between 1 and 3 seconds. This timer is only a fallback. A failed leader is
+    /// usually detected sooner, by probing its address or by the heartbeats between nodes (pulses, M18).
     pub fn election_timeout(&self) -> Duration {
         (self.broker_session_timeout / 3).clamp(Duration::from_secs(1), Duration::from_secs(3))
     }
@@ -166,7 +166,7 @@ impl NodeSettings {
             + windows
             + DECOMPRESSED_BATCHES * DECOMPRESSED_BATCH
             + COMPACTION_KEYS
-            + COORDINATOR
+            + COORDINATOR_MEMORY
             + TRANSACTION_CHANGES
             + KAFKA_OVERDRAFT
     }
@@ -174,20 +174,20 @@ impl NodeSettings {
     /// The part of [`Self::memory_bound`] that ordinary load can fill, in bytes: the process itself, connections, streams,
     /// records in transit and cached batches. The limits of a port apply to each of the three ports.
     ///
-    /// The figure for a connection covers its buffers and the state of its idle streams; it was
-    /// measured and rounded up (`cluster-tests/tests/timing/overload.rs`). The figure for a stream covers
-    /// its state and four responses of 64 KiB that a slow reader has not taken
-    /// (`src/rpc/src/consumer/consume.rs`). `produce_bytes` counts twice: once for records that wait for their
-    /// acknowledgment, and once for requests that wait for that budget.
+    /// `CONNECTION_MEMORY` covers a connection's buffers and the state of its idle streams; it was measured and rounded
+    /// up (`cluster-tests/tests/timing/overload.rs`). `STREAM_MEMORY` covers a stream's state and four responses of 64 KiB
+    /// that a slow reader has not taken (`src/rpc/src/consumer/consume.rs`). `produce_bytes` is included twice: once
+    /// for records that wait for their acknowledgment, and once for requests that wait for that budget.
     pub fn buffer_bound(&self) -> u64 {
         let bytes =
             2 * self.produce_bytes + self.fetch_bytes + self.tail_cache_bytes + COMMIT_BYTES;
         let connections = 2 * self.max_connections + INTERNAL_CONNECTIONS;
-        BASE + WAITING_FETCHES
+        BASE_MEMORY
+            + WAITING_FETCHES
             + bytes as u64
             + PORTS * (self.request_bytes + OTHER_REQUEST_BYTES) as u64
-            + connections as u64 * CONNECTION
-            + 2 * self.max_streams as u64 * STREAM
+            + connections as u64 * CONNECTION_MEMORY
+            + 2 * self.max_streams as u64 * STREAM_MEMORY
     }
 
     /// Parses the merged settings. `host_name` is the machine's name, which a node that listens on a wildcard address

@@ -66,7 +66,7 @@ pub(crate) static OLDER_AND_NEWER_SETTINGS: [TopicSetting; 7] = [
     without_effect("remote.copy.lag.ms", TIERED, Signed(-1..=i64::MAX), "0"),
 ];
 
-/// Rejects a value that has no effect here, although the user would rely on it to keep records safe.
+/// Rejects a value that Kafka would honor to keep records safe, but that would silently have no effect here.
 pub(crate) fn check_supported(
     config: &BTreeMap<String, String>,
     key: &str,

@@ -136,8 +136,8 @@ impl TopicSettings {
     /// Parses a topic's settings. Those that `config` does not contain get their defaults.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for an unknown key, a value out of range, or a value that would promise something that the
-    /// topic does not do.
+    /// [`InvalidSetting`] for an unknown key, a value out of range, or a value that asks for an unsupported feature such
+    /// as tiered storage.
     pub fn parse(config: &BTreeMap<String, String>) -> Result<Self, InvalidSetting> {
         for (key, value) in config {
             Self::check(config, key, value)
@@ -201,7 +201,7 @@ impl TopicSettings {
         let others = other_settings().filter(|setting| config.contains_key(setting.name));
         TOPIC_SETTINGS.iter().chain(others).map(move |setting| {
             let own_value = config.get(setting.name);
-            // Kafka 3 had one setting for both directions. The newer ones take precedence (KIP-937).
+            // Kafka 3 had one limit for both past and future timestamps. The newer settings take precedence (KIP-937).
             let older_value = match setting.name {
                 "message.timestamp.after.max.ms" | "message.timestamp.before.max.ms" => {
                     config.get(TIMESTAMP_DIFFERENCE)
