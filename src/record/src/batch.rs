@@ -126,7 +126,7 @@ impl Batch {
         self.header.leader_epoch
     }
 
-    /// Whether the leader epoch is valid, as after [`Self::stamped`]. Kafka's producers set it to
+    /// Whether a leader has set the leader epoch with [`Self::stamped`]. Kafka's producers set the epoch to
     /// −1, which no batch in a log may have.
     pub fn is_stamped(&self) -> bool {
         let epoch = self.header.leader_epoch.to_signed().to_be_bytes();
@@ -183,11 +183,11 @@ impl Batch {
     /// Changes fields of the header that the CRC covers.
     pub(crate) fn with_header(mut self, change: impl FnOnce(&mut BatchHeader)) -> Self {
         change(&mut self.header);
-        let mut head = Vec::with_capacity(HEADER_LEN);
-        self.header.write(&mut head);
+        let mut header_bytes = Vec::with_capacity(HEADER_LEN);
+        self.header.write(&mut header_bytes);
 
         let mut bytes = into_mut(self.bytes);
-        bytes[ATTRIBUTES_AT..HEADER_LEN].copy_from_slice(&head[ATTRIBUTES_AT..]);
+        bytes[ATTRIBUTES_AT..HEADER_LEN].copy_from_slice(&header_bytes[ATTRIBUTES_AT..]);
         seal(&mut bytes);
         Self::from_sealed(bytes.freeze())
     }

@@ -76,6 +76,7 @@ impl BatchBuilder {
                 field_len(Some(header.key.as_bytes())) + field_len(header.value.as_deref())
             })
             .sum();
+        // The first byte holds the record's attributes, which are unused.
         let length = 1
             + varint_len(timestamp_delta)
             + varint_len(offset_delta)
@@ -140,17 +141,17 @@ impl BatchBuilder {
             producer: self.producer,
             record_count: self.count,
         };
-        let mut head = Vec::with_capacity(HEADER_LEN);
-        header.write(&mut head);
+        let mut header_bytes = Vec::with_capacity(HEADER_LEN);
+        header.write(&mut header_bytes);
 
         let mut body = self.body;
         let mut bytes = if self.compression == Compression::None {
-            body[..HEADER_LEN].copy_from_slice(&head);
+            body[..HEADER_LEN].copy_from_slice(&header_bytes);
             body
         } else {
             let compressed = compress(self.compression, &body.split_off(HEADER_LEN));
-            head.extend_from_slice(&compressed);
-            head
+            header_bytes.extend_from_slice(&compressed);
+            header_bytes
         };
 
         seal(&mut bytes);

@@ -23,8 +23,8 @@ pub struct RecordSummary {
     pub has_all_keys: bool,
 }
 
-/// The maximum number of invalid records that are reported for one batch. By default, librdkafka's batches are no
-/// larger.
+/// The maximum number of invalid records that are reported for one batch. With its default settings, librdkafka puts
+/// at most this many records into a batch.
 const MAX_INVALID_RECORDS: usize = 10_000;
 
 /// A record that causes its whole batch to be rejected (KIP-467).
@@ -100,6 +100,8 @@ impl Batch {
                 let records =
                     small_window_reader(body).map_err(|_| BatchError::Records(CORRUPT))?;
                 match check_body(header, records, limit) {
+                    // The window may have been too large. Accept any window, but only records that fit into the allowed
+                    // size.
                     Err(BatchError::Records(CORRUPT)) => self.check_records(MAX_ZSTD_WINDOW),
                     result => result,
                 }

@@ -56,8 +56,8 @@ pub(crate) fn small_window_reader(body: &[u8]) -> io::Result<impl BufRead> {
     Ok(BufReader::with_capacity(BUFFER_SIZE, decoder))
 }
 
-/// Whether the blocks of an LZ4 frame refer to earlier ones. Kafka cannot read them, but logs may have some: earlier
-/// versions took them.
+/// Whether the blocks of an LZ4 frame refer to earlier blocks. Kafka cannot read such frames, but a log may contain
+/// them, because earlier versions of Quorate accepted them.
 pub(crate) fn has_linked_blocks(frame: &[u8]) -> bool {
     frame.get(4).is_some_and(|flags| flags & 0x20 == 0)
 }
@@ -220,7 +220,9 @@ impl<'a> Lz4Blocks<'a> {
         if flags & LZ4_CONTENT_SIZE != 0 {
             take(&mut rest, 8)?;
         }
-        let checksum = (xxh32(&head[..head.len() - rest.len()], 0) >> 8) as u8;
+        // The checksum of the frame descriptor is the second-lowest byte of its hash.
+        let descriptor = &head[..head.len() - rest.len()];
+        let checksum = (xxh32(descriptor, 0) >> 8) as u8;
         if take(&mut rest, 1)?[0] != checksum {
             return Err(corrupt());
         }

@@ -36,10 +36,10 @@ impl LeaderEpochCache {
         }
 
         self.entries.retain(|(other, start)| {
-            let newer = *start <= base && *other > epoch;
-            let within = *start > base && *start < end;
-            let older = *start >= end && *other <= epoch;
-            !(newer || within || older)
+            let is_newer_but_starts_earlier = *start <= base && *other > epoch;
+            let starts_within = *start > base && *start < end;
+            let is_older_but_starts_later = *start >= end && *other <= epoch;
+            !(is_newer_but_starts_earlier || starts_within || is_older_but_starts_later)
         });
 
         let next = self.entries.partition_point(|(_, start)| *start <= base);

@@ -40,7 +40,7 @@ fn read_raw(source: &mut (impl BufRead + ?Sized), max_len: u32) -> Result<u64, B
             Ok(value)
         }
         Ok(_) => read_raw_slow(source, max_len),
-        // A retry could continue past the corrupt data.
+        // Fail at once, because reading again could make the decompressor continue past the corrupt data.
         Err(_) => Err(BatchError::Records(CORRUPT)),
     }
 }

@@ -8,7 +8,8 @@ use quorate_types::{
 /// The size of a batch header in bytes.
 pub const HEADER_LEN: usize = 61;
 
-/// The size of a marker in bytes. [`BatchHeader::read`] needs all of them to find [`BatchHeader::marker`].
+/// The size of a transaction marker in bytes. [`BatchHeader::read`] needs this many bytes to set
+/// [`BatchHeader::marker`].
 pub const MARKER_LEN: usize = 100;
 
 /// The position of the low byte of the marker type in the record's key: 0 means abort, and 1 means commit.
@@ -113,10 +114,10 @@ pub enum BatchError {
         /// The batch's base offset.
         got: Offset,
     },
-    /// Every batch of a segment is valid, but the checksum of their heads differs from the one in the index
-    /// ([`BatchHeader::extend_head_checksum`]).
+    /// Every batch of a segment is valid, but the running checksum of their headers differs from the one in the
+    /// segment's index ([`BatchHeader::extend_header_checksum`]).
     #[error("an offset or an epoch differs from the index")]
-    HeadChecksum,
+    HeaderChecksum,
     /// The records are too large when decompressed.
     #[error("records are more than {limit} bytes when decompressed")]
     TooLarge {
@@ -187,7 +188,8 @@ pub struct BatchHeader {
     pub last_offset_delta: u32,
     /// Each record stores the difference between its timestamp and this one.
     pub base_timestamp: Timestamp,
-    /// The highest timestamp of the records, if the producer is right. Logs go by [`Self::newest`].
+    /// The highest timestamp of the records, as the producer reported it. It may be wrong, so logs use
+    /// [`Self::newest`].
     pub max_timestamp: Timestamp,
     /// `None` if the producer is not idempotent.
     pub producer: Option<ProducerTag>,
@@ -298,10 +300,10 @@ impl BatchHeader {
         })
     }
 
-    /// The highest timestamp of the records. Also considers the first timestamp, because IBM/sarama before 1.45.1 leaves
-    /// the highest one unset, and only the leader corrects that.
+    /// The highest timestamp of the records. Also considers `base_timestamp`, because the client IBM/sarama before
+    /// 1.45.1 leaves `max_timestamp` unset, and that field is wrong until the leader has corrected it.
     pub fn newest(&self) -> Timestamp {
-        // The first record of a compacted batch may be gone.
+        // `base_timestamp` belongs to the first record, which compaction may have removed unless the batch is dense.
         if self.timestamp_type == TimestampType::CreateTime && self.is_dense() {
             self.max_timestamp.max(self.base_timestamp)
         } else {
@@ -335,14 +337,15 @@ impl BatchHeader {
     }
 
     /// Whether the batch can be the next one in a log that ends at `end`. It may start above `end` only if the log
-    /// `has_gaps` (S34).
+    /// `has_gaps`, which are offsets that compaction has removed (S34).
     pub fn follows(&self, end: Offset, has_gaps: bool) -> bool {
         self.base_offset == end || has_gaps && self.base_offset > end
     }
 
-    /// Adds this batch's head to `previous`, the running checksum of the preceding batches. The *head* consists of the
-    /// batch's CRC and the fields that the CRC does not cover: the base offset, the size and the leader epoch.
-    pub fn extend_head_checksum(&self, previous: u32) -> u32 {
+    /// Adds this header to `previous`, the running checksum of the headers of the preceding batches. The checksum
+    /// covers the batch's CRC and the fields that the CRC does not cover: the base offset, the size and the leader
+    /// epoch.
+    pub fn extend_header_checksum(&self, previous: u32) -> u32 {
         let mut bytes = [0; 24];
         bytes[..4].copy_from_slice(&previous.to_be_bytes());
         bytes[4..12].copy_from_slice(&self.base_offset.get().to_be_bytes());

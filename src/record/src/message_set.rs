@@ -151,7 +151,9 @@ impl Batch {
 fn with_lz4_checksum(frame: Bytes) -> Bytes {
     // The header has the magic number, two bytes of flags, and optionally the content size and a dictionary ID.
     let flags = frame.get(4).copied().unwrap_or(0);
-    let length = 6 + if flags & 8 != 0 { 8 } else { 0 } + if flags & 1 != 0 { 4 } else { 0 };
+    let content_size_len = if flags & 8 != 0 { 8 } else { 0 };
+    let dictionary_id_len = if flags & 1 != 0 { 4 } else { 0 };
+    let length = 6 + content_size_len + dictionary_id_len;
     let Some(checksum) = frame.get(4..length).map(|head| (xxh32(head, 0) >> 8) as u8) else {
         return frame;
     };
@@ -201,7 +203,7 @@ pub fn to_message_set(
 
             let end = set.len();
             write_message(&mut set, format, is_log_append_time, &record);
-            // An empty message is five times as large as an empty record.
+            // Check the limit after each message, because an empty message is five times as large as an empty record.
             if set.len() > limit && end > 0 {
                 set.truncate(end);
                 return Ok(set.into());

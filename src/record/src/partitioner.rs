@@ -48,8 +48,9 @@ impl StickyPartitioner {
     pub fn new(producer: u64, partitions: u32) -> Self {
         let count = partitions.max(1);
         let number = (producer % u64::from(count)) as u32;
+        let half_start = number % 2 * count.div_ceil(2);
         Self {
-            current: number / 2 + number % 2 * count.div_ceil(2),
+            current: half_start + number / 2,
         }
     }
 

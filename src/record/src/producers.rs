@@ -18,7 +18,8 @@ const WINDOW: usize = 5;
 /// oldest is forgotten.
 const PRODUCERS_MAX: usize = 100_000;
 
-/// A producer is forgotten after this many complete expiration rounds without a batch ([`ProducerStates::age`]).
+/// A producer is forgotten after this many complete expiration rounds without a batch. An *expiration round* is the
+/// time between two calls to [`ProducerStates::age`].
 pub const SILENT_ROUNDS: u8 = 24;
 
 /// Whether `sequence` comes after `other`. Sequences wrap after 2³¹−1, so the 2³⁰−1 numbers that follow `other` count as
@@ -150,14 +151,14 @@ pub struct ProducerState {
 /// The idempotent producers of one partition.
 ///
 /// Replicas with equal logs have equal states, with one exception: each replica expires idle producers independently,
-/// so one may do so later than the others. A replica restarts its count when the log is opened, and does not count
-/// while the process is paused.
+/// so one replica may forget a producer later than another does. A replica measures the idle time from zero again when
+/// its log is opened, and leaves out any time during which its process is paused.
 ///
 /// A leader that has forgotten a producer may append a batch that does not continue the producer's
 /// sequence. The other replicas then drop the producer's earlier batches, so that all agree again.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ProducerStates {
-    /// All producers, keyed by [`ProducerId::first`].
+    /// All producers. A transactional producer may use several IDs in turn, so the key is [`ProducerId::first`].
     producers: BTreeMap<ProducerId, ProducerEntry>,
     /// The producers without an open transaction, ordered by the end offset of their last batch.
     by_end: BTreeSet<(Offset, ProducerId)>,
@@ -170,8 +171,8 @@ pub struct ProducerStates {
 impl ProducerStates {
     /// Checks the sequence of a batch of `offset_count` offsets before it is appended.
     ///
-    /// `since` is the ID and epoch under which the producer began its current sequence. These are the batch's own,
-    /// except for a client that keeps its epoch across transactions (TX-12).
+    /// `sequence_origin` is the ID and epoch under which the producer began its current sequence. These are the batch's
+    /// own, except for a Kafka client that keeps one epoch and one sequence across its transactions (TX-12).
     ///
     /// # Errors
     /// [`SequenceError`] if the batch must be rejected.
@@ -179,7 +180,7 @@ impl ProducerStates {
         &self,
         tag: &ProducerTag,
         offset_count: u32,
-        since: TransactionKey,
+        sequence_origin: TransactionKey,
     ) -> Result<SequenceCheck, SequenceError> {
         let sequence = tag.base_sequence;
         let Some(producer) = self.producers.get(&tag.id.first()) else {
@@ -197,7 +198,7 @@ impl ProducerStates {
                 got: tag.epoch,
             });
         }
-        if since > producer.key {
+        if sequence_origin > producer.key {
             return if sequence == Sequence::ZERO {
                 Ok(SequenceCheck::Append)
             } else {
@@ -223,7 +224,9 @@ impl ProducerStates {
         if sequence == expected {
             return Ok(SequenceCheck::Append);
         }
-        if is_ahead(expected, sequence) && !is_ahead(sequence.plus(offset_count), expected) {
+        let is_wholly_before_expected =
+            is_ahead(expected, sequence) && !is_ahead(sequence.plus(offset_count), expected);
+        if is_wholly_before_expected {
             Err(SequenceError::Duplicate { got: sequence })
         } else {
             Err(SequenceError::OutOfOrder {
@@ -320,7 +323,8 @@ impl ProducerStates {
     /// Closes all open transactions, because compaction has turned their batches into ordinary ones (TX-10).
     pub fn close_all(&mut self) {
         for (_, id) in self.open.clone() {
-            self.close(id, false);
+            let is_aborted = false;
+            self.close(id, is_aborted);
         }
     }
 

@@ -28,7 +28,8 @@ pub struct ScannedRecord<'a> {
     /// Set by the producer or by the leader, depending on `message.timestamp.type`.
     pub timestamp: Timestamp,
     /// The key, to be compared with other scanned keys. Everything after its first 64 KiB is replaced by a 128-bit hash.
-    /// Only a writer of the topic can construct a collision, and it could overwrite the other key anyway.
+    /// Only a producer to the topic can construct a collision, and such a producer could overwrite the other key
+    /// anyway.
     pub key: Option<&'a [u8]>,
     /// False for a tombstone.
     pub has_value: bool,
