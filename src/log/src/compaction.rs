@@ -5,8 +5,12 @@
 //! each segment. Compaction therefore keeps some batches even if they have no records left: the first and last batch of
 //! each epoch, the last batches of each producer, and the last batch of each segment.
 //!
+//! Two offsets recur here. The *clean end* is the offset up to which the log has been compacted. The *tombstone
+//! horizon* is the offset below which tombstones may be removed, because all in-sync replicas have long since applied
+//! them.
+//!
 //! Below the clean end, no batch belongs to a transaction: aborted records are removed, and committed ones become
-//! ordinary records. Markers can then expire like tombstones (TX-10).
+//! ordinary records. Transaction markers can then expire like tombstones (TX-10).
 
 pub(crate) mod clean;
 pub(crate) mod merge;
@@ -71,8 +75,8 @@ impl<D: Dir> PartitionLog<D> {
         compacted
     }
 
-    /// Durably records the clean end of the logs that this one copies from (OPS-10). Call it before their batches are
-    /// appended.
+    /// Durably records how far the logs that this one copies from have been compacted (OPS-10). Call it before
+    /// appending their batches to this log.
     ///
     /// # Errors
     /// A disk error; the log then accepts nothing more.
@@ -84,20 +88,20 @@ impl<D: Dir> PartitionLog<D> {
         result.map(drop).map_err(|error| self.fail(error))
     }
 
-    /// Durably records which records may be missing from batches that another replica has compacted, and `copied_at`.
-    /// Call it before these batches are appended.
+    /// Prepares the log for batches from another replica, whose compaction state is `source`. Durably records which
+    /// records that replica's compaction may have removed, and [`Compacted::copied_at`]. Call it before appending them.
     ///
     /// # Errors
     /// A disk error; the log then accepts nothing more.
-    pub fn note_copied(&mut self, other: Compacted) -> Result<(), LogError> {
+    pub fn note_copied(&mut self, source: Compacted) -> Result<(), LogError> {
         if self.last_record_epoch().is_none() {
             self.forget_tombstones_above_end()?;
         }
 
         let result = self.rewriter().update_compacted(|previous| Compacted {
-            compared_end: other.compared_end,
-            tombstones_complete_from: other.tombstones_complete_from,
-            copied_at: other.copied_at,
+            compared_end: source.compared_end,
+            tombstones_complete_from: source.tombstones_complete_from,
+            copied_at: source.copied_at,
             ..previous
         });
         result.map(drop).map_err(|error| self.fail(error))
@@ -108,9 +112,9 @@ impl<D: Dir> PartitionLog<D> {
         self.shared.compacted().tombstones_complete_from > self.log_end
     }
 
-    /// Durably records that no tombstone is missing from the log end on. Call it before the log receives records of a
-    /// different history. Otherwise the next unclean election would raise the tombstone horizon above records that were
-    /// never compacted (R20).
+    /// Durably records that no tombstone is missing from the log end on. Call it before the log receives records that
+    /// replace ones that it has lost or truncated. Otherwise the next unclean election would raise the tombstone
+    /// horizon above the new records, although they were never compacted (R20).
     ///
     /// # Errors
     /// A disk error; the log then accepts nothing more.
@@ -158,13 +162,13 @@ impl<D: Dir> PartitionLog<D> {
     /// Prepares the next compaction pass, or returns `None` if there is nothing to do.
     ///
     /// The pass changes no batch that begins at or above `up_to`, even in the same segment, and it removes the
-    /// tombstones below `horizon`. With `merges`, it also merges small adjacent segments. Because retention deletes
-    /// whole segments, merging makes records that expire by age stay longer.
+    /// tombstones below `horizon`. With `merge_segments`, it also merges small adjacent segments. Because retention
+    /// deletes whole segments, merging makes records that expire by age stay longer.
     pub fn compaction_ticket(
         &self,
         up_to: Offset,
         horizon: Offset,
-        merges: bool,
+        merge_segments: bool,
     ) -> Option<CompactionTicket<D>> {
         let compacted = self.compacted();
         let clean_end = compacted.clean_end;
@@ -187,7 +191,7 @@ impl<D: Dir> PartitionLog<D> {
             up_to: end,
             horizon: tombstone_horizon,
             has_old_tombstones,
-            merged_bytes: if merges {
+            merged_bytes: if merge_segments {
                 self.options.segment_bytes
             } else {
                 0
@@ -214,8 +218,8 @@ enum Rewritten<'a, D: Dir> {
 }
 
 impl<D: Dir> CompactionTicket<D> {
-    /// Runs the pass. If `map` becomes full, the next pass continues from there. `should_continue` is called after each MiB,
-    /// and may block to throttle the pass or return `false` to stop it.
+    /// Runs the pass. If `map` becomes full, the pass ends at that offset, and the next pass continues from there.
+    /// `should_continue` is called after each MiB, and may block to throttle the pass or return `false` to stop it.
     ///
     /// Returns `None` if the pass was stopped early, or if records were deleted or truncated in the meantime.
     ///
@@ -242,7 +246,7 @@ impl<D: Dir> CompactionTicket<D> {
 
         let result = self.run_pass(map, || {
             should_continue()
-                && !shared.repair_waits.load(Ordering::Acquire)
+                && !shared.is_repair_waiting.load(Ordering::Acquire)
                 && shared.cancellations.load(Ordering::Acquire) == self.cancellations
         });
         if result.is_err() {
@@ -312,21 +316,23 @@ impl<D: Dir> CompactionTicket<D> {
         // Start with the oldest segment, because a tombstone must not be removed before the records that it deletes.
         let closed_count = segments.len().saturating_sub(1);
         let clean_count = segments.partition_point(|segment| segment.base < clean_end);
+        // Keep one more segment than is rewritten, because its base offset is the end of the last rewritten segment.
         segments.truncate(clean_count.min(closed_count) + 1);
         while segments.len() > 1 {
             let mut tombstones = 0;
-            let reduce = |batch: &Batch, is_aborted| {
-                self.reduce(batch, is_aborted, map, clean_end, &mut tombstones)
+            let compact_batch = |batch: &Batch, is_aborted| {
+                self.compact_batch(batch, is_aborted, map, clean_end, &mut tombstones)
             };
-            // Above the clean end, an unfinished pass that went further may have left empty batches that are still
-            // needed.
+            // Keep all empty batches above this pass's clean end. An earlier, unfinished pass may have reached higher
+            // offsets and emptied batches there, and `last_batches` does not say which of them recovery needs.
             let is_needed = |base: Offset| {
                 base >= clean_end
                     || last_batches.contains(&base)
                     || self.epoch_starts.contains(&base)
             };
 
-            let (count, rewritten) = self.rewrite(&segments, is_needed, reduce, should_continue)?;
+            let (count, rewritten) =
+                self.rewrite(&segments, is_needed, compact_batch, should_continue)?;
             // The space of a replaced segment is freed only when the pass drops it.
             let old_segments: Vec<_> = segments.drain(..count).collect();
             compacted.tombstones += tombstones;
@@ -335,7 +341,8 @@ impl<D: Dir> CompactionTicket<D> {
                 Rewritten::Stopped => return Ok(false),
                 Rewritten::New(new) => {
                     let size = new.stored.size;
-                    if self.rewriter.replace(&old_segments, new, true)? == Replaced::Changed {
+                    let has_gaps = true;
+                    if self.rewriter.replace(&old_segments, new, has_gaps)? == Replaced::Changed {
                         return Ok(false);
                     }
                     let old_size: u64 = old_segments.iter().map(|segment| segment.size()).sum();
@@ -346,9 +353,9 @@ impl<D: Dir> CompactionTicket<D> {
         Ok(true)
     }
 
-    /// Compacts one batch in a pass up to `clean_end`. Returns `None` if the batch is unchanged. Adds the tombstones
-    /// and markers that a later pass has to remove to `tombstones`.
-    fn reduce(
+    /// Compacts one batch in a pass up to `clean_end`. Returns `None` if the batch is unchanged. Increments
+    /// `tombstones` for each tombstone and transaction marker that a later pass has to remove.
+    fn compact_batch(
         &self,
         batch: &Batch,
         is_aborted: bool,
@@ -378,8 +385,8 @@ impl<D: Dir> CompactionTicket<D> {
         };
         let reduced = batch.retain(retains).unwrap_or_default();
 
-        let keeps_flag = is_injected(Bug::KeepFlag) && !header.is_control;
-        if !header.is_transactional || !is_clean || keeps_flag {
+        let keeps_transactional_flag = is_injected(Bug::KeepFlag) && !header.is_control;
+        if !header.is_transactional || !is_clean || keeps_transactional_flag {
             return reduced;
         }
         Some(
@@ -455,7 +462,7 @@ impl<D: Dir> CompactionTicket<D> {
     }
 
     /// Writes the retained records of the first segment to a new segment, followed by those of the next segments as
-    /// long as they fit. The last entry of `segments` only marks the end of the one before it.
+    /// long as they fit. The last entry of `segments` is not read: its base offset is the end of the segment before it.
     ///
     /// An empty batch is kept if its base offset `is_needed`, or if it ends a segment or an epoch. Returns the number
     /// of segments that were read.
@@ -463,7 +470,7 @@ impl<D: Dir> CompactionTicket<D> {
         &self,
         segments: &[Arc<Segment<D>>],
         is_needed: impl Fn(Offset) -> bool,
-        mut reduce: impl FnMut(&Batch, bool) -> Option<Batch>,
+        mut compact_batch: impl FnMut(&Batch, bool) -> Option<Batch>,
         should_continue: &mut impl FnMut() -> bool,
     ) -> Result<(usize, Rewritten<'_, D>), LogError> {
         let mut new = self.rewriter.begin(&segments[0])?;
@@ -480,14 +487,14 @@ impl<D: Dir> CompactionTicket<D> {
             let is_kept = |batch: &Batch| {
                 batch.header().record_count > 0
                     || batch.end_offset() == end
-                    // The log start may pass the first batch of an epoch. Its last batch is then the only trace of that
-                    // epoch.
+// The first batch of an epoch may be deleted when the log start advances. Recovery can then learn of the
+// epoch only from its last batch.
                     || self.epoch_starts.contains(&batch.end_offset())
                     || is_needed(batch.base_offset())
             };
 
             let mut copy = |batch: Batch, is_aborted| {
-                let reduced = reduce(&batch, is_aborted);
+                let reduced = compact_batch(&batch, is_aborted);
                 has_changed |= reduced.is_some();
                 let batch = reduced.unwrap_or(batch);
                 if is_kept(&batch) {
@@ -531,7 +538,7 @@ impl<D: Dir> CompactionTicket<D> {
 
         let mut next = segment.base.max(first);
         let is_whole = next == segment.base;
-        let mut heads = 0;
+        let mut header_checksum = 0;
         while next < end {
             let slice = reader.read(next, end, BLOCK)?;
             if slice.to <= next {
@@ -544,13 +551,13 @@ impl<D: Dir> CompactionTicket<D> {
 
             let aborted = AbortedBatches::new(&reader.aborted(slice.from..slice.to));
             for batch in split(slice.bytes)? {
-                heads = batch.header().extend_head_checksum(heads);
+                header_checksum = batch.header().extend_header_checksum(header_checksum);
                 let is_aborted = aborted.contains(batch.header());
                 visit(batch, is_aborted)?;
             }
         }
 
-        if is_whole && heads != segment.index.read().heads() {
+        if is_whole && header_checksum != segment.index.read().header_checksum() {
             // A corrupt offset must not be copied into a new segment, whose index would then confirm it.
             return Err(LogError::Corrupt {
                 path: segment.path.clone(),

@@ -155,14 +155,15 @@ impl DataDirectory {
         self.directory_state.clean_epoch()
     }
 
-    /// The last metadata log position that the directory had seen when it was opened. `None` if the directory must be
-    /// accepted without checking whether it is an outdated copy (R9).
+    /// The *seen index*: the last metadata log position that had been recorded in the directory when it was opened. It
+    /// reveals a directory that was restored from a backup. `None` if the directory must be accepted without that check
+    /// (R9).
     pub fn seen(&self) -> Option<RaftIndex> {
         self.directory_state.seen()
     }
 
-    /// Whether the logs were written under a different directory ID, because this directory turned out to be an
-    /// outdated copy (R9).
+    /// Whether the directory turned out to be an outdated copy, such as a restored backup, and was therefore given a
+    /// new directory ID after its logs were written (R9).
     pub fn was_older_copy(&self) -> bool {
         self.directory_state.was_older_copy()
     }
@@ -218,9 +219,9 @@ impl DataDirectory {
         self.directory_state.recovery_context()
     }
 
-    /// Durably records that all logs have been recovered and synced during this boot, and removes the clean-shutdown
-    /// mark (R9). Must be called before the first append. If the process dies before this call, the next one finds the
-    /// same state.
+    /// Durably records that all logs have been recovered and synced during this boot, and removes the `clean-shutdown`
+    /// file (R9). Must be called before the first append. If the process dies before this call, the next process sees
+    /// the same [`RecoveryContext`] as this one did.
     ///
     /// # Errors
     /// A disk error.
@@ -286,8 +287,8 @@ impl DataDirectory {
         self.directory_state.hosted()
     }
 
-    /// Durably records that these partitions have a log here. From now on, a missing log counts as damage (R9). Must be
-    /// called before any of them becomes a leader or follower.
+    /// Durably records that these partitions have a log here. If such a log is missing later, its replica is reported
+    /// as damaged (R9). Must be called before any of their replicas on this node becomes a leader or follower.
     ///
     /// # Errors
     /// A disk error, in which case none of them is recorded.

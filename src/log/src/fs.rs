@@ -87,13 +87,13 @@ pub trait Dir: Send + Sync + 'static {
     /// reports each error only once, so the next call could succeed although files have lost data.
     ///
     /// # Errors
-    /// An I/O error. It counts as a failed sync of every file (R13).
+    /// An I/O error. The caller must treat it as a failed sync of every file (R13).
     fn sync_all(&self) -> io::Result<bool> {
         Ok(false)
     }
 
     /// Claims disk space for records before they are written. Other files need no claim, because they may use the
-    /// disk's reserve.
+    /// disk's reserve, which is the space that records must leave free.
     ///
     /// # Errors
     /// [`DiskFull`] if the records would use up the reserve.
@@ -139,11 +139,11 @@ pub trait DirFile: Send + Sync + 'static {
     /// Makes the file's content durable, but not its directory entry.
     ///
     /// # Errors
-    /// An I/O error. All content since the last successful sync then counts as lost (R13).
+    /// An I/O error. The caller must then treat all content since the last successful sync as lost (R13).
     fn sync_data(&self) -> io::Result<()>;
 
-    /// Tells the file that [`Dir::sync_all`] has succeeded. It may now be closed, unless it was written after that sync
-    /// began.
+    /// Tells the file that [`Dir::sync_all`] has succeeded. Its file descriptor may now be closed to save descriptors,
+    /// unless the file was written after that sync began.
     fn on_all_synced(&self) {}
 
     /// Evicts the first `bytes` from the page cache, except for unsynced pages. Later reads of them go to the disk.

@@ -38,10 +38,10 @@ pub(crate) struct LogShared<D: Dir> {
     /// The log's compaction state.
     compacted: Mutex<Compacted>,
     has_gaps: AtomicBool,
-    /// Held while segments are rewritten: by one repair, or by one pass of compaction.
+    /// Held while segments are rewritten, either by the repair of a corrupt segment or by a compaction pass.
     pub(crate) rewriting: Mutex<()>,
     /// Whether a repair is waiting for `rewriting`. A compaction pass then stops early.
-    pub(crate) repair_waits: AtomicBool,
+    pub(crate) is_repair_waiting: AtomicBool,
     /// The number of times that segments have been replaced or deleted.
     pub(crate) rewrites: AtomicU64,
     /// The number of times that compaction has been canceled. A pass stops early when this number changes.
@@ -59,7 +59,7 @@ impl<D: Dir> LogShared<D> {
             compacted: Mutex::default(),
             has_gaps: AtomicBool::new(false),
             rewriting: Mutex::default(),
-            repair_waits: AtomicBool::new(false),
+            is_repair_waiting: AtomicBool::new(false),
             rewrites: AtomicU64::new(0),
             cancellations: AtomicU64::new(0),
         }
@@ -165,7 +165,8 @@ impl<D: Dir> LogReader<D> {
         segments.iter().map(|segment| segment.size()).sum()
     }
 
-    /// The log's compaction state. The clean end includes that of the logs that this one was copied from.
+    /// The log's compaction state. If the log is copied from other replicas, its clean end (the end of the compacted
+    /// part) is reported as at least that of their logs.
     pub fn compacted(&self) -> Compacted {
         let mut compacted = self.shared.compacted();
         compacted.clean_end = compacted.clean_end.max(compacted.source_clean_end);
@@ -298,14 +299,14 @@ impl<D: Dir> LogReader<D> {
 
         let read_len = header.size.max(max_bytes).min((size - position) as usize);
         let mut bytes = Bytes::from(read_block(segment, position, read_len)?);
-        let mut end = 0;
+        let mut valid_len = 0;
         let mut rest = bytes.clone();
         let mut to = from;
-        // Data above `up_to` may be in the middle of being truncated and rewritten, so do not check it.
+        // Do not check the data above `up_to`, because the writer may be truncating and rewriting it right now.
         while rest.len() >= HEADER_LEN && to < up_to {
             let corrupt = |source| ReadError::Corrupt {
                 path: segment.path.clone(),
-                position: position + end as u64,
+                position: position + valid_len as u64,
                 offset: from,
                 source,
             };
@@ -317,7 +318,7 @@ impl<D: Dir> LogReader<D> {
 
             // The first batch may begin below `from`. Every other one must follow its predecessor, because a corrupt
             // base offset would mislead the reader.
-            let is_first = end == 0 && header.base_offset <= from;
+            let is_first = valid_len == 0 && header.base_offset <= from;
             if !is_first && !header.follows(to, has_gaps) {
                 return Err(corrupt(BatchError::OutOfPlace {
                     expected: to,
@@ -336,17 +337,17 @@ impl<D: Dir> LogReader<D> {
 
             Batch::parse(rest.split_to(size)).map_err(corrupt)?;
             to = header.end_offset();
-            end += size;
+            valid_len += size;
         }
 
         segment
             .read_ends
-            .end(&read_start, to, position + end as u64);
-        if end < read_len / 2 {
+            .end(&read_start, to, position + valid_len as u64);
+        if valid_len < read_len / 2 {
             // Copy the batches, so that they do not keep the larger buffer alive.
-            bytes = Bytes::copy_from_slice(&bytes[..end]);
+            bytes = Bytes::copy_from_slice(&bytes[..valid_len]);
         }
-        bytes.truncate(end);
+        bytes.truncate(valid_len);
         Ok(Some(LogSlice {
             from: from.min(header.base_offset),
             to,
@@ -364,7 +365,7 @@ impl<D: Dir> LogReader<D> {
     }
 
     /// Whether none of these segments was removed or replaced.
-    pub(crate) fn has_all(&self, snapshot: &[Arc<Segment<D>>]) -> bool {
+    pub(crate) fn contains_segments(&self, snapshot: &[Arc<Segment<D>>]) -> bool {
         let segments = self.shared.segments.read();
         let is_present =
             |segment: &Arc<Segment<D>>| segments.iter().any(|other| Arc::ptr_eq(segment, other));
@@ -384,7 +385,7 @@ impl<D: Dir> LogReader<D> {
             }
 
             let result = search(&segments);
-            if result.is_ok() || self.has_all(&segments) {
+            if result.is_ok() || self.contains_segments(&segments) {
                 return result;
             }
         }
@@ -434,7 +435,7 @@ impl<D: Dir> LogReader<D> {
                 source,
             })?;
 
-            let record = first_since(&batch, timestamp, self.shared.log_start());
+            let record = first_record_at_or_after(&batch, timestamp, self.shared.log_start());
             if record.is_some() {
                 return Ok(record);
             }
@@ -495,7 +496,7 @@ impl<D: Dir> LogReader<D> {
 ///
 /// A producer may have written a batch that cannot be decoded. Its first offset is then returned, so that one bad batch
 /// does not break lookups by time.
-fn first_since(
+fn first_record_at_or_after(
     batch: &Batch,
     timestamp: Timestamp,
     log_start: Offset,
@@ -561,7 +562,7 @@ pub(crate) fn base_of_batch_at<D: Dir>(
 /// boundary.
 ///
 /// A batch that claims to extend beyond `size` is reported as corrupt, because the search would miss everything after
-/// it. So is a batch with fewer records than offsets, unless the log `has_gaps`.
+/// it. A batch with fewer records than offsets is also corrupt, unless the log `has_gaps` from compaction.
 pub(crate) fn find_batch<D: Dir>(
     segment: &Segment<D>,
     mut position: u64,
@@ -576,6 +577,8 @@ pub(crate) fn find_batch<D: Dir>(
         let in_block = (position - block_position) as usize;
         if block.len() < in_block + MARKER_LEN.min((size - position) as usize) {
             block_position = position;
+            // After a large batch, the next one is probably large too, so read only enough for a header or a whole
+            // marker.
             let read_len = if last_size > SCAN_BLOCK {
                 MARKER_LEN
             } else {

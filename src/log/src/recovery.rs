@@ -1,7 +1,10 @@
 //! Recovers the segments of a log that is being opened (R9, R13).
 //!
 //! Recovery trusts the stored indexes below the recovery point, and checks every batch above it. It truncates the log
-//! at the first invalid batch, and sets aside any removed data that may have been acknowledged.
+//! at the first invalid batch, and keeps any removed data that may have been acknowledged in `*.set-aside` files.
+//!
+//! A replica is *damaged* if it may have lost records that it had acknowledged. The *damage mark* is a file that
+//! records this until the cluster knows about it. A *gap* is a range of offsets that compaction has removed.
 
 pub(crate) mod damage;
 pub(crate) mod open;
@@ -72,7 +75,7 @@ struct TrustedPart {
     trusted: StoredIndex,
     /// The expected checksums for the batches after the trusted part, by position ([`StoredIndex::checksums`]).
     checksums: Vec<(u64, u32)>,
-    /// Whether the index contradicts this segment or the next one, which means that data is missing.
+    /// Whether the index contradicts this segment's length or the next segment's base offset, so that data is missing.
     is_wrong: bool,
     /// Whether the index covers the whole segment.
     is_whole: bool,
@@ -92,12 +95,13 @@ struct SegmentScan {
     cut: Option<(BatchError, bool)>,
     /// The expected checksums for the batches that have not been scanned yet.
     checksums: Peekable<IntoIter<(u64, u32)>>,
-    /// The end offset and size at which the checksum last matched.
+    /// The end offset and size at which the running checksum of the batch headers last matched the stored index.
     checked: (Offset, u64),
     has_gaps: bool,
 }
 
 impl SegmentScan {
+    /// Whether a batch can come next in the scanned segment, whose last batch has the leader epoch `epoch`.
     fn is_followed_by(&self, header: &BatchHeader, epoch: LeaderEpoch) -> bool {
         header.follows(self.end, self.has_gaps)
             && (self.has_gaps || header.is_dense())
@@ -111,17 +115,17 @@ impl SegmentScan {
         self.size += header.size as u64;
         self.end = end;
 
-        while let Some((position, heads)) = self.checksums.next_if(|next| next.0 <= self.size) {
-            if (position, heads) != (self.size, self.index.heads()) {
-                self.cut_unchecked(epochs);
+        while let Some((position, checksum)) = self.checksums.next_if(|next| next.0 <= self.size) {
+            if (position, checksum) != (self.size, self.index.header_checksum()) {
+                self.cut_at_last_match(epochs);
                 return;
             }
             self.checked = (self.end, self.size);
         }
     }
 
-    /// Ends the segment where its batches last matched the stored index.
-    fn cut_unchecked(&mut self, epochs: &mut LeaderEpochCache) {
+    /// Ends the segment where its batches last matched the stored index, because a later header is corrupt.
+    fn cut_at_last_match(&mut self, epochs: &mut LeaderEpochCache) {
         let (end, size) = self.checked;
         let last = self.index.truncate_to(size);
         let cut_point = last.filter(|(_, position)| *position < size);
@@ -130,7 +134,8 @@ impl SegmentScan {
         self.unsynced_from = self.unsynced_from.filter(|from| *from < self.size);
         epochs.truncate_to(self.end);
         let error = BatchError::Records("an offset or an epoch differs from the index");
-        self.cut = Some((error, false));
+        let is_incomplete = false;
+        self.cut = Some((error, is_incomplete));
     }
 }
 
@@ -145,9 +150,10 @@ pub(crate) struct Recovery<'a, D: Dir> {
     pub(crate) dir: &'a Arc<D>,
     pub(crate) path: &'a str,
     options: LogOptions,
+    /// Whether the machine has not rebooted since the previous process ran, so that the page cache has survived.
     pub(crate) same_boot: bool,
     recovery_point: Offset,
-    /// The log must reach at least this offset.
+    /// The log must reach at least this offset, because the records below it had been flushed or committed.
     expected: Offset,
     /// The positions from the checkpoint, including the log start.
     positions: Option<Positions>,
@@ -226,8 +232,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         self.positions.map(|positions| positions.log_start)
     }
 
-    /// Makes the positions durable by writing them again. A sync of the existing record may have failed, and another
-    /// sync would only write pages that have changed since (R13).
+    /// Makes the checkpoint's positions durable by writing them again. A sync of the existing record may have failed.
+    /// The kernel then considers its page clean, so syncing it again without a new write would have no effect (R13).
     fn rewrite_positions(&self, positions: Positions) -> Result<(), LogError> {
         let bytes = positions.encode();
         if !self.positions_len.is_multiple_of(POSITIONS_LEN) {
@@ -256,7 +262,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         })
     }
 
-    /// Decides whether the replica is damaged (R9). A mark from an earlier run remains in force.
+    /// Decides whether the replica is damaged (R9). `mark` is the damage mark of an earlier run, which remains in
+    /// force.
     pub(crate) fn damage(&self, log_end: Offset, mark: Option<DamageMark>) -> Option<DamageMark> {
         let expected = self.expected;
         let new_damage = if log_end < expected {
@@ -269,11 +276,11 @@ impl<'a, D: Dir> Recovery<'a, D> {
             None
         };
 
-        let unmarked_end = (expected > log_end).then_some(expected);
-        let marked_end = mark.as_ref().and_then(|mark| mark.previous_end);
+        let end_before_new_damage = (expected > log_end).then_some(expected);
+        let end_before_marked_damage = mark.as_ref().and_then(|mark| mark.previous_end);
         let why = mark.map(|mark| mark.why).or(new_damage)?;
 
-        let previous_end = unmarked_end.max(marked_end);
+        let previous_end = end_before_new_damage.max(end_before_marked_damage);
         Some(DamageMark { why, previous_end })
     }
 
@@ -281,7 +288,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
     /// Returns the log end. Afterward, there is at least one segment.
     fn load_segments(&mut self, recover_from: Offset) -> Result<Offset, LogError> {
         let log_start = self.stored_start().unwrap_or_default();
-        Merge::finish(&**self.dir, self.path)?;
+        Merge::finish_interrupted(&**self.dir, self.path)?;
 
         let entries = self.dir.list(self.path).map_err(at(self.path))?;
         let mut bases: Vec<Offset> = SegmentFile::Log.offsets(&entries).collect();
@@ -314,7 +321,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         self.epoch = LeaderEpoch::ZERO;
         let mut remaining = &bases[..];
         if remaining.first().is_some_and(|base| *base != end) {
-            self.drop_segments(remaining, end, false)?;
+            let is_cut = false;
+            self.drop_segments(remaining, end, is_cut)?;
             remaining = &[];
         }
 
@@ -372,7 +380,9 @@ impl<'a, D: Dir> Recovery<'a, D> {
             scan.end = scan.end.max(next);
         }
 
-        if let Some((why, false)) = &scan.cut {
+        if let Some((why, is_incomplete)) = &scan.cut
+            && !is_incomplete
+        {
             self.note_corrupt(format!("{path}, position {}: {why}", scan.size));
         }
 
@@ -400,7 +410,9 @@ impl<'a, D: Dir> Recovery<'a, D> {
             // the truncation, because the index is the only evidence of a corrupt offset.
             remove_derived(&**self.dir, self.path, base)?;
         }
-        if let (true, Some(from)) = (self.same_boot, scan.unsynced_from) {
+        if self.same_boot
+            && let Some(from) = scan.unsynced_from
+        {
             self.rewrite_unsynced(path, from, scan.size)?;
         }
 
@@ -415,8 +427,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         Ok((scan.end, continues))
     }
 
-    /// Removes the segments that do not continue the log at `end`, because they follow missing offsets or a segment
-    /// that `is_cut`.
+    /// Removes the segments that do not continue the log at `end`. Either offsets are missing before them, or, if
+    /// `is_cut` is set, the preceding segment is being truncated at an invalid batch.
     ///
     /// The damage is marked first, and the segments are removed starting with the last one. If the process dies partway
     /// through, the next recovery therefore finds the same defect.
@@ -510,12 +522,13 @@ impl<'a, D: Dir> Recovery<'a, D> {
 
         let agrees = |stored_index: &StoredIndex| {
             let is_whole = stored_index.size == length;
-            let ends_there = next_base.is_none_or(|next| {
+            // The index must end at the next segment's base offset if it covers the whole file, and below it otherwise.
+            let has_consistent_end = next_base.is_none_or(|next| {
                 stored_index.end <= next && (stored_index.end == next) == is_whole
             });
             let mut epochs = stored_index.epochs.iter();
             stored_index.size <= length
-                && ends_there
+                && has_consistent_end
                 && epochs.all(|(epoch, _)| *epoch >= self.epoch)
         };
 
@@ -543,8 +556,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
     /// Checks every batch after the trusted part of a segment for a valid CRC, consecutive offsets, leader epochs that
     /// never decrease, and the checksums in the index.
     ///
-    /// For deleted batches, it reads only the headers. If there is a trusted part, it does the same for all batches
-    /// below the recovery point.
+    /// For deleted batches, which are below the log start, it reads only the headers. If there is a trusted part, it
+    /// reads only the headers of all batches below the recovery point.
     fn scan(
         &mut self,
         segment: &Segment<D>,
@@ -557,11 +570,11 @@ impl<'a, D: Dir> Recovery<'a, D> {
         let interval = self.options.index_interval_bytes;
         let mut epoch = self.epoch;
 
-        for (index, (next, first)) in trusted.epochs.iter().enumerate() {
+        for (index, (next_epoch, first)) in trusted.epochs.iter().enumerate() {
             let end = trusted.epochs.get(index + 1).map(|(_, first)| *first);
             self.epochs
-                .note_records(*next, *first, end.unwrap_or(trusted.end));
-            epoch = *next;
+                .note_records(*next_epoch, *first, end.unwrap_or(trusted.end));
+            epoch = *next_epoch;
         }
 
         let mut scan = SegmentScan {
@@ -600,7 +613,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
                     let header = batch.header();
                     if !scan.is_followed_by(header, epoch) || !batch.is_stamped() {
                         let error = BatchError::Records("wrong offset or epoch");
-                        scan.cut = Some((error, false));
+                        let is_incomplete = false;
+                        scan.cut = Some((error, is_incomplete));
                         break;
                     }
                     epoch = header.leader_epoch;
@@ -610,8 +624,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
                     scan.add(header, &mut self.epochs, interval);
                 }
                 Err(error) => {
-                    // A corrupt length can look like an incomplete last batch. But then intact
-                    // batches follow it.
+                    // A batch with a corrupt length can look like an incomplete last batch. The difference is that
+                    // intact batches follow the corrupt one.
                     let is_incomplete = matches!(error, BatchError::Truncated { .. })
                         && !SegmentWalk::open(&**self.dir, self.path, segment.base)?
                             .has_batch_after(scan.size, scan.end, epoch)?;

@@ -49,7 +49,7 @@ pub(crate) struct Segment<D: Dir> {
     pub(crate) is_replaced: AtomicBool,
     /// A substitute for the newest timestamp of a closed segment whose own timestamps are unusable: the time of the
     /// first call to [`Self::summary`]. A truncation resets it, because the segment then receives newer records.
-    pub(crate) seen_at: Mutex<Option<Timestamp>>,
+    pub(crate) fallback_timestamp: Mutex<Option<Timestamp>>,
 }
 
 /// The properties of a segment that retention needs.
@@ -76,7 +76,7 @@ impl<D: Dir> Segment<D> {
             index: RwLock::default(),
             read_ends: ReadEnds::default(),
             is_replaced: AtomicBool::new(false),
-            seen_at: Mutex::default(),
+            fallback_timestamp: Mutex::default(),
         })
     }
 
@@ -89,7 +89,7 @@ impl<D: Dir> Segment<D> {
         let newest = max_timestamp.and_then(|time| {
             let is_plausible = time.millis() >= 0 && time <= now;
             if is_closed && !is_plausible {
-                return Some(*self.seen_at.lock().get_or_insert(now));
+                return Some(*self.fallback_timestamp.lock().get_or_insert(now));
             }
             (time.millis() >= 0).then_some(time)
         });

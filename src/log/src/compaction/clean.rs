@@ -6,7 +6,7 @@ use crate::error::{LogError, at};
 use crate::fs::{Dir, read_file};
 use crate::partition::checkpoint::{frame, unframe};
 
-/// The file with the compaction state. It is synced before a pass removes its first record.
+/// The file with the compaction state. It is synced before a compaction pass removes its first record.
 pub(crate) const CLEAN_FILE: &str = "clean";
 
 /// How far a log has been compacted, and which records may be missing as a result.
@@ -14,26 +14,27 @@ pub(crate) const CLEAN_FILE: &str = "clean";
 pub struct Compacted {
     /// Below this offset, no key has two records.
     pub clean_end: Offset,
-    /// Records below this offset may have superseded older ones with the same key, in this log or in the one that it
-    /// was copied from. If this log ends below this offset, it may lack both the old and the new record of a key.
+    /// Compaction has compared the keys of the records below this offset, in this log or in the one that it was copied
+    /// from, and has removed the older records that they superseded. If this log ends below this offset, it may
+    /// therefore lack both the old and the new record of a key.
     pub compared_end: Offset,
-    /// The number of bytes that the pass removed.
+    /// The number of bytes that the last compaction pass removed.
     pub removed_bytes: u64,
     /// The number of tombstones that remain below the clean end.
     pub tombstones: u64,
-    /// Tombstones below this offset were removed.
+    /// The tombstone horizon of the last compaction pass: tombstones below this offset were removed.
     pub horizon: Offset,
     /// No tombstone is missing from this offset on. Some tombstones below it may not have been removed yet.
     pub tombstones_complete_from: Offset,
     /// The leader epoch in which this log last started out empty after an unclean election, or 0 if it never did.
     pub copied_at: LeaderEpoch,
-    /// If this log started out empty, the offset up to which every log that it has copied from was clean. This log may
-    /// not have reached that offset yet (OPS-10).
+    /// If this log was copied from other replicas after starting out empty, the offset up to which all of their logs
+    /// were compacted. It may be above the end of this log, which is then still being copied (OPS-10).
     pub source_clean_end: Offset,
 }
 
 impl Compacted {
-    /// Whether `other` accounts for more missing records than this state does.
+    /// Whether `other` says that compaction may have removed records or tombstones at higher offsets than `self` does.
     pub fn knows_less_than(&self, other: &Self) -> bool {
         self.compared_end < other.compared_end
             || self.tombstones_complete_from < other.tombstones_complete_from

@@ -16,7 +16,9 @@ pub(crate) const MERGED_FILE: &str = "merged";
 /// A new segment that replaces several old ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Merge {
+    /// The base offset of the first old segment, which is also that of the new one.
     pub(crate) first: Offset,
+    /// The end offset of the last old segment.
     pub(crate) end: Offset,
     /// The size of the new segment in bytes.
     pub(crate) size: u64,
@@ -49,7 +51,7 @@ impl Merge {
     }
 
     /// Completes a merge that an error or a crash interrupted, if there is one.
-    pub(crate) fn finish<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
+    pub(crate) fn finish_interrupted<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
         let path = format!("{folder}/{MERGED_FILE}");
         if read_file(dir, &path).map_err(at(&path))?.is_none() {
             return Ok(());

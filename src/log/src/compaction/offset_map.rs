@@ -34,8 +34,8 @@ impl Hasher for Identity {
     }
 }
 
-/// A map for more records than this allocates its full capacity at once. The C library returns blocks of more than 32
-/// MiB to the system but keeps smaller ones, so a map that grew step by step would leave much memory behind.
+/// A map that is to hold the keys of more records than this allocates its full capacity at once. The allocator returns
+/// freed blocks to the system only if they exceed 32 MiB, so a map that grew gradually would leave much memory behind.
 const PREALLOCATE_ABOVE: usize = 50_000;
 
 /// The last offset of each key, in about 20 bytes per key.

@@ -2,10 +2,11 @@
 
 use quorate_types::Offset;
 
-/// An offset below which every transaction has a marker that is committed and flushed.
+/// The *settled end* of a log: an offset below which every transaction has a marker that is committed and flushed.
 ///
-/// In a busy log, the newest marker is never committed yet. The log therefore takes a sample of its state, waits until
-/// the markers in that sample are committed, and then advances the offset.
+/// In a busy log, there is always a recent marker that is not committed yet, so the log cannot wait for all markers.
+/// It takes a sample of its state instead, waits until the markers in that sample are committed, and then advances
+/// `end`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct SettledEnd {
     pub(crate) end: Offset,

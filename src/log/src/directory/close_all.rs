@@ -12,6 +12,7 @@ use crate::partition::log::PartitionLog;
 /// The number of threads that close logs.
 const THREADS: usize = 8;
 
+/// A log that is being closed, or the error with which closing it has failed.
 type Closing<D> = Result<PartitionLog<D>, LogError>;
 
 /// Syncs the logs. If many need a sync, syncs the whole file system instead.

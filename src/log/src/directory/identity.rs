@@ -1,5 +1,5 @@
-//! The small files of a data directory: its identity, the start count, the clean-shutdown mark, and
-//! the list of partitions with a log in it.
+//! The small files of a data directory: its identity, the number of times that a node has started on it, the mark (a
+//! file) that a clean shutdown leaves, and the list of partitions with a log in it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -114,24 +114,25 @@ pub(crate) fn begin_directory<D: Dir>(dir: &D) -> io::Result<()> {
     write_hosted(dir, &BTreeSet::new())
 }
 
-/// Durably adds `starts` to the start count, and returns the new count. The count must never decrease, because the
-/// quorum rejects every proposal that does not come from the latest start.
-pub(crate) fn count_start<D: Dir>(dir: &D, starts: u64) -> io::Result<u64> {
+/// Durably adds `increment` to the start count, and returns the new count. The count must never decrease, because the
+/// metadata quorum accepts a node's proposals only from the process with the highest start count.
+pub(crate) fn increase_start_count<D: Dir>(dir: &D, increment: u64) -> io::Result<u64> {
     let file = read_file(dir, STARTS)?.ok_or_else(|| unusable(STARTS, "is missing"))?;
     let previous = unframe(&file)
         .and_then(|body| body.try_into().ok())
         .map(u64::from_be_bytes)
         .ok_or_else(|| unusable(STARTS, "is damaged: its checksum or its length is wrong"))?;
 
-    let count = previous.saturating_add(starts);
+    let count = previous.saturating_add(increment);
     replace_file(dir, ".", STARTS, &frame(&count.to_be_bytes()))?;
     Ok(count)
 }
 
 pub(crate) const SEEN: &str = "seen-index";
 
-/// The last metadata log position that this directory has seen. `None` if the file is missing, which is how an operator
-/// allows an older copy to be used after the newer directory is lost.
+/// The last metadata log position that was recorded in this directory, which reveals a restore from a backup. `None` if
+/// the file is missing. An operator deletes it to have the cluster accept a backup after the original directory is
+/// lost.
 pub(crate) fn read_seen<D: Dir>(dir: &D) -> io::Result<Option<RaftIndex>> {
     let Some(file) = read_file(dir, SEEN)? else {
         return Ok(None);

@@ -12,12 +12,12 @@ use parking_lot::Mutex;
 use quorate_types::ByteSize;
 use tracing::warn;
 
-/// How long a measurement is reused. During that time, the size of written records is subtracted from it, so only other
-/// writers can use up the reserve.
+/// How long a measurement of the free space is reused. During that time, the size of written records is subtracted from
+/// it, so records cannot use up the reserve. Only writes that claim no space, such as those of other programs, can.
 const MEASUREMENT_TTL: Duration = Duration::from_millis(100);
 
-/// How long a full disk must have free space before records are accepted again. The delay is ten times as long if the
-/// free space is small.
+/// How long a full disk must have free space before records are accepted again. The delay is ten times as long if less
+/// than 1.4 times the reserve is free.
 const RECOVERY_DELAY: Duration = Duration::from_secs(3);
 
 /// How often to log that the disk is still full.
@@ -89,26 +89,27 @@ pub enum SpaceState {
 }
 
 impl SpaceState {
-    /// The state after a measurement. `since` is the time at which a full disk first had free space again.
-    fn next(self, space: Space, since: &mut Option<Instant>, now: Instant) -> Self {
-        let is_free =
-            |tenths: u128| u128::from(space.free) * 10 >= u128::from(space.reserve) * tenths;
+    /// The state after a measurement. `free_since` is the time at which a full disk first had free space again.
+    fn next(self, space: Space, free_since: &mut Option<Instant>, now: Instant) -> Self {
+        let has_percent_of_reserve_free =
+            |percent: u128| u128::from(space.free) * 100 >= u128::from(space.reserve) * percent;
         if space.free <= space.reserve {
-            *since = None;
+            *free_since = None;
             return Self::Full;
         }
 
-        let delay = if is_free(14) {
+        let delay = if has_percent_of_reserve_free(140) {
             RECOVERY_DELAY
         } else {
             RECOVERY_DELAY * 10
         };
-        if self == Self::Full && now.duration_since(*since.get_or_insert(now)) < delay {
+        if self == Self::Full && now.duration_since(*free_since.get_or_insert(now)) < delay {
             return Self::Full;
         }
 
         // Hysteresis: leaving `Low` takes slightly more free space than the threshold for entering it.
-        if is_free(if self == Self::Enough { 20 } else { 22 }) {
+        let enough_percent = if self == Self::Enough { 200 } else { 220 };
+        if has_percent_of_reserve_free(enough_percent) {
             Self::Enough
         } else {
             Self::Low

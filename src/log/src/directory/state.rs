@@ -19,9 +19,9 @@ use tracing::warn;
 use uuid::Uuid;
 
 use crate::directory::identity::{
-    BOOT, CLEAN, HOSTED, SEEN, STARTS, begin_directory, count_start, read_boot, read_clean_mark,
-    read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark, write_hosted,
-    write_seen,
+    BOOT, CLEAN, HOSTED, SEEN, STARTS, begin_directory, increase_start_count, read_boot,
+    read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark,
+    write_hosted, write_seen,
 };
 use crate::error::{LogError, at};
 use crate::fs::Dir;
@@ -30,8 +30,9 @@ use crate::recovery::open::RecoveryContext;
 pub(crate) const LOGS: &str = "logs";
 const DELETED: &str = ".deleted-";
 /// The increment of the start count when the `seen-index` file is missing, which means that the operator is using an
-/// older copy of a lost directory. The start count of the lost directory is unknown, and the quorum accepts proposals
-/// only from the latest start, so this must exceed the number of starts in any directory's lifetime.
+/// older copy of a lost directory. The metadata quorum accepts a node's proposals only from the process with the
+/// highest start count. The lost directory's count is unknown, so this must exceed the number of starts in any
+/// directory's life.
 const UNKNOWN_STARTS: u64 = 1_000_000;
 
 /// A partition that has a directory here.
@@ -54,9 +55,9 @@ pub struct DirectoryState<D: Dir> {
     clean_epoch: Option<BrokerEpoch>,
     /// See [`Self::mark_logs_opened`].
     logs_opened: AtomicBool,
-    /// Whether a deletion has failed. If that partition is assigned here again, this process reopens a log that it has
-    /// written to but not synced.
-    has_leftovers: AtomicBool,
+    /// Whether deleting a partition has failed. If that partition is assigned here again, this process reopens a log
+    /// that it has written to but not synced, so recovery must assume that some data exists only in the page cache.
+    has_failed_deletion: AtomicBool,
     seen: Option<RaftIndex>,
     hosted: Mutex<BTreeSet<TopicPartition>>,
 }
@@ -87,7 +88,7 @@ impl<D: Dir> DirectoryState<D> {
             warn!("{SEEN} is missing: assuming that this is the newest copy of the directory");
             UNKNOWN_STARTS
         };
-        let start = count_start(&*dir, increment).map_err(at(STARTS))?;
+        let start = increase_start_count(&*dir, increment).map_err(at(STARTS))?;
 
         let hosted = read_hosted(&*dir).map_err(at(HOSTED))?;
         if hosted.is_none() {
@@ -103,7 +104,7 @@ impl<D: Dir> DirectoryState<D> {
             same_boot: previous_boot == Some(boot),
             clean_epoch,
             logs_opened: AtomicBool::new(false),
-            has_leftovers: AtomicBool::new(false),
+            has_failed_deletion: AtomicBool::new(false),
             seen: seen_index,
             hosted: Mutex::new(hosted.unwrap_or_default()),
         })
@@ -124,8 +125,9 @@ impl<D: Dir> DirectoryState<D> {
         self.clean_epoch
     }
 
-    /// The last metadata log position that the directory had seen when it was opened. `None` if the directory must be
-    /// accepted as current, regardless of what the other nodes know about it (R9).
+    /// The last metadata log position that had been recorded in the directory when it was opened (see
+    /// [`Self::note_seen`]). `None` if the directory must be accepted without checking whether it is an outdated copy
+    /// (R9).
     pub fn seen(&self) -> Option<RaftIndex> {
         self.seen
     }
@@ -136,9 +138,9 @@ impl<D: Dir> DirectoryState<D> {
         self.seen == Some(RaftIndex::ZERO) && !self.hosted.lock().is_empty()
     }
 
-    /// Durably records that the directory has seen the metadata log up to `index`. An outdated copy of the directory
-    /// can then be recognized by its lower index (R9). Must be called with the broker epoch before the broker becomes a
-    /// leader or follower.
+    /// Durably records that this node has seen the metadata log up to `index`. An outdated copy of the directory, such
+    /// as a backup, can then be recognized by its lower index (R9). Must be called with the broker epoch, which is such
+    /// an index, before the broker becomes a leader or follower.
     ///
     /// # Errors
     /// A disk error.
@@ -149,14 +151,14 @@ impl<D: Dir> DirectoryState<D> {
     /// The information about the previous run that recovery needs.
     pub fn recovery_context(&self) -> RecoveryContext {
         RecoveryContext {
-            same_boot: self.same_boot || self.has_leftovers.load(Ordering::Acquire),
+            same_boot: self.same_boot || self.has_failed_deletion.load(Ordering::Acquire),
             was_clean: self.clean_epoch.is_some() && !self.logs_opened.load(Ordering::Acquire),
         }
     }
 
-    /// Durably records that all logs have been recovered and synced during this boot, and removes the clean-shutdown
-    /// mark (R9). Must be called before the first append. If the process dies before this call, the next one finds the
-    /// same state.
+    /// Durably records that all logs have been recovered and synced during this boot, and removes the `clean-shutdown`
+    /// file (R9). Must be called before the first append. If the process dies before this call, the next process sees
+    /// the same [`RecoveryContext`] as this one did.
     ///
     /// # Errors
     /// A disk error.
@@ -198,8 +200,8 @@ impl<D: Dir> DirectoryState<D> {
         self.hosted.lock().clone()
     }
 
-    /// Durably records that these partitions have a log here. From now on, a missing log counts as damage (R9). Must be
-    /// called before any of them becomes a leader or follower.
+    /// Durably records that these partitions have a log here. If such a log is missing later, its replica is reported
+    /// as damaged (R9). Must be called before any of their replicas on this node becomes a leader or follower.
     ///
     /// # Errors
     /// A disk error, in which case none of them is recorded.
@@ -226,13 +228,13 @@ impl<D: Dir> DirectoryState<D> {
     }
 
     /// Durably renames the partitions' directories, so that they are never opened again (R14). This takes one write of
-    /// the list and one directory sync, for any number of partitions.
+    /// the list of hosted partitions and one directory sync, for any number of partitions.
     ///
     /// # Errors
     /// A disk error. If one directory cannot be renamed, the others still are.
     pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
         let result = self.rename_deleted(ids);
-        self.has_leftovers
+        self.has_failed_deletion
             .fetch_or(result.is_err(), Ordering::AcqRel);
         result
     }

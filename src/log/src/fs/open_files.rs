@@ -25,7 +25,7 @@ const LIMIT_PERCENT: u64 = 80;
 pub(crate) struct OpenFiles {
     unused: Cache<u64, Arc<File>>,
     next_id: AtomicU64,
-    /// The number of the most recently started sync.
+    /// Syncs are numbered in the order in which they start. This is the number of the most recently started one.
     last_sync: AtomicU64,
     /// The number of the last sync of the whole tree that has succeeded.
     all_synced: AtomicU64,
@@ -51,11 +51,11 @@ impl OpenFiles {
     }
 
     /// Opens a file. If the process has run out of file descriptors, closes all cached files and tries again.
-    fn open(&self, path: &Path, mode: OpenMode, creates: bool) -> io::Result<File> {
-        match open(path, mode, creates) {
+    fn open(&self, path: &Path, mode: OpenMode, may_create: bool) -> io::Result<File> {
+        match open(path, mode, may_create) {
             Err(error) if is_out_of_files(&error) => {
                 self.unused.clear();
-                open(path, mode, creates)
+                open(path, mode, may_create)
             }
             result => result,
         }
@@ -97,13 +97,13 @@ pub(crate) struct ReopenedFile {
     unsynced: Mutex<Option<Unsynced>>,
 }
 
-fn open(path: &Path, mode: OpenMode, creates: bool) -> io::Result<File> {
+fn open(path: &Path, mode: OpenMode, may_create: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true);
     match mode {
         OpenMode::Read => {}
         OpenMode::Append => {
-            options.append(true).create(creates);
+            options.append(true).create(may_create);
         }
         OpenMode::Overwrite => {
             options.write(true);
@@ -126,7 +126,8 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
 
 impl ReopenedFile {
     pub(crate) fn open(files: &Arc<OpenFiles>, path: PathBuf, mode: OpenMode) -> io::Result<Self> {
-        let file = files.open(&path, mode, true)?;
+        let may_create = true;
+        let file = files.open(&path, mode, may_create)?;
         let id = files.next_id.fetch_add(1, Ordering::Relaxed);
         let identity = identity(&file)?;
         files.unused.insert(id, Arc::new(file));
@@ -148,7 +149,8 @@ impl ReopenedFile {
         }
 
         self.files.unused.get_or_insert_with(&self.id, || {
-            let file = self.files.open(&self.path, self.mode, false)?;
+            let may_create = false;
+            let file = self.files.open(&self.path, self.mode, may_create)?;
             if identity(&file)? != self.identity {
                 let message = format!("{}: another file has taken its place", self.path.display());
                 return Err(io::Error::new(io::ErrorKind::NotFound, message));
@@ -191,7 +193,7 @@ impl ReopenedFile {
     fn on_synced(&self, sync: u64) {
         let is_covered = |unsynced: &mut Unsynced| {
             let written_after = unsynced.written_after;
-            written_after.is_some_and(|before| before < sync)
+            written_after.is_some_and(|earlier_sync| earlier_sync < sync)
         };
         let synced = self.unsynced.lock().take_if(is_covered);
         if let Some(Unsynced { file, .. }) = synced {

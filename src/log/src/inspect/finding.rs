@@ -53,7 +53,8 @@ pub struct Finding {
 pub struct Findings {
     root: PathBuf,
     findings: Vec<Finding>,
-    /// For each file: the number of findings that were kept, the number that were only counted, and the worst severity of those.
+    /// For each file: the number of findings that were kept, the number of surplus findings that were dropped, and the
+    /// worst severity among the dropped ones.
     per_file: BTreeMap<String, (usize, u64, Severity)>,
     is_clean: bool,
 }
@@ -92,6 +93,7 @@ impl Findings {
                 .or_insert((0, 0, Severity::Note));
         if *count >= PER_FILE || self.findings.len() >= TOTAL {
             *surplus += 1;
+            // The worst severity is the lowest in the order of `Severity`.
             *worst = (*worst).min(severity);
             return;
         }

@@ -3,8 +3,9 @@
 //! position and the offset. The check continues after damage.
 //!
 //! It cannot detect everything. If a log was not closed cleanly, no index covers its last batches, and their CRCs do
-//! not cover their leader epochs, so a wrong epoch goes unnoticed unless it decreases. The check also misses whole
-//! batches above the recovery point, and whole checkpoint records, that are missing at the end of a file.
+//! not cover their leader epochs, so a wrong epoch goes unnoticed unless it decreases. Nor does the check notice that
+//! whole batches above the recovery point are missing at the end of a segment, or whole records at the end of the
+//! checkpoint file.
 
 use quorate_types::Offset;
 
@@ -20,21 +21,21 @@ use crate::partition::log::CHECKPOINT_FILE;
 use crate::segment::file::SegmentFile;
 use crate::segment::walk::segments;
 
-/// Checks the partition in `folder`, or only the segment that starts at `only`.
+/// Checks the partition in `folder`, or only the segment whose base offset is `only_segment`.
 ///
 /// # Errors
 /// [`LogError`] if the directory cannot be listed. A file that cannot be read is a finding.
 pub fn verify_partition<D: Dir>(
     dir: &D,
     folder: &str,
-    only: Option<Offset>,
+    only_segment: Option<Offset>,
     findings: &mut Findings,
     totals: &mut CheckTotals,
 ) -> Result<(), LogError> {
     let bases = segments(dir, folder)?;
     let mut ignored_findings = Findings::new(std::path::Path::new(""));
     // If only one segment is checked, the other files are read, but their defects are not reported.
-    let checkpoint_findings = if only.is_some() {
+    let checkpoint_findings = if only_segment.is_some() {
         &mut ignored_findings
     } else {
         &mut *findings
@@ -43,7 +44,7 @@ pub fn verify_partition<D: Dir>(
 
     let mut end: Option<CheckedEnd> = None;
     for (index, base) in bases.iter().copied().enumerate() {
-        if only.is_some_and(|only| only != base) {
+        if only_segment.is_some_and(|wanted| wanted != base) {
             continue;
         }
 
@@ -66,10 +67,10 @@ pub fn verify_partition<D: Dir>(
         totals.segments += 1;
     }
 
-    let includes_last = only.is_none() || only == bases.last().copied();
+    let includes_last = only_segment.is_none() || only_segment == bases.last().copied();
     if includes_last && let Some(end) = end {
         check_end(folder, &bases, &checkpoint_files, end, findings);
-    } else if bases.is_empty() && checkpoint_files.expected() > Offset::ZERO {
+    } else if bases.is_empty() && checkpoint_files.expected_end() > Offset::ZERO {
         findings.add(
             Severity::Corruption,
             folder,
@@ -78,12 +79,12 @@ pub fn verify_partition<D: Dir>(
             format!(
                 "there is no segment, but the log had reached {}: the next start marks the \
                  replica as damaged and copies it from the other replicas",
-                checkpoint_files.expected()
+                checkpoint_files.expected_end()
             ),
         );
     }
 
-    if only.is_none() {
+    if only_segment.is_none() {
         check_snapshots(dir, folder, findings)?;
         report_other_files(dir, folder, &bases, findings)?;
         totals.partitions += 1;
@@ -103,6 +104,7 @@ fn check_end(
     let file = SegmentFile::Log.path(folder, last);
     let is_damaged = end.intact_end.is_some();
     let length = end.length;
+    // If no damage was found, the intact part of the log ends at the end of its last segment.
     end.note_cut(&file, length);
     let Some((file, position, log_end)) = end.intact_end else {
         return;
@@ -126,8 +128,8 @@ fn check_end(
         );
     }
 
-    // The damage itself has been reported already.
-    if log_end < checkpoint_files.expected() && !is_damaged {
+    // If a segment is damaged, the log is short because of that damage, which has been reported already.
+    if log_end < checkpoint_files.expected_end() && !is_damaged {
         findings.add(
             Severity::Corruption,
             &file,
@@ -136,7 +138,7 @@ fn check_end(
             format!(
                 "the log ends at offset {log_end}, but records up to {} had been flushed or committed: \
                  the next start marks the replica as damaged and copies it from the other replicas",
-                checkpoint_files.expected()
+                checkpoint_files.expected_end()
             ),
         );
     }

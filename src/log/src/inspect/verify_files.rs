@@ -30,8 +30,8 @@ impl CheckpointFiles {
             .map_or(Offset::ZERO, |(positions, _)| positions.recovery_point)
     }
 
-    /// The log must reach at least this offset.
-    pub(crate) fn expected(&self) -> Offset {
+    /// The log must reach at least this offset, because the records below it had been flushed or committed.
+    pub(crate) fn expected_end(&self) -> Offset {
         self.positions.map_or(Offset::ZERO, |(positions, _)| {
             positions.recovery_point.max(positions.high_watermark)
         })
@@ -170,12 +170,12 @@ impl SegmentIndex {
         self.is_missing
     }
 
-    /// The checksum that the heads of all batches up to `position` must have; `None` if the index has none for it.
+    /// The running checksum that the headers of all batches before `position` must have; `None` if the index has none.
     pub(crate) fn checksum_at(&self, position: u64) -> Option<u32> {
         let entries = self.entries();
         match entries.binary_search_by_key(&position, IndexEntry::position) {
-            Ok(index) => Some(entries[index].heads_before),
-            Err(_) if position == self.stored.size => Some(self.stored.index.heads()),
+            Ok(index) => Some(entries[index].header_checksum_before),
+            Err(_) if position == self.stored.size => Some(self.stored.index.header_checksum()),
             Err(_) => None,
         }
     }

@@ -31,11 +31,11 @@ pub struct CheckTotals {
 pub(crate) struct CheckedEnd {
     /// The next expected offset.
     next: Offset,
-    /// The next expected offset in case the last batch's base offset was corrupt, counted from the batch before it.
+    /// If the last batch had an unexpected base offset: the offset that comes next if that base offset was corrupt.
     alternative: Option<Offset>,
-    /// Whether the last part was corrupt. The number of missing records is then unknown, so any higher offset may
-    /// follow.
-    gap: bool,
+    /// Whether the last bytes that were checked were corrupt. The number of missing records is then unknown, so any
+    /// higher offset may follow.
+    follows_damage: bool,
     epoch: LeaderEpoch,
     /// The size of the segment in bytes.
     pub(crate) length: u64,
@@ -54,14 +54,14 @@ impl CheckedEnd {
     }
 }
 
-/// The state of the check for the batches since the last checksum in the index.
+/// The state of the comparison of the batch headers with the running checksums that the index stores for them.
 #[derive(Default)]
-struct HeadsCheck {
-    /// The checksum of the heads of all batches so far.
+struct HeadersCheck {
+    /// The running checksum of the headers of all batches so far.
     checksum: u32,
-    /// The position of the last checksum.
+    /// The position in the segment at which the checksum was last compared with the index.
     from: u64,
-    /// Whether one of the batches since then has already been reported.
+    /// Whether a batch after that position has already been reported.
     has_finding: bool,
 }
 
@@ -92,7 +92,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
             None => CheckedEnd {
                 next: self.base,
                 alternative: None,
-                gap: false,
+                follows_damage: false,
                 epoch: LeaderEpoch::ZERO,
                 length,
                 closed: false,
@@ -112,7 +112,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
 
         let mut entries = index.entries().iter().copied().peekable();
         let mut max_timestamp = Timestamp::from_millis(i64::MIN);
-        let mut heads = HeadsCheck::default();
+        let mut headers = HeadersCheck::default();
         let mut is_damaged = false;
         while let Some(part) = walk.next_part()? {
             match part {
@@ -130,10 +130,10 @@ impl<D: Dir> SegmentCheck<'_, D> {
                         );
                     }
                     max_timestamp = max_timestamp.max(batch.header().max_timestamp);
-                    heads.has_finding |= !is_valid;
+                    headers.has_finding |= !is_valid;
                     if !is_damaged {
                         let next = position + batch.size() as u64;
-                        self.check_heads(&path, &mut heads, &batch, next, &index);
+                        self.check_header_checksum(&path, &mut headers, &batch, next, &index);
                     }
                 }
                 SegmentPart::Damage {
@@ -175,7 +175,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
         CheckedEnd {
             next: self.base,
             alternative: None,
-            gap: false,
+            follows_damage: false,
             length,
             ..previous
         }
@@ -189,14 +189,17 @@ impl<D: Dir> SegmentCheck<'_, D> {
         index: &SegmentIndex,
         end: &mut CheckedEnd,
     ) {
+        // As in recovery, missing offsets are a legal gap only if the index or a sync shows that no batch was lost
+        // (S20).
         let is_on_disk = |next| next <= self.checkpoint_files.recovery_point();
+        let is_legal_gap = |next| {
+            self.checkpoint_files.has_gaps
+                && (index.is_current() || index.is_missing() && is_on_disk(next))
+        };
         if let Some(next) = self.next_base
             && end.next < next
             && end.alternative != Some(next)
-            // As in recovery, missing offsets are a legal gap only if the index or a sync shows that no batch was lost
-            // (S20).
-            && !(self.checkpoint_files.has_gaps
-                && (index.is_current() || index.is_missing() && is_on_disk(next)))
+            && !is_legal_gap(next)
         {
             self.findings.add(
                 Severity::Corruption,
@@ -227,7 +230,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
         let epoch = batch.leader_epoch();
 
         let mut problems = Vec::new();
-        let has_gaps = end.gap || self.checkpoint_files.has_gaps;
+        let has_gaps = end.follows_damage || self.checkpoint_files.has_gaps;
         let follows = batch.header().follows(end.next, has_gaps) || Some(base) == end.alternative;
         if !follows {
             problems.push(format!(
@@ -279,37 +282,38 @@ impl<D: Dir> SegmentCheck<'_, D> {
         }
 
         let count = u64::from(batch.header().offset_count());
-        end.gap = false;
+        end.follows_damage = false;
         end.alternative = (!follows).then(|| end.next.plus(count));
         end.next = batch.end_offset();
         end.epoch = end.epoch.max(epoch);
         is_in_place && is_epoch_right
     }
 
-    /// Checks the heads of the batches up to the one that ends at position `next`, if the index has a checksum for
-    /// them. In a log with gaps, only this check detects a corrupt offset that is still in ascending order (S34).
-    fn check_heads(
+    /// Adds the batch, which ends at position `next`, to the running checksum of the headers, and compares the checksum
+    /// with the index if that has one for this position. In a log with gaps (offsets that compaction has removed), only
+    /// this check detects a corrupt offset that is still in ascending order (S34).
+    fn check_header_checksum(
         &mut self,
         path: &str,
-        heads: &mut HeadsCheck,
+        headers: &mut HeadersCheck,
         batch: &Batch,
         next: u64,
         index: &SegmentIndex,
     ) {
-        heads.checksum = batch.header().extend_head_checksum(heads.checksum);
+        headers.checksum = batch.header().extend_header_checksum(headers.checksum);
         let Some(checksum) = index.checksum_at(next) else {
             return;
         };
 
-        if checksum != heads.checksum && !heads.has_finding {
+        if checksum != headers.checksum && !headers.has_finding {
             let message = format!(
                 "{} has another checksum for the offsets and epochs of the batches from here to position {next}",
                 index.path()
             );
             self.findings
-                .add(Severity::Corruption, path, heads.from, None, message);
+                .add(Severity::Corruption, path, headers.from, None, message);
         }
-        *heads = HeadsCheck {
+        *headers = HeadersCheck {
             checksum,
             from: next,
             has_finding: false,
@@ -379,13 +383,13 @@ impl<D: Dir> SegmentCheck<'_, D> {
             ),
         );
         end.note_cut(path, position);
-        end.gap = true;
+        end.follows_damage = true;
     }
 
-    /// Damage counts as corruption if the data had reached the disk: below the recovery point or
+    /// Damage is classified as corruption if the data had reached the disk: below the recovery point or
     /// the high watermark, and in every closed segment.
     fn severity(&self, offset: Offset) -> Severity {
-        if offset < self.checkpoint_files.expected() || self.next_base.is_some() {
+        if offset < self.checkpoint_files.expected_end() || self.next_base.is_some() {
             Severity::Corruption
         } else {
             Severity::TornTail
@@ -401,7 +405,7 @@ impl<D: Dir> SegmentCheck<'_, D> {
         if is_trusted {
             "Closed segments are not checked at startup, so reads of this batch will fail"
                 .to_owned()
-        } else if offset < self.checkpoint_files.expected() {
+        } else if offset < self.checkpoint_files.expected_end() {
             "The next start truncates the log here, marks the replica as damaged and copies it \
              from the other replicas"
                 .to_owned()

@@ -11,7 +11,7 @@ const VERSION: u8 = 1;
 /// The size in bytes of one record in the `checkpoint` file.
 pub(crate) const POSITIONS_LEN: usize = 32;
 
-/// The positions of a log at a checkpoint.
+/// The offsets of a log that a checkpoint records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Positions {
     pub(crate) high_watermark: Offset,
@@ -74,8 +74,8 @@ pub(crate) fn frame(body: &[u8]) -> Vec<u8> {
 /// The body of a framed file; `None` if the file is torn, corrupt or has another version.
 pub(crate) fn unframe(file: &[u8]) -> Option<&[u8]> {
     let (framed, checksum) = file.split_last_chunk::<4>()?;
-    let (head, body) = framed.split_first_chunk::<4>()?;
-    (u32::from_be_bytes(*checksum) == crc(framed) && head[0] == VERSION).then_some(body)
+    let (version_bytes, body) = framed.split_first_chunk::<4>()?;
+    (u32::from_be_bytes(*checksum) == crc(framed) && version_bytes[0] == VERSION).then_some(body)
 }
 
 /// The position and description of the defect in a framed file, or `None` if it is intact. A wrong checksum is reported

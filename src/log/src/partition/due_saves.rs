@@ -1,5 +1,5 @@
 //! Decides when a log saves its index and producer state (S21) and removes deleted segments, and creates the tickets
-//! for this work.
+//! for this work. A *ticket* is a self-contained piece of disk work that another thread runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,8 @@ impl<D: Dir> PartitionLog<D> {
     ///
     /// Returns nothing while earlier work is unfinished, so that work cannot pile up on a slow disk.
     pub fn take_file_work(&mut self, now: Duration) -> Vec<FileWork<D>> {
-        // Every ticket holds a reference to the gate, so the count shows whether any is still outstanding.
+        // The log and each of its tickets hold one reference to `save_gate`. If there are more references than the log
+        // and its queued tickets account for, a ticket that was handed out earlier has not finished.
         if Arc::strong_count(&self.save_gate) > 1 + self.closed_saves.len() {
             self.saved_at = now;
             return Vec::new();
@@ -85,7 +86,8 @@ impl<D: Dir> PartitionLog<D> {
         work
     }
 
-    /// Creates a ticket that removes the deleted segments, if there are any. Their pending saves must run before it.
+    /// Creates a ticket that removes the deleted segments, if there are any. Pending saves of those segments must run
+    /// first.
     pub(crate) fn removal_ticket(&mut self) -> Option<RemovalTicket<D>> {
         assert!(
             self.flushed_start() <= self.start.offset,
@@ -93,8 +95,8 @@ impl<D: Dir> PartitionLog<D> {
             self.path
         );
 
-        let has_deleted = std::mem::take(&mut self.has_deleted);
-        has_deleted.then(|| RemovalTicket {
+        let has_segments_to_remove = std::mem::take(&mut self.has_segments_to_remove);
+        has_segments_to_remove.then(|| RemovalTicket {
             dir: Arc::clone(&self.dir),
             folder: self.path.clone(),
             start: self.flushed_start(),
@@ -105,7 +107,7 @@ impl<D: Dir> PartitionLog<D> {
 
     /// The time at which [`Self::take_file_work`] will have work, or `None` if there is none.
     pub fn next_file_work(&self) -> Option<Duration> {
-        if self.has_deleted {
+        if self.has_segments_to_remove {
             return Some(self.saved_at + REMOVAL_RETRY);
         }
 
@@ -122,10 +124,12 @@ impl<D: Dir> PartitionLog<D> {
     /// the directory is deleted, because a later log of the same partition gets the same path.
     pub fn ticket_canceller(&self) -> impl FnOnce() + Send + use<D> {
         let gate = Arc::clone(&self.save_gate);
+        // No ticket has this generation, so none of them runs afterward.
         move || *gate.lock() = u64::MAX
     }
 
-    /// Starts a new generation, which invalidates the saves and flushes that began earlier.
+    /// Starts a new generation, which invalidates the saves and flushes that began earlier. A ticket takes effect only
+    /// in the generation in which it was created.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;
         self.settled = SettledEnd::default();

@@ -1,4 +1,7 @@
-//! Evicts a follower's older records from the page cache (S71).
+//! Evicts a follower's older records from the page cache, to leave it to the leaders that consumers read from (S71).
+//!
+//! Whenever the index of the active segment has just been saved, an [`EvictionMark`] can record the segment's size. The
+//! bytes below that mark are evicted later, once they are below the recovery point and are no longer among the newest.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Group commit. Each log hands over its unsynced files as a ticket. One thread syncs the tickets of all partitions
-//! together and reports the results.
+//! Group commit. Each log hands over its unsynced files as a [`FlushTicket`]. One thread syncs the tickets of all
+//! partitions together and reports the results.
 //!
 //! If the disk is slow, additional threads help, because a disk can run several syncs at once and a log should not have
 //! to wait for the ones before it.
@@ -43,11 +43,11 @@ pub struct FlushTicket<D: Dir> {
 pub struct FlushDone {
     /// Every record below this offset is on disk, unless there was an error.
     pub end: Offset,
-    /// The log's generation when the flush began. The log ignores `end` if it has been truncated since.
+    /// The log's truncation counter when the flush began. The log ignores `end` if it has been truncated since.
     pub generation: u64,
-    /// See [`PartitionLog::instance`](crate::PartitionLog::instance).
+    /// Identifies the log that was flushed. See [`PartitionLog::instance`](crate::PartitionLog::instance).
     pub log: u64,
-    /// The disk's error. The data of this flush then counts as lost (R13).
+    /// The disk's error. The data of this flush must then be treated as lost (R13).
     pub error: Option<io::Error>,
 }
 

@@ -48,7 +48,9 @@ impl<D: Dir> PartitionLog<D> {
             });
         }
 
-        if self.check_batches(batches, true)? {
+        let gaps_allowed = true;
+        let leaves_gaps = self.check_batches(batches, gaps_allowed)?;
+        if leaves_gaps {
             self.allow_gaps().map_err(|error| self.fail(error))?;
         }
         self.write_batches(batches, now)?;

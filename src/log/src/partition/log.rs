@@ -1,6 +1,9 @@
 //! The log of one partition, as its single writer uses it: appends, flushes and checkpoints.
 //!
 //! Other modules add truncation, deletion, compaction and repair. Other threads read through a [`LogReader`].
+//!
+//! A *checkpoint* records the log's *positions*: its high watermark, recovery point and log start offset. A *save*
+//! writes a segment's index and the producer state. A *ticket* is a piece of disk work that another thread runs.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,8 +38,8 @@ pub(crate) struct FlushInFlight<D: Dir> {
     files: Vec<Arc<D::File>>,
     /// Whether the flush also syncs the partition's directory.
     folder: bool,
-    /// The log has synced the records below this offset itself while the flush was running. They count as flushed only
-    /// when the flush succeeds.
+    /// If the log was also synced directly while this flush was running, the log end at that time. The flushed end
+    /// advances to it only when this flush succeeds.
     synced: Offset,
     /// The log start offset that this flush makes durable.
     pub(crate) start: Offset,
@@ -55,12 +58,13 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) active_since: Option<Timestamp>,
     pub(crate) start: LogStart,
     /// Whether segments below the log start have been dropped from the log, but their files still have to be removed.
-    pub(crate) has_deleted: bool,
+    pub(crate) has_segments_to_remove: bool,
     pub(crate) log_end: Offset,
     pub(crate) flushed_end: Offset,
     pub(crate) high_watermark: Offset,
     pub(crate) epochs: LeaderEpochCache,
     pub(crate) producers: ProducerStates,
+    /// How far the transaction markers are committed and flushed, which limits compaction.
     pub(crate) settled: SettledEnd,
     /// The number of times that the log has been truncated or restarted at another offset since it was opened.
     pub(crate) generation: u64,
@@ -76,13 +80,14 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) needs_reopen: bool,
     /// The checkpoint file. It stays open only while it has to be synced, because a node with 10,000 partitions cannot
     /// keep two files open for each.
-    pub(crate) positions: Weak<D::File>,
+    pub(crate) checkpoint_file: Weak<D::File>,
     /// The positions that were last written to the checkpoint file.
     pub(crate) checkpointed: Positions,
     /// A new checkpoint file, and the positions in it. It replaces the old file once a flush has synced it.
-    pub(crate) next_positions: Option<(Arc<D::File>, Positions)>,
-    /// Whether data that was truncated from the log has been kept in `*.set-aside` files.
+    pub(crate) next_checkpoint_file: Option<(Arc<D::File>, Positions)>,
+    /// Whether data that was truncated from the log has been kept in `*.set-aside` files for the operator.
     pub(crate) has_set_aside: bool,
+    /// Shared with the tickets, so that a truncation can invalidate them.
     pub(crate) save_gate: SaveGate,
     /// The saves of closed segments that have not been handed out yet.
     pub(crate) closed_saves: Vec<SaveTicket<D>>,
@@ -92,6 +97,7 @@ pub struct PartitionLog<D: Dir> {
     /// Bytes appended since the last checkpoint.
     pub(crate) bytes_since_checkpoint: u64,
     pub(crate) appended_bytes: u64,
+    /// The point up to which the active segment will next be evicted from the page cache.
     pub(crate) eviction: Option<EvictionMark>,
 }
 
@@ -143,7 +149,7 @@ impl<D: Dir> PartitionLog<D> {
         (last >= self.start.offset).then(|| self.epochs.epoch_at(last))?
     }
 
-    /// Limits the batches kept in memory to a budget shared by all logs.
+    /// Makes the log's cache of its newest batches use a memory budget that is shared by all logs.
     pub fn share_tail(&self, budget: Arc<TailBudget>) {
         self.shared.share_tail(budget);
     }
@@ -262,7 +268,8 @@ impl<D: Dir> PartitionLog<D> {
     /// truncated (R13).
     pub fn append_all(&mut self, batches: &[Batch], now: Timestamp) -> Result<(), LogError> {
         self.check_usable()?;
-        self.check_batches(batches, false)?;
+        let gaps_allowed = false;
+        self.check_batches(batches, gaps_allowed)?;
         self.write_batches(batches, now)
     }
 
@@ -271,7 +278,7 @@ impl<D: Dir> PartitionLog<D> {
     pub(crate) fn check_batches(
         &self,
         batches: &[Batch],
-        has_gaps: bool,
+        gaps_allowed: bool,
     ) -> Result<bool, LogError> {
         let mut end = self.log_end;
         let mut last_epoch = self.last_record_epoch();
@@ -279,7 +286,7 @@ impl<D: Dir> PartitionLog<D> {
 
         for batch in batches {
             let header = batch.header();
-            if !header.follows(end, has_gaps) {
+            if !header.follows(end, gaps_allowed) {
                 return Err(LogError::NotAtEnd {
                     expected: end,
                     got: header.base_offset,
@@ -308,11 +315,11 @@ impl<D: Dir> PartitionLog<D> {
         now: Timestamp,
     ) -> Result<(), LogError> {
         self.claim_space(batches.iter().map(|batch| batch.size() as u64).sum())?;
-        self.write_claimed(batches, now)
+        self.write_without_space_check(batches, now)
     }
 
     /// Like [`Self::write_batches`], but does not check the free disk space.
-    pub(crate) fn write_claimed(
+    pub(crate) fn write_without_space_check(
         &mut self,
         batches: &[Batch],
         now: Timestamp,
@@ -435,8 +442,7 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
-    /// Syncs everything immediately. If a flush is in flight, the result counts only when that
-    /// flush succeeds.
+    /// Syncs everything immediately. If a flush is in flight, the flushed end advances only when that flush succeeds.
     pub(crate) fn sync_now(&mut self) -> Result<(), LogError> {
         let in_flight = self.in_flight.iter().flat_map(|flight| &flight.files);
         for file in in_flight.chain(&self.dirty) {
@@ -455,7 +461,7 @@ impl<D: Dir> PartitionLog<D> {
         self.dirty.drain(..).for_each(|file| file.on_all_synced());
         self.dirty_folder = false;
         // Abandon the pending checkpoint file. The next checkpoint starts another one.
-        self.next_positions = None;
+        self.next_checkpoint_file = None;
 
         match &mut self.in_flight {
             Some(flight) => {
@@ -479,7 +485,7 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
-    /// Syncs all records. If a flush is in flight, they count as flushed only when it succeeds.
+    /// Syncs all records. If a flush is in flight, the flushed end advances only when that flush succeeds.
     ///
     /// # Errors
     /// A disk error; the log then accepts nothing more.
@@ -530,8 +536,8 @@ impl<D: Dir> PartitionLog<D> {
         }
 
         if self.failed.is_some() {
-            // Another sync of the same files has failed in the meantime, and the kernel did not report that error to
-            // this one.
+            // Another sync of the same files has failed in the meantime. The kernel reports an error only once, so the
+            // success of this flush does not prove that the data is on disk.
             return Ok(());
         }
 
@@ -549,7 +555,7 @@ impl<D: Dir> PartitionLog<D> {
         }
 
         let files = in_flight.map_or_else(Vec::new, |flight| flight.files);
-        self.take_next_positions(&files)
+        self.install_next_checkpoint_file(&files)
             .map_err(|error| self.fail(error))
     }
 
@@ -584,7 +590,8 @@ impl<D: Dir> PartitionLog<D> {
 
     pub(crate) fn durable_positions(&self) -> Positions {
         Positions {
-            // A power loss may lose records above the flushed end. Recovery must not mistake that for damage (R9, R10).
+            // A power loss may lose records above the flushed end. If the stored high watermark covered them, recovery
+            // would report the replica as damaged (R9, R10).
             high_watermark: self.high_watermark.min(self.flushed_end),
             recovery_point: self.flushed_end,
             log_start: self.start.offset,
@@ -593,11 +600,11 @@ impl<D: Dir> PartitionLog<D> {
 
     /// Appends the positions to the checkpoint file, without a sync. Starts a new file if the current one is too large.
     pub(crate) fn write_positions(&mut self, positions: Positions) -> Result<(), LogError> {
-        let file = match self.positions.upgrade() {
+        let file = match self.checkpoint_file.upgrade() {
             Some(file) => file,
             None => open_checkpoint_file(&*self.dir, &self.path)?,
         };
-        self.positions = Arc::downgrade(&file);
+        self.checkpoint_file = Arc::downgrade(&file);
 
         let size = file.len().map_err(at(&self.path))?;
         file.append(&[&positions.encode()])
@@ -606,22 +613,22 @@ impl<D: Dir> PartitionLog<D> {
         self.checkpointed = positions;
         self.bytes_since_checkpoint = 0;
 
-        if size > MAX_CHECKPOINT_FILE_BYTES && self.next_positions.is_none() {
+        if size > MAX_CHECKPOINT_FILE_BYTES && self.next_checkpoint_file.is_none() {
             let (next_file, _) =
                 write_temp_file(&*self.dir, &self.path, CHECKPOINT_FILE, &positions.encode())
                     .map_err(at(&self.path))?;
             let next_file = Arc::new(next_file);
             self.mark_dirty(&next_file);
-            self.next_positions = Some((next_file, positions));
+            self.next_checkpoint_file = Some((next_file, positions));
         }
 
         Ok(())
     }
 
     /// Renames the new checkpoint file into place if it is among the `flushed` files.
-    fn take_next_positions(&mut self, flushed: &[Arc<D::File>]) -> Result<(), LogError> {
+    fn install_next_checkpoint_file(&mut self, flushed: &[Arc<D::File>]) -> Result<(), LogError> {
         let next = self
-            .next_positions
+            .next_checkpoint_file
             .take_if(|(next, _)| flushed.iter().any(|file| Arc::ptr_eq(file, next)));
         if let Some((_, positions)) = next {
             let path = format!("{}/{CHECKPOINT_FILE}", self.path);
@@ -630,7 +637,7 @@ impl<D: Dir> PartitionLog<D> {
                 .map_err(at(&path))?;
 
             self.dirty_folder = true;
-            self.positions = Weak::new();
+            self.checkpoint_file = Weak::new();
             // Any later positions were written to the old file, so they have to be written again.
             self.checkpointed = positions;
         }
@@ -641,8 +648,8 @@ impl<D: Dir> PartitionLog<D> {
     pub(crate) fn replace_positions(&mut self, positions: Positions) -> Result<(), LogError> {
         replace_file(&*self.dir, &self.path, CHECKPOINT_FILE, &positions.encode())
             .map_err(at(&self.path))?;
-        self.positions = Weak::new();
-        self.next_positions = None;
+        self.checkpoint_file = Weak::new();
+        self.next_checkpoint_file = None;
         Ok(())
     }
 

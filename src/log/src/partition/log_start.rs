@@ -43,8 +43,8 @@ impl<D: Dir> PartitionLog<D> {
 
         self.start = start;
         self.shared.set_start(start);
-        // A pending checkpoint file does not contain this log start, so abandon it.
-        self.next_positions = None;
+        // The replacement for the checkpoint file, if one is being written, lacks this log start, so abandon it.
+        self.next_checkpoint_file = None;
         self.write_positions(self.durable_positions())
     }
 
@@ -78,7 +78,7 @@ impl<D: Dir> PartitionLog<D> {
             // Their lists of aborted transactions are dropped with them (TX-6).
             self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
             segments.drain(..deleted_count);
-            self.has_deleted = true;
+            self.has_segments_to_remove = true;
         }
     }
 
@@ -116,9 +116,10 @@ impl<D: Dir> PartitionLog<D> {
             log_start: start,
         };
 
-        // First write the positions that recovery expects the log to reach. After a crash, recovery then finds a log
-        // that ends below its start, and empties it too. A start below the current one can only be written once the old
-        // segments are gone, because recovery would otherwise consider the records before the first segment lost.
+        // First write the new start to the checkpoint. After a crash, recovery then finds a log that ends below its
+        // start, and finishes emptying it. If the new start is below the current one, it is written only once the old
+        // segments are gone, because recovery would otherwise consider the records between that start and the first
+        // segment lost.
         let interim_start = start.max(self.start.offset);
         self.replace_positions(empty_at(interim_start))?;
         self.checkpointed = empty_at(start);
@@ -137,7 +138,7 @@ impl<D: Dir> PartitionLog<D> {
         }
         // Files of segments that were deleted earlier may still exist, and could be above the new start.
         remove_segments(&*self.dir, &self.path, |_| true)?;
-        self.has_deleted = false;
+        self.has_segments_to_remove = false;
 
         self.active = Arc::new(Segment::open(&*self.dir, &self.path, start)?);
         self.active_since = None;
@@ -157,7 +158,7 @@ impl<D: Dir> PartitionLog<D> {
             self.replace_positions(empty_at(start))?;
         }
 
-        // Remove this file last. Without it, recovery would mistake the remains of the old log for an uncompacted log.
+        // Remove the compaction state last. Without it, recovery would take the remains of the old log as uncompacted.
         remove_if_exists(&*self.dir, &format!("{}/{CLEAN_FILE}", self.path))?;
         self.shared.set_compacted(Compacted::default());
         self.dir.sync_dir(&self.path).map_err(at(&self.path))

@@ -5,6 +5,8 @@
 //! - It evicts records from the page cache (S71).
 //!
 //! Saved files are not synced. If a power loss tears one, its CRC no longer matches, and recovery reads the segment.
+//!
+//! The log hands out each piece of this work as a self-contained *ticket*.
 
 use std::io;
 use std::sync::Arc;
@@ -26,8 +28,8 @@ use crate::segment::index::StoredIndex;
 /// How many producer snapshots to keep besides the newest.
 const SNAPSHOTS_KEPT: usize = 1;
 
-/// The log's current generation, behind the lock that serializes changes to its small files. A ticket holds the lock
-/// while it runs, and does nothing if it belongs to an older generation.
+/// The log's current generation, a counter that every truncation increases, behind the lock that serializes changes to
+/// the log's small files. A ticket holds the lock while it runs, and does nothing if it belongs to an older generation.
 pub(crate) type SaveGate = Arc<Mutex<u64>>;
 
 /// A snapshot of a log's state that is to be saved.
@@ -106,7 +108,7 @@ impl<D: Dir> RemovalTicket<D> {
 
         let dir = &*self.dir;
         let folder = &self.folder;
-        Merge::finish(dir, folder)?;
+        Merge::finish_interrupted(dir, folder)?;
 
         let entries = dir.list(folder).map_err(at(folder))?;
         if let Some(newest) = SegmentFile::Snapshot.offsets(&entries).next_back() {

@@ -14,19 +14,21 @@ use crate::partition::log::PartitionLog;
 use crate::reader::LogReader;
 
 impl<D: Dir> PartitionLog<D> {
-    /// Appends a transaction marker like [`Self::append`], but it may use the disk's reserve (TX-5, R19).
+    /// Appends a transaction marker like [`Self::append`], but may use the disk space that records leave free (TX-5,
+    /// R19).
     ///
     /// # Errors
     /// As for [`Self::append`], except [`LogError::DiskFull`].
     pub fn append_marker(&mut self, marker: &Batch, now: Timestamp) -> Result<(), LogError> {
         self.check_usable()?;
-        self.check_batches(slice::from_ref(marker), false)?;
-        self.write_claimed(slice::from_ref(marker), now)
+        let gaps_allowed = false;
+        self.check_batches(slice::from_ref(marker), gaps_allowed)?;
+        self.write_without_space_check(slice::from_ref(marker), now)
     }
 
     /// The first offset of the earliest open transaction, or the log end. A transaction whose records have all been
     /// deleted is ignored, because a leader whose log began after them never writes a marker for it.
-    fn first_open(&self) -> Offset {
+    fn first_open_transaction(&self) -> Offset {
         let mut open = self.producers.open_transactions();
         let earliest = open.find(|transaction| transaction.end > self.start.offset);
         earliest.map_or(self.log_end, |transaction| transaction.first_offset)
@@ -45,25 +47,30 @@ impl<D: Dir> PartitionLog<D> {
 
     /// The offset below which every transaction has a marker that survives any truncation or power loss.
     ///
-    /// Below the tombstone `horizon`, any marker suffices. The in-sync replicas have already compacted that far, and
-    /// the high watermark may be unable to advance until this replica has done so too.
+    /// Below the tombstone `horizon`, a marker need not be committed or flushed here. The in-sync replicas have already
+    /// compacted that far, and the high watermark may be unable to advance until this replica has compacted that far
+    /// too.
     pub(crate) fn settled_end(&self, horizon: Offset) -> Offset {
         if self.is_durably_committed(self.producers.markers_end()) {
-            self.first_open()
+            self.first_open_transaction()
         } else {
-            self.settled.end.max(self.first_open().min(horizon))
+            self.settled
+                .end
+                .max(self.first_open_transaction().min(horizon))
         }
     }
 
     /// Records how far the markers are committed, so that compaction can proceed while newer markers are not. Call it
     /// whenever the high watermark or the flushed end may have advanced.
     pub fn note_committed_markers(&mut self) {
-        let current_sample = (self.producers.markers_end(), self.first_open());
+        // A sample pairs the end of the markers with the offset that compaction may reach once those markers are
+        // committed.
+        let current_sample = (self.producers.markers_end(), self.first_open_transaction());
         let samples = [Some(current_sample), self.settled.sample]
             .into_iter()
             .flatten();
         let committed_sample = samples
-            .filter(|(markers, _)| self.is_durably_committed(*markers))
+            .filter(|(markers_end, _)| self.is_durably_committed(*markers_end))
             .max();
         if let Some((_, end)) = committed_sample {
             self.settled = SettledEnd { end, sample: None };

@@ -52,15 +52,16 @@ impl<D: Dir> PartitionLog<D> {
         }
 
         self.next_generation();
-        self.cut(end.max(self.start.batch), false)
+        let set_aside = false;
+        self.cut(end.max(self.start.batch), set_aside)
             .map_err(|error| self.fail(error))
     }
 
     /// Makes a failed log usable again (R13) by truncating it to the last successful sync, or to `end` if that is
     /// lower.
     ///
-    /// Any flushed records that this removes may be the only copy, so they are set aside until the log has received
-    /// them again.
+    /// Any flushed records that this removes may be the only copy, so they are *set aside*: kept in separate files
+    /// until the log has received them again.
     ///
     /// # Errors
     /// A disk error; the log stays failed.
@@ -88,7 +89,7 @@ impl<D: Dir> PartitionLog<D> {
 
     /// Truncates the files and the state to `to`. With `set_aside`, the removed records are kept in separate files.
     fn cut(&mut self, to: Offset, set_aside: bool) -> Result<(), LogError> {
-        Merge::finish(&*self.dir, &self.path)?;
+        Merge::finish_interrupted(&*self.dir, &self.path)?;
 
         let segments = self.shared.segments.read().clone();
         let end = to.max(segments[0].base);
@@ -146,10 +147,10 @@ impl<D: Dir> PartitionLog<D> {
             warn_if_not_kept(result, &segment.path);
         }
 
-        self.remove_later(&segments[last_index + 1..], set_aside)?;
+        self.remove_trailing_segments(&segments[last_index + 1..], set_aside)?;
         segment.set_size(position);
         segment.read_ends.on_truncated();
-        *segment.seen_at.lock() = None;
+        *segment.fallback_timestamp.lock() = None;
         let interval = self.options.index_interval_bytes;
         segment
             .index
@@ -183,6 +184,7 @@ impl<D: Dir> PartitionLog<D> {
         // is appended in their place.
         self.save_ticket().write()?;
 
+        // If the segment's batches may end below `cut`, only the name of a new segment preserves the log end (S34).
         let last_end = retained_headers.last().map(BatchHeader::end_offset);
         let known_end = last_end.or((position == 0).then_some(self.active.base));
         if has_gaps && known_end != Some(cut) {
@@ -200,7 +202,11 @@ impl<D: Dir> PartitionLog<D> {
     }
 
     /// Removes the segments at the end of the log, last one first. With `set_aside`, their files are kept under another name.
-    fn remove_later(&self, later: &[Arc<Segment<D>>], set_aside: bool) -> Result<(), LogError> {
+    fn remove_trailing_segments(
+        &self,
+        later: &[Arc<Segment<D>>],
+        set_aside: bool,
+    ) -> Result<(), LogError> {
         for segment in later.iter().rev() {
             if set_aside {
                 remove_derived(&*self.dir, &self.path, segment.base)?;
@@ -220,8 +226,8 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
-    /// Durably lowers the clean end to `end`, because the records that the log receives from there on are not
-    /// compacted.
+    /// Durably lowers the clean end, the offset up to which the log is compacted, to `end`. The records that the log
+    /// receives from there on are not compacted.
     pub(crate) fn lower_clean_end_to(&self, end: Offset) -> Result<(), LogError> {
         if self.shared.compacted().clean_end > end {
             self.rewriter().update_compacted(|previous| Compacted {
@@ -267,7 +273,8 @@ pub(crate) fn load_producers<D: Dir>(
         }
     }
 
-    // Below the clean end, compaction may have removed the markers of the snapshot's open transactions (TX-10).
+    // If the snapshot is in the compacted part of the log, compaction may have removed the markers that ended its open
+    // transactions, which would then stay open forever (TX-10).
     if states.open_count() > 0 && from <= Compacted::read(dir, folder)?.clean_end {
         states.close_all();
     }

@@ -1,7 +1,7 @@
-//! The file that marks a replica as damaged (R9).
+//! The file that marks a replica as damaged, which means that it may have lost records that it had acknowledged (R9).
 //!
-//! It is written before the log is truncated because of the damage, and removed once the cluster knows about it.
-//! Without the mark, a crash in between would leave a log that looks intact but has lost records.
+//! The file is written before the log is truncated because of the damage, and removed once the cluster knows about the
+//! damage. Without this mark, a crash in between would leave a log that looks intact but has lost records.
 
 use quorate_types::Offset;
 
@@ -31,8 +31,8 @@ pub(crate) fn mark_damaged<D: Dir>(
     replace_file(dir, folder, DAMAGED_FILE, &frame(body.as_bytes())).map_err(at(folder))
 }
 
-/// Reads the damage mark, which exists if the cluster may not know about the replica's damage yet. The file counts as a
-/// mark even if its content is unreadable.
+/// Reads the damage mark, which exists if the cluster may not know about the replica's damage yet. The file marks the
+/// replica as damaged even if its content is unreadable.
 pub(crate) fn damage_mark<D: Dir>(dir: &D, folder: &str) -> Result<Option<DamageMark>, LogError> {
     let path = format!("{folder}/{DAMAGED_FILE}");
     let file = read_file(dir, &path).map_err(at(&path))?;

@@ -33,7 +33,7 @@ pub struct RecoveryContext {
 /// The result of opening a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveryReport {
-    /// Why the replica is damaged, if it is (R9).
+    /// Why the replica is damaged, if it may have lost records that it had acknowledged (R9).
     pub damaged: Option<String>,
     /// Where the log of a damaged replica ended before the damage, if known.
     pub previous_end: Option<Offset>,
@@ -44,13 +44,17 @@ pub struct RecoveryReport {
 }
 
 impl<D: Dir> Recovery<'_, D> {
-    /// The files that may have content that exists only in the page cache.
-    fn take_unsynced(&mut self, may_be_undone: bool) -> Result<Vec<Arc<D::File>>, LogError> {
+    /// The files that may have content that exists only in the page cache. `may_have_unsynced_truncation` says whether
+    /// the previous process may have been killed after a truncation and before the sync that makes it durable.
+    fn take_unsynced(
+        &mut self,
+        may_have_unsynced_truncation: bool,
+    ) -> Result<Vec<Arc<D::File>>, LogError> {
         // Create the checkpoint file if necessary. From now on, its absence indicates damage.
         let positions_file = open_checkpoint_file(&**self.dir, self.path)?;
         let mut files = std::mem::take(&mut self.rewritten);
 
-        if self.unsynced || may_be_undone {
+        if self.unsynced || may_have_unsynced_truncation {
             let last = self.segments.len() - 1;
             // A truncation that was interrupted by a crash may have started a new segment after the one that it
             // truncated.
@@ -81,7 +85,8 @@ impl<D: Dir> PartitionLog<D> {
         cx: RecoveryContext,
     ) -> Result<(Self, RecoveryReport), LogError> {
         let (mut log, report) = Self::recover(dir, path, options, cx)?;
-        log.sync_recovered(false)?;
+        let is_synced = false;
+        log.sync_recovered(is_synced)?;
         Ok((log, report))
     }
 
@@ -140,8 +145,8 @@ impl<D: Dir> PartitionLog<D> {
     ) -> Result<Self, LogError> {
         // Unless the previous process shut down cleanly, it may have been killed during a truncation. Until the last
         // segment, the checkpoint and the directory are synced, a power loss could bring the truncated records back.
-        let may_be_undone = recovery.same_boot && !was_clean;
-        let dirty = recovery.take_unsynced(may_be_undone)?;
+        let may_have_unsynced_truncation = recovery.same_boot && !was_clean;
+        let dirty = recovery.take_unsynced(may_have_unsynced_truncation)?;
 
         let Recovery {
             dir,
@@ -158,7 +163,7 @@ impl<D: Dir> PartitionLog<D> {
         let Derived { producers, start } = derived;
         let active = Arc::clone(segments.last().expect("a loaded log has a segment"));
         // An earlier attempt to create an empty log may have been interrupted before it synced the directory.
-        let dirty_folder = unsynced || may_be_undone || active.size() == 0;
+        let dirty_folder = unsynced || may_have_unsynced_truncation || active.size() == 0;
         let shared = LogShared::new(segments, start, options.tail_cache_bytes);
         if has_gaps {
             shared.allow_gaps();
@@ -172,7 +177,7 @@ impl<D: Dir> PartitionLog<D> {
             options,
             active_since: None,
             start,
-            has_deleted: false,
+            has_segments_to_remove: false,
             log_end,
             flushed_end: log_end,
             high_watermark: positions.high_watermark.min(log_end),
@@ -186,9 +191,9 @@ impl<D: Dir> PartitionLog<D> {
             in_flight: None,
             failed: None,
             needs_reopen: false,
-            positions: Weak::new(),
+            checkpoint_file: Weak::new(),
             checkpointed: positions,
-            next_positions: None,
+            next_checkpoint_file: None,
             has_set_aside: false,
             save_gate: Default::default(),
             closed_saves: Vec::new(),

@@ -65,7 +65,8 @@ impl LogError {
 pub struct Copied {
     /// The batches.
     pub slice: LogSlice,
-    /// How far that log was compacted when they were read. `horizon` is the partition's tombstone horizon.
+    /// How far that log was compacted when they were read. Its `horizon` is the partition's tombstone horizon, the
+    /// offset below which tombstones may be removed.
     pub compacted: Compacted,
 }
 
@@ -120,7 +121,8 @@ impl<D: Dir> PartitionLog<D> {
             return Ok(Repair::Gone);
         }
 
-        // In a log with gaps, recovery can determine the end of a segment only below the recovery point.
+        // In a log with gaps (offsets that compaction has removed), recovery can tell a gap at the end of a segment
+        // from lost batches only below the recovery point.
         let durable_end = if self.shared.has_gaps() {
             self.checkpointed.recovery_point
         } else {
@@ -147,9 +149,9 @@ struct PatchedSegment<'a, D: Dir> {
     copied: Vec<Range<Offset>>,
     /// Whether offsets are missing in the copied ranges.
     has_gaps: bool,
-    /// The highest offset below which the other replica has compared keys.
+    /// The highest [`Compacted::compared_end`] that the other replica reported while the batches were copied.
     compared_end: Offset,
-    /// The highest tombstone horizon.
+    /// The highest [`Compacted::horizon`] that the other replica reported while the batches were copied.
     horizon: Offset,
 }
 
@@ -163,11 +165,13 @@ impl<D: Dir> RepairTicket<D> {
         mut copy: impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<Repaired, String> {
         let shared = &self.rewriter.shared;
-        shared.repair_waits.store(true, Ordering::Release);
+        shared.is_repair_waiting.store(true, Ordering::Release);
         let _rewrite_guard = shared.rewriting.lock();
-        shared.repair_waits.store(false, Ordering::Release);
+        shared.is_repair_waiting.store(false, Ordering::Release);
 
-        if !LogReader::new(Arc::clone(shared)).has_all(std::slice::from_ref(&self.segment)) {
+        if !LogReader::new(Arc::clone(shared))
+            .contains_segments(std::slice::from_ref(&self.segment))
+        {
             // Compaction has already read and replaced the segment, or it was deleted.
             return Ok(self.repaired(Vec::new()));
         }
@@ -206,12 +210,12 @@ impl<D: Dir> RepairTicket<D> {
         let shared = &self.rewriter.shared;
 
         // In a log with gaps, a batch with a corrupt offset can look valid, so the whole segment must be copied.
-        let merged = if shared.has_gaps() {
+        let partly_copied = if shared.has_gaps() {
             None
         } else {
-            self.merge(copy)?
+            self.patch_damaged_ranges(copy)?
         };
-        let mut patched = match merged {
+        let mut patched = match partly_copied {
             Some(patched) => patched,
             None => {
                 let mut patched = self.begin().map_err(to_message)?;
@@ -266,9 +270,10 @@ impl<D: Dir> RepairTicket<D> {
         })
     }
 
-    /// Keeps the intact batches, and copies the others. Returns `None` if the whole segment has to be copied instead,
-    /// because a corrupt offset went unnoticed or because the damage affects deleted records, which no replica has.
-    fn merge(
+    /// Keeps the intact batches, and copies the damaged ones. Returns `None` if the whole segment has to be copied
+    /// instead, because a corrupt offset went unnoticed or because the damage affects deleted records, which no replica
+    /// has.
+    fn patch_damaged_ranges(
         &self,
         copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<Option<PatchedSegment<'_, D>>, String> {
@@ -316,7 +321,8 @@ impl<D: Dir> RepairTicket<D> {
         }
 
         if !patched.has_gaps
-            && patched.new.stored.index.heads() != self.segment.index.read().heads()
+            && patched.new.stored.index.header_checksum()
+                != self.segment.index.read().header_checksum()
         {
             debug!(path = self.segment.path, "the whole segment is copied");
             return Ok(None);
@@ -372,9 +378,13 @@ impl<D: Dir> RepairTicket<D> {
     fn check_compaction(&self, range: &Range<Offset>, other: Compacted) -> Result<(), String> {
         let own = self.rewriter.shared.compacted();
         let clean_end = self.clean_end.max(own.clean_end);
+        // The other log may still have superseded records in a range that this log has already compacted.
         let may_have_older = other.clean_end < clean_end && range.start < clean_end;
+        // The other log may have removed tombstones that this log has not yet applied to its older records.
         let lacks_tombstones = clean_end < other.horizon;
-        // Each replica records how far its leader had compared keys before an unclean election.
+        // The other log may have removed records in favor of newer ones that this log does not have. After an unclean
+        // election, every replica's `compared_end` may be above its log end, so only a higher value than this log's
+        // matters.
         let lacks_replacements = other.compared_end > self.log_end.max(own.compared_end);
 
         if may_have_older || lacks_tombstones || lacks_replacements {

@@ -19,7 +19,7 @@ pub(crate) const SCRUBBED: &str = "scrubbed";
 /// The size of the file's content: a time, the state of the round, and a partition.
 pub(crate) const SCRUBBED_LEN: usize = 8 + 1 + 20;
 
-/// The states of a round, as they are stored in the file.
+/// The states of a round, which checks each closed segment once, as they are stored in the file.
 const BEGUN: u8 = 0;
 const CHECKED: u8 = 1;
 const ENDED: u8 = 2;
@@ -74,8 +74,8 @@ impl ScrubProgress {
 }
 
 impl<D: Dir> LogReader<D> {
-    /// Checks the first closed segment that begins after `last` against the CRCs of its batches and against its index.
-    /// Returns its base offset, or `None` if there is no such segment.
+    /// Checks the first closed segment whose base offset is above `last` against its batches' CRCs and against its
+    /// index. Returns its base offset, or `None` if there is no such segment.
     ///
     /// `should_continue` is called with the number of bytes after each read, and may block to throttle the check or return
     /// `false` to stop it.
@@ -100,7 +100,7 @@ impl<D: Dir> LogReader<D> {
         // Evict the segment first, because the page cache would hide corruption on the disk.
         segment.file.forget_cached(segment.size());
         // Stop if the segment is deleted or replaced. The check is slow, and would otherwise keep the file open.
-        let is_in_log = || self.has_all(std::slice::from_ref(&segment));
+        let is_in_log = || self.contains_segments(std::slice::from_ref(&segment));
         let result = self.check_segment(&segment, end, &mut |bytes| {
             should_continue(bytes) && is_in_log()
         });
@@ -121,7 +121,7 @@ impl<D: Dir> LogReader<D> {
     ) -> Result<(), ReadError> {
         let first = segment.base.max(self.shared.first_batch());
         let mut next = first;
-        let mut heads = 0;
+        let mut header_checksum = 0;
         let corrupt = |position, offset, source| ReadError::Corrupt {
             path: segment.path.clone(),
             position,
@@ -138,13 +138,14 @@ impl<D: Dir> LogReader<D> {
             }
             let batches = Batch::split(slice.bytes).map_err(|error| corrupt(0, next, error))?;
             for batch in &batches {
-                heads = batch.header().extend_head_checksum(heads);
+                header_checksum = batch.header().extend_header_checksum(header_checksum);
             }
             next = slice.to;
         }
 
         let is_short = next < end && !self.shared.has_gaps();
-        let has_wrong_checksum = first == segment.base && heads != segment.index.read().heads();
+        let has_wrong_checksum =
+            first == segment.base && header_checksum != segment.index.read().header_checksum();
         if is_short || has_wrong_checksum {
             let source = if is_short {
                 BatchError::OutOfPlace {
@@ -152,7 +153,7 @@ impl<D: Dir> LogReader<D> {
                     got: next,
                 }
             } else {
-                BatchError::HeadChecksum
+                BatchError::HeaderChecksum
             };
             return Err(corrupt(segment.size(), first, source));
         }

@@ -10,9 +10,9 @@ use crate::segment::index::StoredIndex;
 /// The suffix of a segment's file name while compaction or a repair is writing it.
 pub(crate) const NEW: &str = ".new";
 
-/// A kind of file. To add one that is derived from each segment, list it in [`Self::DERIVED`] and write it in
-/// [`write_derived`]. Whatever changes or removes segments then handles it. Left to write are its readers, and how a start
-/// makes the file for segments that lack it.
+/// A kind of file. To add a kind that is derived from each segment, list it in [`Self::DERIVED`] and write it in
+/// [`write_derived`]. The code that changes or removes segments then handles it automatically. You still have to write
+/// the code that reads the file, and the code that creates it at startup for segments that lack it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SegmentFile {
     /// The segment itself: its batches.

@@ -10,7 +10,8 @@ use crate::partition::checkpoint::{frame, unframe};
 /// The first bytes of an index file's content.
 const MAGIC: u64 = u64::from_be_bytes(*b"segindx3");
 
-/// The first bytes instead if the segment has aborted transactions. They come next, followed by [`MAGIC`] and the index.
+/// The first bytes of the content if the segment has aborted transactions. The layout is then: `MAGIC_ABORTED`, the
+/// number of aborted transactions, the transactions, [`MAGIC`], and the index.
 const MAGIC_ABORTED: u64 = u64::from_be_bytes(*b"segindx4");
 
 /// The start of a batch. Positions are bytes in the segment's file.
@@ -21,8 +22,8 @@ pub(crate) struct IndexEntry {
     pub(crate) max_timestamp_before: Timestamp,
     /// Stored in 32 bits to save memory, because a node may have millions of entries.
     position: u32,
-    /// The checksum of the heads of all batches before this one.
-    pub(crate) heads_before: u32,
+    /// The running checksum of the headers of all batches before this one.
+    pub(crate) header_checksum_before: u32,
 }
 
 impl IndexEntry {
@@ -35,11 +36,11 @@ impl IndexEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Index {
     entries: Vec<IndexEntry>,
-    bytes_since: u64,
+    bytes_since_last_entry: u64,
     max_timestamp: Option<Timestamp>,
-    /// The checksum of the heads of all batches ([`BatchHeader::extend_head_checksum`]). It detects a corrupt base
-    /// offset, which the batch's own CRC does not cover (S34).
-    heads: u32,
+    /// The running checksum of the headers of all batches ([`BatchHeader::extend_header_checksum`]). It detects a
+    /// corrupt base offset, which the batch's own CRC does not cover (S34).
+    header_checksum: u32,
     /// The transactions that the segment's markers abort, in the order of the markers (TX-6).
     aborted: Vec<AbortedTransaction>,
     /// An upper bound on the distance between an abort marker and the first offset of its transaction.
@@ -51,20 +52,20 @@ impl Index {
     /// entry.
     pub(crate) fn add_batch(&mut self, header: &BatchHeader, position: u64, interval: u32) {
         let lowest = Timestamp::from_millis(i64::MIN);
-        if self.entries.is_empty() || self.bytes_since >= u64::from(interval) {
+        if self.entries.is_empty() || self.bytes_since_last_entry >= u64::from(interval) {
             self.entries.push(IndexEntry {
                 offset: header.base_offset,
                 max_timestamp_before: self.max_timestamp.unwrap_or(lowest),
                 position: u32::try_from(position)
                     .expect("a batch begins within the 2 GiB of a segment"),
-                heads_before: self.heads,
+                header_checksum_before: self.header_checksum,
             });
-            self.bytes_since = 0;
+            self.bytes_since_last_entry = 0;
         }
 
-        self.bytes_since += header.size as u64;
+        self.bytes_since_last_entry += header.size as u64;
         self.max_timestamp = self.max_timestamp.max(Some(header.newest()));
-        self.heads = header.extend_head_checksum(self.heads);
+        self.header_checksum = header.extend_header_checksum(self.header_checksum);
         if let Some(aborted) = AbortedTransaction::from_marker(header) {
             self.add_aborted(aborted);
         }
@@ -84,6 +85,8 @@ impl Index {
         let first = self
             .aborted
             .partition_point(|transaction| transaction.marker_offset < range.start);
+        // A transaction whose marker is further above the range than the longest transaction cannot begin within the
+        // range.
         let is_near = move |transaction: &&AbortedTransaction| {
             transaction.marker_offset.since(range.end) <= self.longest_aborted
         };
@@ -91,7 +94,8 @@ impl Index {
         candidates.filter(move |transaction| transaction.first_offset < range.end)
     }
 
-    /// Copies from another index of the same segment the entries for its first `size` bytes, which end at offset `end`.
+    /// Copies the entries that cover the segment's first `size` bytes from `other`. `end` is the offset after those
+    /// bytes.
     pub(crate) fn copy_entries(&mut self, other: &Self, size: u64, end: Offset) {
         let aborted = other
             .aborted
@@ -109,11 +113,11 @@ impl Index {
     /// Copies the values that summarize all batches from another index.
     pub(crate) fn copy_totals(&mut self, other: &Self) {
         self.max_timestamp = other.max_timestamp;
-        self.heads = other.heads;
+        self.header_checksum = other.header_checksum;
     }
 
-    pub(crate) fn heads(&self) -> u32 {
-        self.heads
+    pub(crate) fn header_checksum(&self) -> u32 {
+        self.header_checksum
     }
 
     pub(crate) fn entries(&self) -> &[IndexEntry] {
@@ -164,9 +168,9 @@ impl Index {
 
         let lowest = Timestamp::from_millis(i64::MIN);
         self.max_timestamp = Some(last.max_timestamp_before).filter(|time| *time > lowest);
-        self.heads = last.heads_before;
+        self.header_checksum = last.header_checksum_before;
         // Force an entry for the next batch, which takes the place of an indexed one.
-        self.bytes_since = u64::MAX;
+        self.bytes_since_last_entry = u64::MAX;
         Some((last.offset, last.position()))
     }
 
@@ -207,16 +211,24 @@ impl StoredIndex {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let lowest = Timestamp::from_millis(i64::MIN);
         let max = self.index.max_timestamp.unwrap_or(lowest).millis();
-        let heads = u64::from(self.index.heads);
+        let header_checksum = u64::from(self.index.header_checksum);
 
-        let totals = [MAGIC, self.size, self.end.get(), max as u64, heads];
-        let head = totals.into_iter().chain([self.epochs.len() as u64]);
+        let totals = [
+            MAGIC,
+            self.size,
+            self.end.get(),
+            max as u64,
+            header_checksum,
+        ];
+        let summary = totals.into_iter().chain([self.epochs.len() as u64]);
         let starts = self.epochs.iter();
         let epochs = starts.flat_map(|(epoch, first)| [u64::from(epoch.get()), first.get()]);
         let entries = self.index.entries.iter().flat_map(|entry| {
             let before = entry.max_timestamp_before.millis() as u64;
-            let position = entry.position() << 32 | u64::from(entry.heads_before);
-            [entry.offset.get(), position, before]
+            // The high 32 bits hold the position, and the low 32 bits the checksum.
+            let position_and_checksum =
+                entry.position() << 32 | u64::from(entry.header_checksum_before);
+            [entry.offset.get(), position_and_checksum, before]
         });
 
         let aborted = &self.index.aborted;
@@ -233,7 +245,11 @@ impl StoredIndex {
             numbers.extend(aborted_numbers);
         }
 
-        let numbers = numbers.into_iter().chain(head).chain(epochs).chain(entries);
+        let numbers = numbers
+            .into_iter()
+            .chain(summary)
+            .chain(epochs)
+            .chain(entries);
         frame(&numbers.flat_map(u64::to_be_bytes).collect::<Vec<u8>>())
     }
 
@@ -263,7 +279,7 @@ impl StoredIndex {
         let size = numbers.next()?;
         let end = offset(numbers.next()?)?;
         let max = numbers.next()?;
-        let heads = u32::try_from(numbers.next()?).ok()?;
+        let header_checksum = u32::try_from(numbers.next()?).ok()?;
 
         let mut epochs = Vec::new();
         for _ in 0..numbers.next()? {
@@ -274,11 +290,12 @@ impl StoredIndex {
 
         let mut entries = Vec::with_capacity(numbers.len() / 3);
         while let Some(number) = numbers.next() {
-            let position = numbers.next()?;
+            // The high 32 bits hold the position, and the low 32 bits the checksum.
+            let position_and_checksum = numbers.next()?;
             entries.push(IndexEntry {
                 offset: offset(number)?,
-                position: (position >> 32) as u32,
-                heads_before: position as u32,
+                position: (position_and_checksum >> 32) as u32,
+                header_checksum_before: position_and_checksum as u32,
                 max_timestamp_before: Timestamp::from_millis(numbers.next()? as i64),
             });
         }
@@ -286,9 +303,9 @@ impl StoredIndex {
         let max_timestamp = Some(max as i64).filter(|millis| *millis != i64::MIN);
         let index = Index {
             entries,
-            bytes_since: 0,
+            bytes_since_last_entry: 0,
             max_timestamp: max_timestamp.map(Timestamp::from_millis),
-            heads,
+            header_checksum,
             ..aborted_index
         };
         Some(Self {
@@ -299,11 +316,13 @@ impl StoredIndex {
         })
     }
 
-    /// Pairs of a position and the checksum of the heads before it, for each indexed batch and for the end.
+    /// Pairs of a position and the checksum of the batch headers before it, for each indexed batch and for the end.
     pub(crate) fn checksums(&self) -> Vec<(u64, u32)> {
         let indexed = self.index.entries.iter();
-        let checksums = indexed.map(|entry| (entry.position(), entry.heads_before));
-        checksums.chain([(self.size, self.index.heads)]).collect()
+        let checksums = indexed.map(|entry| (entry.position(), entry.header_checksum_before));
+        checksums
+            .chain([(self.size, self.index.header_checksum)])
+            .collect()
     }
 
     /// Shortens the index so that it ends at or below `offset`, at the start of an indexed batch. It is unchanged if it

@@ -23,9 +23,9 @@ use crate::segment::index::StoredIndex;
 /// Bytes to read at a time.
 pub(crate) const BLOCK: usize = 1 << 20;
 
-/// Bytes to write and sync at a time. File systems write out such data before other syncs can finish, so syncing a
-/// whole segment at once would stall producers. On ext4, three writers of 32 MB/s raised the 99th percentile of a small
-/// sync from 1 ms to 68 ms, but only to 11 ms with this size.
+/// Bytes to write and sync at a time. A file system finishes writing the data of one sync before other syncs can
+/// complete, so syncing a whole segment at once would stall producers. On ext4, three writers of 32 MB/s that did so
+/// raised the 99th percentile of a small sync from 1 ms to 68 ms. With this size, they raised it only to 11 ms.
 const SYNC_BYTES: usize = 256 << 10;
 
 /// Rewrites closed segments of a log, on any thread.
@@ -33,7 +33,9 @@ pub(crate) struct Rewriter<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) folder: String,
     pub(crate) shared: Arc<LogShared<D>>,
-    /// This reference is weak, because the log counts the strong ones to find out whether its saves have finished.
+    /// The log's current generation, a counter that every truncation increases. The rewriter changes files only while
+    /// it holds this lock and the counter equals `generation`. The reference is weak, because the log counts the strong
+    /// references to find out whether its background saves have finished.
     gate: Weak<Mutex<u64>>,
     generation: u64,
     index_interval: u32,
@@ -159,7 +161,7 @@ impl<D: Dir> Rewriter<D> {
         };
         let generation = gate.lock();
         if *generation == self.generation {
-            Merge::finish(&*self.dir, &self.folder)?;
+            Merge::finish_interrupted(&*self.dir, &self.folder)?;
         }
         Ok(())
     }
@@ -273,7 +275,7 @@ impl<D: Dir> Rewriter<D> {
                 Merge::forget(&*self.dir, &self.folder)?;
             }
             remove_if_exists(&*self.dir, &path)?;
-            // If several segments were to be merged, the others still exist.
+            // In a merge, only the first old segment is known to be gone, so the result is not `Deleted`.
             return Ok(if is_replaced || old_segments.len() > 1 {
                 Replaced::Changed
             } else {

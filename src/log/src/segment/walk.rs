@@ -15,8 +15,8 @@ const BATCH_MAX: usize = 65 << 20;
 
 /// Bytes to read at a time while searching for the next batch.
 const BLOCK: usize = 64 << 10;
-/// The search for an intact batch gives up after checking this many bytes at places that look like a
-/// header. Each place counts for at least [`CANDIDATE_MIN`] bytes.
+/// The search for an intact batch gives up after checking this many bytes at positions that look like a batch header.
+/// Each such position uses up at least [`CANDIDATE_MIN`] bytes of this limit.
 const CANDIDATES_MAX: u64 = 256 << 20;
 const CANDIDATE_MIN: u64 = 16 << 10;
 
@@ -50,8 +50,8 @@ pub struct SegmentWalk<F> {
     base: Offset,
     length: u64,
     position: u64,
-    /// The end offset so far and the lowest possible leader epoch. After damage, only a batch above
-    /// them is accepted, because a record may itself contain a batch.
+    /// The end offset so far. After damage, the search accepts only a batch that starts above it and whose leader epoch
+    /// is at least `epoch`, because the value of a record may itself look like a batch.
     next: Offset,
     epoch: LeaderEpoch,
 }
@@ -132,18 +132,18 @@ impl<F: DirFile> SegmentWalk<F> {
     }
 
     fn header_at(&self, position: u64) -> Result<Option<BatchHeader>, LogError> {
-        let mut head = [0; HEADER_LEN];
-        let result = self.file.read_at(&mut head, position);
+        let mut header_bytes = [0; HEADER_LEN];
+        let result = self.file.read_at(&mut header_bytes, position);
         let count = result.map_err(at(&self.path))?;
-        Ok(BatchHeader::read(&head[..count]).ok())
+        Ok(BatchHeader::read(&header_bytes[..count]).ok())
     }
 
     fn batch_at(&self, position: u64) -> Result<Result<Batch, BatchError>, LogError> {
         read_batch(&self.file, &self.path, position, self.length)
     }
 
-    /// Whether an intact batch follows the invalid one at `position`, which should start at
-    /// `offset` after a batch of `epoch`.
+    /// Whether an intact batch follows the invalid one at `position`. `offset` is the base offset that the invalid
+    /// batch should have had, and `epoch` is the leader epoch of the batch before it.
     pub(crate) fn has_batch_after(
         self,
         position: u64,
@@ -221,13 +221,13 @@ pub(crate) fn read_batch<F: DirFile>(
     length: u64,
 ) -> Result<Result<Batch, BatchError>, LogError> {
     let remaining = length - position;
-    let mut head = [0; HEADER_LEN];
-    let have = head
+    let mut header_bytes = [0; HEADER_LEN];
+    let have = header_bytes
         .len()
         .min(usize::try_from(remaining).unwrap_or(usize::MAX));
-    file.read_at(&mut head[..have], position)
+    file.read_at(&mut header_bytes[..have], position)
         .map_err(at(path))?;
-    let size = match BatchHeader::size_of(&head[..have]) {
+    let size = match BatchHeader::size_of(&header_bytes[..have]) {
         Ok(size) => size,
         Err(error) => return Ok(Err(error)),
     };

@@ -146,7 +146,7 @@ fn a_large_positions_file_is_replaced_by_the_flushes() {
         file.unwrap().len()
     };
     let (syncs, positions) = (dir.dir_syncs(), log.durable_positions());
-    while log.next_positions.is_none() {
+    while log.next_checkpoint_file.is_none() {
         log.write_positions(positions).unwrap();
     }
     let large = size();
@@ -154,7 +154,7 @@ fn a_large_positions_file_is_replaced_by_the_flushes() {
     assert_eq!(dir.dir_syncs(), syncs);
     let flushed = log.start_flush().unwrap().run();
     log.complete_flush(flushed).unwrap();
-    assert!(log.next_positions.is_none() && size() < large / 1_000);
+    assert!(log.next_checkpoint_file.is_none() && size() < large / 1_000);
 }
 
 fn with_default_options(root: &TempDir) -> PartitionLog<OsDir> {
