@@ -67,12 +67,12 @@ pub enum Bug {
     AnySubscription,
     /// A restarted leader continues in the epoch that it led before the restart (violates R1).
     ResumeOldEpoch,
-    /// An `Ack` counts even if it belongs to another subscription than the follower's current one.
+    /// The leader accepts an `Ack` that belongs to a different subscription than the follower's current one.
     UnboundAcks,
     /// A follower is proposed for the ISR based on its log end offset instead of its flushed offset (violates R5).
     JoinByLeo,
-    /// A follower is proposed for the ISR because of what its broker acknowledged before a restart (against
-    /// R5, KIP-903).
+    /// A follower is proposed for the ISR because of what its broker acknowledged before a restart (violates R5,
+    /// KIP-903).
     JoinByOldLife,
     /// A follower is proposed for the ISR although it still has records that the leader has deleted (violates R15).
     ForgetDeletions,
@@ -81,11 +81,11 @@ pub enum Bug {
     StalledStays,
     /// A leader that its followers cannot reach stays leader (violates R6).
     StayCutOff,
-    /// The high watermark counts the committed ISR instead of the maximal one (violates R2).
+    /// The high watermark waits only for the committed ISR, and not for proposed members as well (violates R2).
     HwOverCommitted,
     /// An unanswered ISR proposal is forgotten (violates R2).
     ForgetProposal,
-    /// A node gives final errors based on an image that may be old (violates R18).
+    /// A node returns final errors based on an image (its copy of the metadata) that may be outdated (violates R18).
     JudgeByOldImage,
     /// Readers get records above the high watermark (violates I4).
     ReadUncommitted,
@@ -93,7 +93,7 @@ pub enum Bug {
     HideLosses,
     /// A reader continues although the log no longer contains the records that it has read (violates R7).
     MissDivergence,
-    /// Durability counts as established before the other replicas have synced (violates R17).
+    /// A change to `durability=fsync` is reported as complete before the other replicas have synced (violates R17).
     EstablishEarly,
     /// A flush from before a truncation raises the flushed offset (violates R13).
     StaleFlush,
@@ -103,11 +103,11 @@ pub enum Bug {
     KeepProducers,
     /// A truncation leaves one batch too many (violates R4).
     ShortCut,
-    /// Compaction removes tombstones above the horizon (violates R20).
+    /// Compaction removes tombstones above the tombstone horizon, which some replica may still need (violates R20).
     DropTombstones,
     /// Compaction compares records that are not committed (violates R20).
     CompactUncommitted,
-    /// Compaction removes the batches from which producers are derived (violates R20).
+    /// Compaction removes the batches from which the producer state is rebuilt (violates R20).
     DropProducers,
     /// A compacted segment takes the place of the old one before it is on disk (violates R20).
     UnsyncedSegments,
@@ -119,7 +119,7 @@ pub enum Bug {
     UnconfirmedSettings,
     /// A command is applied although it was proposed for another term.
     AnyTerm,
-    /// An ISR member counts for any registration of its broker (violates R5, KIP-903).
+    /// A replica may join the ISR although its broker has registered again since it caught up (violates R5, KIP-903).
     AnyBrokerEpoch,
     /// An older copy of a broker's directory is accepted (violates R9).
     AnyCopy,
@@ -129,24 +129,24 @@ pub enum Bug {
     KeepEstablished,
     /// A command for a group is applied even if its sender is no longer the coordinator.
     AnyCoordinatorEpoch,
-    /// A commit counts even if the partition was assigned to its member at a newer epoch.
+    /// An offset commit is accepted even if the partition was assigned to its member at a newer epoch.
     AnyMemberEpoch,
     /// A late commit overwrites a newer one of the same member.
     AnyCommitOrder,
-    /// A commit counts even if its member knows only an older generation of the classic group.
+    /// An offset commit is accepted even if its member knows only an older generation of the classic group.
     AnyGeneration,
     /// Members of a classic group are told of a generation before it is stored. If the coordinator fails then, the next
-    /// one gives the same number to another generation.
+    /// coordinator gives the same number to another generation.
     ReuseGeneration,
     /// The deletion of a group is applied even if the group has changed since, or was deleted and
     /// created again.
     AnyGroupVersion,
-    /// A partition is assigned to its next owner before the previous one has released it (against
+    /// A partition is assigned to its next owner before the previous one has released it (violates
     /// KIP-848).
     AssignBeforeRelease,
     /// A coordinator keeps answering however long it has lost contact with the controller.
     AnswerCutOff,
-    /// A heartbeat of an older member epoch counts: partitions that it does not list are released.
+    /// A heartbeat with an older member epoch is accepted, and the partitions that it does not list are released.
     AcceptOldEpochRelease,
     /// A new coordinator does not give members a full session timeout to reach it.
     NoSessionAtTakeover,
@@ -156,13 +156,16 @@ pub enum Bug {
     IgnoreStalls,
     /// A second process with the id of a running node is admitted (violates M32).
     AdmitDuplicate,
-    /// The controller fences a broker that it does not hear, without other witnesses (violates M28).
+    /// The controller fences a broker that it does not hear, although no other node reports it as silent (violates
+    /// M28).
     OneWitness,
     /// A node that was itself stalled reports the other nodes as silent (violates M27).
     AccuseAfterStall,
-    /// A lease counts from the arrival of an echo, not from the sending of its pulse (violates M29).
+    /// A broker's lease, the time during which it cannot be fenced as unreachable, starts when the reply to its pulse
+    /// (a heartbeat between nodes) arrives, and not when the pulse was sent (violates M29).
     LeaseFromArrival,
-    /// The echoes of an observer count as soon as they resume, before the controller has answered (violates M29).
+    /// Resumed replies to a broker's pulses extend its lease before the controller has answered the broker (violates
+    /// M29).
     LeaseWithoutController,
     /// The controller answers the heartbeats of a broker whose fencing is not decided yet (violates M16).
     AnswerWhileFencing,
@@ -183,13 +186,14 @@ pub enum Bug {
     StampByOldImage,
     /// Requests on a connection that the client has abandoned are served (violates TX-13).
     AnyConnection,
-    /// The batches from before a producer's last init count for its sequence (violates TX-12).
+    /// A producer's sequence is checked against batches from before its last initialization (violates TX-12).
     SequenceFromBeforeInit,
-    /// Outcomes are forgotten as soon as one leader has settled them (violates TX-11).
+    /// The outcomes of transactions are forgotten once one leader, not all, has committed their markers (violates
+    /// TX-11).
     ForgetEarly,
     /// A new leader writes no markers for the decided transactions in its log (violates TX-5).
     NoMarkerAtTakeover,
-    /// A transaction whose outcome is forgotten counts as committed (violates TX-9).
+    /// A transaction whose outcome is forgotten is treated as committed (violates TX-9).
     GuessOutcome,
     /// A producer with an open transaction is forgotten like any other (violates TX-8).
     EvictOpenProducer,
@@ -203,29 +207,31 @@ pub enum Bug {
     AbortedRecordIsLast,
     /// Compaction leaves the transactional flag of committed batches (violates TX-10).
     KeepFlag,
-    /// A writer's transaction commits even if its number was committed before (violates TX-14).
+    /// A client that numbers its transactions to deduplicate retries can commit the same number twice (violates TX-14).
     AnyNumber,
-    /// A move ends before its added replicas are in sync (violates OPS-6).
+    /// A move (a reassignment of a partition's replicas) ends before its added replicas are in sync (violates OPS-6).
     EndMoveEarly,
     /// A move ends although too few replicas of its target are in sync (violates OPS-6).
     EndMoveBelowMinimum,
-    /// The effective minimum counts the replicas that a move adds (violates OPS-7).
+    /// The replicas that a move adds raise the effective `min.insync.replicas` (violates OPS-7).
     MinimumCountsCopies,
-    /// A new target drops an added replica that is in sync (violates OPS-5).
+    /// Changing the target replicas of a move drops an added replica that is in sync (violates OPS-5).
     DropInSyncReplica,
     /// A canceled move drops its added replicas at once (violates OPS-5).
     CancelAtOnce,
-    /// The leader epoch stays when a replica leaves (violates OPS-6).
+    /// The leader epoch is not increased when a replica is removed from the partition (violates OPS-6).
     KeepEpochAtRemoval,
     /// An unclean election picks a replica that a move is still copying, although a complete one exists (violates OPS-8).
     ElectAnyCopy,
     /// A follower drops its records without telling the quorum (violates OPS-8).
     BeginAnewSilently,
-    /// A copy keeps its turn although its partition has no leader (violates OPS-9).
+    /// A new replica keeps its slot among the limited concurrent copies although its partition has no leader (violates
+    /// OPS-9).
     KeepTurn,
-    /// A copy continues although the tombstone horizon has passed the clean end that it has noted (violates OPS-10).
+    /// A new replica continues to copy although tombstones may have been removed above the offset up to which its
+    /// sources were compacted (violates OPS-10).
     HorizonPassesCopy,
-    /// A copy notes the highest clean end of its sources (violates OPS-10).
+    /// A new replica records the highest offset up to which any source was compacted, not the lowest (violates OPS-10).
     NoteHighestCleanEnd,
     /// A node deletes a log based on an image that is older than its registration (violates R14).
     DeleteByOldImage,

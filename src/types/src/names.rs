@@ -43,7 +43,7 @@ impl TopicName {
             return Err(InvalidTopicName::Dots);
         }
 
-        // The scan is bounded, because a request can have one long name validated once for each of its partitions.
+        // Check at most `MAX_LEN` characters, because a request may validate the same long name once per partition.
         if let Some(illegal) = name
             .chars()
             .take(Self::MAX_LEN)

@@ -114,7 +114,7 @@ number!(
     Term, u64, i64, "term"
 );
 number!(
-    /// A follower's subscription to one partition. A process never reuses one.
+    /// Identifies a follower's standing request for one partition's records. A process never reuses such an id.
     SubscriptionId, u64, i64, "subscription id"
 );
 number!(

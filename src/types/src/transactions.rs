@@ -62,7 +62,7 @@ impl ProducerId {
         Some((self.get() ^ TRANSACTIONAL_BIT) >> ROUND_BITS)
     }
 
-    /// The first id of the same producer. Only a transactional producer has several ids (TX-1).
+    /// The first id of the same producer. A transactional producer gets a new id whenever its epochs run out (TX-1).
     #[must_use]
     pub const fn first(self) -> Self {
         match self.transactional_number() {
