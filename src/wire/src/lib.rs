@@ -34,6 +34,6 @@ pub const FORWARDED: &str = "quorate-forwarded";
 /// accepted only on the internal port.
 pub const FORWARDED_LOGIN: &str = "quorate-forwarded-bin";
 
-/// The gRPC metadata key for the tenant, as JSON, that is charged for a call which a node makes with its own login
-/// (SEC-25). It is accepted only on the internal port.
+/// The gRPC metadata key for a tenant (the account that is charged for using shared limits), as JSON. A node sets it
+/// when it makes a call with its own login on that tenant's behalf (SEC-25). It is accepted only on the internal port.
 pub const FORWARDED_TENANT: &str = "quorate-tenant-bin";
