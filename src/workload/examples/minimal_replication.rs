@@ -38,7 +38,7 @@ struct Load {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [directory, megabytes, size, durability, more @ ..] = &arguments[..] else {
+    let [directory, megabytes, size, durability, flags @ ..] = &arguments[..] else {
         return Err("usage: DIRECTORY MEGABYTES BATCH_BYTES fsync|page-cache [overwrite]".into());
     };
     let batch_bytes: usize = size.parse()?;
@@ -52,16 +52,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         create(
             &Path::new(directory).join(name),
             load,
-            more == ["overwrite"],
+            flags == ["overwrite"],
         )
     };
     let files = [open("leader")?, open("follower-1")?, open("follower-2")?];
     let (producer, leader) = pair()?;
-    let (to_first, first) = pair()?;
-    let (to_second, second) = pair()?;
+    let (to_first, first_follower) = pair()?;
+    let (to_second, second_follower) = pair()?;
 
     // The number of batches that each node has stored.
     let positions = Mutex::new([0; 3]);
+    // Records a node's new count, and acknowledges to the producer any further batches that all three nodes now have.
     let advance = |node: usize, count: u64| {
         let mut counts = positions.lock();
         let before = counts.iter().copied().min();
@@ -73,11 +74,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
 
     let start = Instant::now();
-    let process_cpu = cpu(UsageWho::RUSAGE_SELF)?;
-    let producer_cpu = own_cpu()?;
+    let process_cpu_before = cpu(UsageWho::RUSAGE_SELF)?;
+    let producer_cpu_before = own_cpu()?;
     let latencies = thread::scope(|threads| {
         let followers = [&to_first, &to_second];
-        let ends = [(&first, &to_first), (&second, &to_second)];
+        let ends = [(&first_follower, &to_first), (&second_follower, &to_second)];
         run_node(
             threads,
             load,
@@ -108,8 +109,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         produce(&producer, load)
     })?;
 
-    let nodes = cpu(UsageWho::RUSAGE_SELF)? - process_cpu - (own_cpu()? - producer_cpu);
-    print_report(load, start, nodes, &latencies);
+    // The producer runs on this thread, so the CPU time of all other threads belongs to the nodes.
+    let nodes_cpu =
+        cpu(UsageWho::RUSAGE_SELF)? - process_cpu_before - (own_cpu()? - producer_cpu_before);
+    print_report(load, start, nodes_cpu, &latencies);
     Ok(())
 }
 
@@ -132,9 +135,10 @@ fn own_cpu() -> io::Result<f64> {
     cpu(UsageWho::RUSAGE_THREAD)
 }
 
-fn create(path: &Path, load: Load, is_written: bool) -> io::Result<File> {
+/// Creates a node's file. With `prefill`, fills it with zeros, so that the load overwrites existing blocks.
+fn create(path: &Path, load: Load, prefill: bool) -> io::Result<File> {
     let mut file = File::create(path)?;
-    if is_written {
+    if prefill {
         let zeros = vec![0; load.batch_bytes];
         (0..load.batches).try_for_each(|_| file.write_all(&zeros))?;
         file.sync_all()?;
@@ -178,7 +182,7 @@ fn receive_count(from: &TcpStream) -> io::Result<u64> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// Stores and forwards all batches. Calls `on_stored` with the number of batches that count as stored so far.
+/// Stores and forwards all batches. Calls `on_stored` with the number of batches written (or, with `fsync`, synced).
 fn run_node<'a>(
     threads: &'a Scope<'a, '_>,
     load: Load,

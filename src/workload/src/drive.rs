@@ -1,9 +1,10 @@
-//! Drives a load that writes. Each sender runs on its own thread, so that pacing is exact and a slow send does not
-//! delay other senders. For each partition of a sender, a task called the recorder awaits the deliveries in the order
-//! in which they were sent.
+//! Drives a load that writes. A *sender* passes records to a [`Sink`], and gets back a *delivery* for each: a handle to
+//! the record's future acknowledgment. Each sender runs on its own thread, so that pacing is exact and a slow send does
+//! not delay other senders. For each partition of a sender, a task called the *recorder* awaits the deliveries in the
+//! order in which they were sent.
 //!
-//! Latency is measured from a record's intended send time (open loop) or actual send time (closed loop) until its
-//! acknowledgment arrives.
+//! An *open loop* sends at a fixed rate, and measures latency from a record's intended send time until its
+//! acknowledgment arrives. A *closed loop* sends as fast as possible, and measures from the actual send time.
 
 pub(crate) mod batch_sink;
 pub(crate) mod request_sink;
@@ -87,8 +88,8 @@ impl Tally {
         }
     }
 
-    /// Counts records that have just completed, each paired with the start time of its latency. Returns the number that
-    /// failed.
+    /// Counts records that have just completed. Each result is paired with the time from which its latency is measured.
+    /// Returns the number of records that failed.
     fn count(
         &mut self,
         results: &[(Instant, Result<(), ClientError>)],
@@ -97,6 +98,7 @@ impl Tally {
         let now = Instant::now();
         let failed_before = self.failed;
 
+        // Consecutive records with the same start time and the same outcome are counted at once.
         let is_alike = |one: &(_, Result<_, _>), next: &(_, Result<_, _>)| {
             one.0 == next.0 && one.1.is_ok() == next.1.is_ok()
         };
@@ -141,7 +143,7 @@ pub(crate) struct SendStats {
     error: Option<ClientError>,
     /// The longest delay behind an intended send time, after the warm-up.
     pub(crate) behind: Duration,
-    /// How long it waited for buffer space or for its in-flight limit, after the warm-up.
+    /// How long the sender waited for buffer space or for its in-flight limit, after the warm-up.
     pub(crate) waited: Duration,
 }
 
@@ -160,6 +162,7 @@ impl SendStats {
 #[derive(Debug)]
 struct CompletedCount {
     records: AtomicU64,
+    /// The count that the sender is waiting for, or `u64::MAX` if it is not waiting.
     wake_at: AtomicU64,
     wake: Notify,
 }
@@ -172,7 +175,7 @@ impl CompletedCount {
         }
     }
 
-    async fn reach(&self, records: u64) {
+    async fn wait_for(&self, records: u64) {
         self.wake_at.store(records, Ordering::SeqCst);
         while self.records.load(Ordering::SeqCst) < records {
             self.wake.notified().await;
@@ -181,7 +184,7 @@ impl CompletedCount {
     }
 }
 
-/// Deliveries, each paired with the start time of its latency.
+/// Deliveries, each paired with the time from which its latency is measured.
 type DeliveryBlock<D> = Vec<(Instant, D)>;
 
 /// Hands the deliveries of one partition to its recorder.
@@ -354,8 +357,8 @@ impl<S: Sink> Sender<S> {
     async fn run(mut self) -> (S, SendStats) {
         let was_stopped = self.send_all().await.is_err();
         self.hand_over().await;
-        // In an open loop, the rest of the schedule counts as unsent. The record at which sending ended has been
-        // counted if it was refused, and is counted here if a wait was stopped.
+        // In an open loop, the rest of the schedule counts as unsent. The last record taken from the schedule is also
+        // unsent if the sender was stopped while it waited. If the sink refused that record, `send` has counted it.
         if !self.monitor.stop.is_cancelled() && self.schedule.is_open_loop() {
             let now = Instant::now();
             self.stats.unsent += u64::from(was_stopped);
@@ -369,6 +372,7 @@ impl<S: Sink> Sender<S> {
     async fn send_all(&mut self) -> Result<(), Stopped> {
         let open_loop = self.schedule.is_open_loop();
         let mut now = Instant::now();
+        // Reading the clock for every record would slow a closed loop down. The stop signal is checked equally rarely.
         let mut has_read_clock = true;
         while !(has_read_clock && self.monitor.stop.is_cancelled()) {
             let Some(intended) = self.own_schedule.next(now) else {
@@ -465,8 +469,8 @@ impl<S: Sink> Sender<S> {
         hand_over(&mut self.queues).await;
     }
 
-    /// Waits until an eighth of the in-flight limit is free. Waking up for each record would cost
-    /// more than the records.
+    /// Waits until an eighth of the in-flight limit is free. Waking the sender for each completed record would cost
+    /// more than sending the record.
     async fn wait_below_limit(&mut self) -> Result<(), Stopped> {
         self.hand_over().await;
 
@@ -474,7 +478,7 @@ impl<S: Sink> Sender<S> {
         let free = (self.max_in_flight / 8).max(1);
         let target = (self.stats.sent + free).saturating_sub(self.max_in_flight);
         tokio::select! {
-            () = self.completed.reach(target) => {}
+            () = self.completed.wait_for(target) => {}
             stopped = until_stopped(&self.monitor, &self.schedule) => return Err(stopped),
         }
 
@@ -529,6 +533,7 @@ impl<D> PartitionQueue<D> {
     }
 }
 
+/// The recorder of one partition: awaits its deliveries in order, and counts their outcomes.
 async fn record_deliveries<D: PendingDelivery>(
     mut blocks: mpsc::Receiver<DeliveryBlock<D>>,
     measure_from: Instant,
@@ -536,9 +541,9 @@ async fn record_deliveries<D: PendingDelivery>(
     completed: Arc<CompletedCount>,
     monitor: Arc<Monitor>,
 ) {
-    // The records of a batch complete together, and are counted together.
+    // The records of a batch complete together, so collect results and count them only when a delivery is not ready.
     let mut completions = Vec::new();
-    let count = |results: &mut Vec<_>| {
+    let flush_completions = |results: &mut Vec<_>| {
         if !results.is_empty() {
             let failures = tally.lock().count(results, measure_from);
             monitor.add_failed(failures);
@@ -554,13 +559,13 @@ async fn record_deliveries<D: PendingDelivery>(
             let result = match futures::poll!(outcome.as_mut()) {
                 Poll::Ready(result) => result,
                 Poll::Pending => {
-                    count(&mut completions);
+                    flush_completions(&mut completions);
                     outcome.await
                 }
             };
             completions.push((start, result));
         }
-        count(&mut completions);
+        flush_completions(&mut completions);
     }
 }
 

@@ -3,9 +3,9 @@
 //! - [`Writer`] writes numbered records with keys, and remembers which were acknowledged and at which offsets.
 //!   [`check`] compares this history with the log and finds records that were lost, moved, duplicated, invented or
 //!   reordered.
-//! - [`produce`], [`consume`], [`end_to_end`], [`transactions`] and [`failover`] are benchmarks, with open or closed
-//!   loops, latency histograms and a warm-up that is not measured. Their [`Report`] shows when the
-//!   load generator itself could not keep up.
+//! - [`produce`], [`consume`], [`end_to_end`], [`transactions`] and [`failover`] are benchmarks, called *loads*. They
+//!   run at a fixed rate (open loop) or as fast as possible (closed loop), with latency histograms and a warm-up that
+//!   is not measured. Their [`Report`] shows when the load generator itself could not keep up.
 
 mod cpu;
 mod drive;

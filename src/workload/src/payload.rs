@@ -9,13 +9,15 @@ use rand::{RngCore, SeedableRng};
 
 /// The values repeat after this many bytes, which is more than a default batch holds.
 const POOL_BYTES: usize = 2 << 20;
-/// The size of a stamp, at the beginning of a value.
+/// The size of the stamp at the beginning of a value: the run's ID and the intended send time.
 pub(crate) const STAMP_BYTES: usize = 16;
 
 /// Marks the values of one run with their intended send times.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stamp {
+    /// A random ID that distinguishes this run's records from others in the topic.
     pub(crate) run: u64,
+    /// The time relative to which send times are written.
     pub(crate) base: Instant,
 }
 

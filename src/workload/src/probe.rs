@@ -4,6 +4,8 @@
 //! Memory is bounded: the probe keeps [`MAX_FAULTS`] faults with the acknowledgments around them, and for each
 //! partition [`MAX_ACK_TIMES`] acknowledgments and [`MAX_PENDING`] unanswered records. It stops writing when no report
 //! has been requested for [`IDLE_TIMEOUT_US`]. Its results remain available afterward.
+//!
+//! A record is *answered* once it has been acknowledged or has failed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -36,10 +38,10 @@ const MAX_PENDING: usize = 4_000;
 const MAX_ACK_TIMES: usize = 7_500;
 /// The maximum number of faults that are kept.
 const MAX_FAULTS: usize = 20;
-/// A fault is over when every partition has acknowledged a record this long after it, in µs.
+/// A fault is over when every partition has acknowledged a record at least this long after the fault, in µs.
 const SETTLE_TIME_US: u64 = 1_500_000;
-/// Writing stops when no report has been requested for this long, in µs. A page whose node fails switches to another
-/// node within 3 s.
+/// Writing stops when no report has been requested for this long, in µs. This leaves time for the failover page to
+/// switch to another node if the one that serves it fails, which takes up to 3 s.
 const IDLE_TIMEOUT_US: u64 = 15_000_000;
 
 /// What happened to a node.
@@ -63,7 +65,7 @@ pub struct ProbedFault {
     pub node: NodeId,
     /// What happened to it.
     pub fault: Fault,
-    /// The longest time without an acknowledgment in each partition since then, in µs.
+    /// The longest time without an acknowledgment in each partition since the fault, in µs.
     pub gaps: Vec<u64>,
     /// Whether all partitions acknowledge records again.
     pub is_over: bool,
@@ -101,11 +103,11 @@ pub struct ProbeReport {
 struct ProbedPartition {
     /// Times of acknowledgments, oldest first.
     times: VecDeque<u64>,
-    /// Answered records that are not compared yet.
+    /// Answered records that have not been compared with the log yet.
     answered: VecDeque<SentRecord>,
     /// The highest number among the records that were read back.
-    read: u64,
-    /// Records that were read back and are not compared yet.
+    highest_read_number: u64,
+    /// Records that were read back from the log and have not been compared with the answered ones yet.
     stored: Vec<StoredRecord>,
 }
 
@@ -155,13 +157,13 @@ fn longest_pause(times: &VecDeque<u64>, from: u64, now: u64) -> u64 {
 }
 
 impl ProbedPartition {
-    /// Checks the answered records that the reader has passed against the records it read. Returns the number of
-    /// acknowledged records checked, and the violations. This relies on records being answered and read in the order of
-    /// their numbers.
-    fn compare(&mut self) -> (u64, Vec<Violation>) {
+    /// Removes the answered records up to the highest number that has been read back, and compares them with what was
+    /// read. Returns how many of them were acknowledged, and the violations. This relies on records being answered and
+    /// read in the order of their numbers.
+    fn check_answered(&mut self) -> (u64, Vec<Violation>) {
         let count = self
             .answered
-            .partition_point(|record| record.number <= self.read);
+            .partition_point(|record| record.number <= self.highest_read_number);
         let sent_records: Vec<SentRecord> = self.answered.drain(..count).collect();
         let Some(last) = sent_records.last().map(|record| record.number) else {
             return (0, Vec::new());
@@ -213,10 +215,12 @@ impl ProbeState {
         };
 
         let newest = stored.iter().map(|record| record.number).max();
-        partition_state.read = partition_state.read.max(newest.unwrap_or_default());
+        partition_state.highest_read_number = partition_state
+            .highest_read_number
+            .max(newest.unwrap_or_default());
         partition_state.stored.extend(stored);
 
-        let (checked_count, violations) = partition_state.compare();
+        let (checked_count, violations) = partition_state.check_answered();
         self.checked += checked_count;
         for violation in violations {
             match violation {
@@ -234,7 +238,7 @@ impl ProbeState {
     }
 
     /// Updates the gaps and acknowledgments of the faults that are not over.
-    fn follow_faults(&mut self, now: u64) {
+    fn update_ongoing_faults(&mut self, now: u64) {
         let partitions = &self.partitions;
         for fault in self.faults.iter_mut().filter(|fault| !fault.is_over) {
             let times = || partitions.iter().map(|partition| &partition.times);
@@ -332,8 +336,9 @@ impl WriteProbe {
         self.add_fault_at(micros_now(), node, fault);
     }
 
-    /// Records a fault that was detected at `noticed`, in µs since 1970. The fault is dated to when the first partition
-    /// fell silent before that. It is ignored if no acknowledgment from before then is still kept.
+    /// Records a fault that was detected at `noticed`, in µs since 1970. Detection takes time, so the fault is
+    /// backdated: of each partition's last acknowledgment up to `noticed`, the earliest is taken as its time. The fault
+    /// is ignored if no acknowledgment that old is still kept.
     pub fn add_noticed_fault(&self, noticed: u64, node: NodeId, fault: Fault) {
         let silent_since = {
             let state = self.state.lock();
@@ -373,7 +378,7 @@ impl WriteProbe {
         let mut state = self.state.lock();
         state.last_report = micros_now();
         let now = state.ended.unwrap_or(state.last_report);
-        state.follow_faults(now);
+        state.update_ongoing_faults(now);
 
         let recent = |partition: &ProbedPartition| {
             let from = partition
@@ -409,7 +414,7 @@ async fn end_when_idle(state: Arc<Mutex<ProbeState>>, stopped: CancellationToken
         ticker.tick().await;
         let now = micros_now();
         let mut probe = state.lock();
-        probe.follow_faults(now);
+        probe.update_ongoing_faults(now);
         if probe.last_report + IDLE_TIMEOUT_US < now {
             probe.end(&stopped);
         }

@@ -32,7 +32,7 @@ pub struct Report {
     /// Latencies of the measured records, or of the measured fetches if the load only reads.
     #[serde(flatten)]
     pub latency: Percentiles,
-    /// The longest delay of the load generator behind its schedule; `None` in a closed loop.
+    /// The longest delay of the load generator behind its schedule; `None` if the load has no target rate.
     pub behind_ms: Option<f64>,
     /// How long the load generator waited for space in the producer's buffer or for its in-flight
     /// limit, summed over all producers.
@@ -41,11 +41,11 @@ pub struct Report {
     pub stopped_early: bool,
     /// CPU time of this process in the measured part.
     pub cpu_seconds: f64,
-    /// The same for each 10^9 bytes of records.
+    /// CPU time of this process per 10^9 bytes of records.
     pub cpu_seconds_per_gb: Option<f64>,
     /// CPU time of all nodes; `None` if they do not run on this machine.
     pub nodes_cpu_seconds: Option<f64>,
-    /// The same for each 10^9 bytes of records.
+    /// CPU time of all nodes per 10^9 bytes of records.
     pub nodes_cpu_seconds_per_gb: Option<f64>,
     /// For transactions with a reader: the time from the commit response until the reader receives the records.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,7 +83,7 @@ pub struct Gap {
     pub gap_ms: f64,
     /// The partitions whose leader changed, or that stopped acknowledging.
     pub partitions: Vec<u32>,
-    /// Whether some of them had not recovered when the load ended.
+    /// Whether some of these partitions had not recovered when the load ended.
     pub open: bool,
     /// The killed node, if this load killed one.
     pub killed: Option<u32>,

@@ -55,7 +55,7 @@ pub struct LeaderChange {
     pub partition: PartitionId,
     /// The last acknowledgment in the earlier leader epoch.
     pub last: Instant,
-    /// The first one in the new epoch.
+    /// The first acknowledgment in the new leader epoch.
     pub next: Instant,
 }
 
@@ -74,7 +74,7 @@ struct PartitionAcks {
     first_error: Option<ClientError>,
 }
 
-/// The results of the measured part.
+/// The results since the call of [`Writer::measure_from`], which ends the warm-up.
 #[derive(Debug, Default)]
 pub(crate) struct WriterStats {
     pub(crate) latencies: Latencies,
@@ -91,6 +91,7 @@ pub struct Writer {
     behind_us: Arc<AtomicU64>,
     acks: BTreeMap<PartitionId, Arc<Mutex<PartitionAcks>>>,
     sender: Option<JoinHandle<Result<(), ClientError>>>,
+    /// One task per partition, which awaits the deliveries in order and returns their history.
     recorders: Vec<JoinHandle<History>>,
     history: History,
 }
@@ -208,9 +209,9 @@ impl Writer {
             .collect()
     }
 
-    /// The partitions that have acknowledged nothing for longer than `limit` although a record is
-    /// pending. Each counts as a leader change that began with the last acknowledgment, or at
-    /// `since`, and lasts until now.
+    /// Returns the partitions that have acknowledged nothing for longer than `limit` although a record is pending. Each
+    /// is described as a leader change that lasts until now. It begins at the partition's last acknowledgment or at
+    /// `since`, whichever is later.
     pub(crate) fn stalled(&self, since: Instant, limit: Duration) -> Vec<LeaderChange> {
         let now = Instant::now();
         let partitions = self.acks.iter();
@@ -366,7 +367,8 @@ impl PartitionAcks {
         // Without a pending record there is no gap, because the silence may only be due to a low rate.
         let awaited_since = self.awaited_since?;
         let last = self.times.last().map_or(since, |last| since.max(*last));
-        (now.saturating_duration_since(awaited_since.max(last)) > limit).then_some(LeaderChange {
+        let silence = now.saturating_duration_since(awaited_since.max(last));
+        (silence > limit).then_some(LeaderChange {
             partition,
             last,
             next: now,

@@ -43,7 +43,7 @@ impl BatchSink {
         }
     }
 
-    /// Switches to the next partition after every record.
+    /// Makes the sink switch to the next partition after every record, instead of after every batch.
     pub(crate) fn spread(mut self) -> Self {
         self.run_length = 1;
         self.remaining = 1;

@@ -46,7 +46,7 @@ struct Stream {
     outgoing: mpsc::Sender<v1::ProduceStreamRequest>,
     pending: PendingRequests,
     reader: JoinHandle<()>,
-    /// The partitions that its node leads.
+    /// The partitions led by the node at the other end of the stream.
     led_partitions: Vec<u32>,
 }
 
@@ -134,10 +134,10 @@ impl Sink for RequestSink {
     type Delivery = oneshot::Receiver<Result<(), String>>;
 
     fn next_partition(&mut self) -> usize {
-        let turn = usize::try_from(self.next_id).unwrap_or(0);
+        let request_count = usize::try_from(self.next_id).unwrap_or(0);
         match &self.stream {
             Some(stream) if !stream.led_partitions.is_empty() => {
-                stream.led_partitions[turn % stream.led_partitions.len()] as usize
+                stream.led_partitions[request_count % stream.led_partitions.len()] as usize
             }
             _ => self.first_partition as usize,
         }

@@ -56,12 +56,14 @@ impl Schedule {
 /// One producer's share of a schedule.
 pub(crate) struct ProducerSchedule {
     schedule: Arc<Schedule>,
+    /// The number of this producer's next record, counted across all producers.
     next: u64,
+    /// The number of producers. They take turns, so this is the distance between two of this producer's records.
     step: u64,
 }
 
 impl ProducerSchedule {
-    /// The share of producer `index` of `producers`.
+    /// Creates the share of the producer at `index`, out of `producers` producers in total.
     pub(crate) fn new(schedule: Arc<Schedule>, index: usize, producers: usize) -> Self {
         Self {
             schedule,

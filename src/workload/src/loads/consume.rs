@@ -44,9 +44,12 @@ struct ReadTotals {
     latencies: Latencies,
     records: u64,
     bytes: u64,
+    /// The number of records read during the warm-up.
     warm_up: u64,
+    /// The number of partitions that could not be read.
     failed: u64,
     first_error: Option<String>,
+    /// When the last measured record was read.
     last: Option<Instant>,
 }
 

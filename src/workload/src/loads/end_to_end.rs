@@ -50,6 +50,7 @@ pub async fn end_to_end(
     monitor: &Arc<Monitor>,
 ) -> Result<Report, LoadFailed> {
     let partitions = partitions_of(producers, &options.topic).await?;
+    // Only for its side effect: the consumers' clients learn the leaders before the load starts.
     partitions_of(consumers, &options.topic).await?;
 
     let stamp = Stamp {
@@ -110,7 +111,7 @@ pub async fn end_to_end(
     Ok(report(tally, &stats, &schedule, size, meter, monitor).await)
 }
 
-/// Divides the partitions among the consumers. Each starts at the partition's current end.
+/// Divides the partitions among the consumers. Returns each consumer's start positions: the partitions' current ends.
 pub(crate) async fn assignments(
     consumers: &[Client],
     topic: &str,

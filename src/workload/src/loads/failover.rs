@@ -1,4 +1,4 @@
-//! The load of `bench failover`: steady open-loop writes to all partitions. It measures the gaps in
+//! The load of `bench failover`: writes to all partitions at a fixed rate. It measures the gaps in
 //! their acknowledgments around leader changes, and finally checks that the log holds every
 //! acknowledged record.
 //!
@@ -23,7 +23,7 @@ use crate::writer::{LeaderChange, Writer, WriterOptions};
 
 /// The maximum time to wait for the cluster to reach a state.
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
-/// A failover is over once every partition has acknowledged a record this long after the kill.
+/// A failover is over once every partition has acknowledged a record at least this long after the kill.
 const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
 /// The approximate interval between sends. At high rates, several records are sent at a time.
 const TICK_SECONDS: f64 = 0.002;
@@ -83,7 +83,7 @@ pub async fn failover(
 
         run.wait_until_in_sync().await?;
         run.wait_until_acknowledged_after(Instant::now()).await?;
-        let (node, controller) = run.next_node(plan, previous).await?;
+        let (node, was_controller) = run.next_node(plan, previous).await?;
         previous = Some(node);
 
         let killed_at = Instant::now();
@@ -109,7 +109,7 @@ pub async fn failover(
                 partitions: partitions(&run.writer.leader_changes(killed_at)),
                 open: false,
                 killed: Some(node.get()),
-                controller: Some(controller),
+                controller: Some(was_controller),
             });
         }
     }
@@ -134,8 +134,8 @@ pub async fn watch_failovers(
         () = sleep(options.duration) => {}
         () = monitor.stop.cancelled() => {}
     }
-    let open = run.writer.stalled(run.measure_from, SETTLED_AFTER);
-    let gaps = gaps_of_events(run.writer.leader_changes(run.measure_from), open);
+    let stalled = run.writer.stalled(run.measure_from, SETTLED_AFTER);
+    let gaps = gaps_of_events(run.writer.leader_changes(run.measure_from), stalled);
     run.finish(gaps, 0, monitor).await
 }
 
@@ -149,12 +149,14 @@ fn partitions(changes: &[LeaderChange]) -> Vec<u32> {
     partitions
 }
 
-/// Merges leader changes that overlap in time into one gap, because they belong to one event. `open` has the changes
-/// that have not completed.
-fn gaps_of_events(mut changes: Vec<LeaderChange>, open: Vec<LeaderChange>) -> Vec<Gap> {
-    changes.extend(&open);
+/// Merges leader changes that overlap in time into one gap, because they belong to one event. `stalled` has an entry
+/// for each partition that is still not acknowledging records.
+fn gaps_of_events(mut changes: Vec<LeaderChange>, stalled: Vec<LeaderChange>) -> Vec<Gap> {
+    changes.extend(&stalled);
     changes.sort_by_key(|change| change.last);
 
+    // Each event is the time at which it ended, and its changes. A change lasts from `change.last`, the last
+    // acknowledgment by the old leader, to `change.next`, the first one by the new leader.
     let mut events: Vec<(Instant, Vec<LeaderChange>)> = Vec::new();
     for change in changes {
         match events.last_mut() {
@@ -171,7 +173,7 @@ fn gaps_of_events(mut changes: Vec<LeaderChange>, open: Vec<LeaderChange>) -> Ve
     let gap = |(_, event): (Instant, Vec<LeaderChange>)| Gap {
         gap_ms: millis(longest(&event).unwrap_or_default()),
         partitions: partitions(&event),
-        open: event.iter().any(|change| open.contains(change)),
+        open: event.iter().any(|change| stalled.contains(change)),
         killed: None,
         controller: None,
     };

@@ -125,7 +125,7 @@ pub(crate) async fn find_processes(clients: &[Client]) -> Result<Processes, Load
     Ok(tokio::task::spawn_blocking(move || Processes::find(&nodes)).await?)
 }
 
-/// Measures CPU time from the beginning of the measured part.
+/// Measures CPU time from the end of the warm-up.
 pub(crate) struct CpuMeter {
     processes: Processes,
     before: JoinHandle<CpuTime>,
@@ -141,8 +141,7 @@ impl CpuMeter {
         Self { processes, before }
     }
 
-    /// CPU seconds of this process and of the nodes; zero and `None` if the measured part never
-    /// began.
+    /// Returns the CPU seconds of this process and of the nodes, or zero and `None` if the warm-up never ended.
     pub(crate) async fn finish(self) -> (f64, Option<f64>) {
         if !self.before.is_finished() {
             self.before.abort();

@@ -19,8 +19,8 @@ use crate::loads::produce::{ProduceOptions, find_processes, partitions_of, run};
 use crate::monitor::Monitor;
 use crate::report::{LoadFailed, Report};
 
-/// The maximum number of records that have been either committed or read, but not both. Further records are not
-/// measured.
+/// The maximum number of records for which only one of the two events, the commit response or the read, has been seen.
+/// Further records are not measured.
 const MAX_PENDING: usize = 1_000_000;
 
 /// Measures the time from the commit response until a read-committed consumer receives the records.
@@ -32,8 +32,8 @@ struct ReadDelays {
 }
 
 impl ReadDelays {
-    /// Records that a record was committed or read. If it was read before the commit response arrived, the delay is
-    /// zero.
+    /// Notes that a record was read (`was_read`), or else that its commit response arrived. The second of these two
+    /// events determines the delay, which is zero if the record was read before the commit response arrived.
     fn note(&mut self, number: u64, was_read: bool) {
         match self.pending.remove(&number) {
             Some(commit_time) if was_read => self.latencies.record(commit_time.elapsed()),
@@ -67,7 +67,8 @@ impl PendingDelivery for JoinHandle<Result<(), ClientError>> {
 impl Sink for TransactionSink {
     type Delivery = JoinHandle<Result<(), ClientError>>;
 
-    // Transactions complete in any order, so each one in flight gets its own delivery queue.
+    // `drive` expects the deliveries of one "partition" to complete in order, but transactions complete in any order.
+    // Each transaction in flight therefore gets its own "partition", which is only a delivery queue.
     fn next_partition(&mut self) -> usize {
         (self.next / u64::from(self.writes)) as usize % self.in_flight
     }
@@ -118,7 +119,8 @@ impl Sink for TransactionSink {
         Ok(tokio::spawn(async move {
             client.produce_transaction(&request).await?;
             if let Some(mut delays) = delays.as_ref().map(|delays| delays.lock()) {
-                numbers.for_each(|number| delays.note(number, false));
+                let was_read = false;
+                numbers.for_each(|number| delays.note(number, was_read));
             }
             Ok(())
         }))
@@ -138,7 +140,8 @@ async fn record_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>)
             .iter()
             .filter_map(|record| record.key.as_deref()?.first_chunk());
         let mut delays = delays.lock();
-        keys.for_each(|key| delays.note(u64::from_be_bytes(*key), true));
+        let was_read = true;
+        keys.for_each(|key| delays.note(u64::from_be_bytes(*key), was_read));
     }
 }
 

@@ -113,11 +113,11 @@ fn a_pause_lasts_until_the_next_acknowledgement() {
     probe.state.lock().partitions[0].times.push_back(killed - 1);
     probe.add_fault_at(killed, NodeId::new(3), Fault::Killed);
     let mut state = probe.state.lock();
-    state.follow_faults(killed + 70 * SECOND);
+    state.update_ongoing_faults(killed + 70 * SECOND);
     assert!(!state.faults[0].is_over);
     let resumed = killed + 183 * SECOND;
     state.partitions[0].times.push_back(resumed);
-    state.follow_faults(resumed);
+    state.update_ongoing_faults(resumed);
     assert!(state.faults[0].is_over);
     assert_eq!(state.faults[0].gaps, [183 * SECOND]);
 }
@@ -132,12 +132,12 @@ fn a_partition_that_goes_on_while_another_waits_has_a_short_pause() {
     let mut state = probe.state.lock();
     let went_on = killed + SECOND / 2;
     state.partitions[0].times.push_back(went_on);
-    state.follow_faults(went_on);
+    state.update_ongoing_faults(went_on);
     // Two minutes later, that acknowledgment is forgotten.
     let later = (0..MAX_ACK_TIMES as u64).map(|number| went_on + 60 * SECOND + number * 8_000);
     state.partitions[0].times = later.collect();
     let now = went_on + 120 * SECOND;
-    state.follow_faults(now);
+    state.update_ongoing_faults(now);
     assert!(!state.faults[0].is_over);
     assert_eq!(state.faults[0].gaps, [SECOND / 2, now - killed]);
 }
