@@ -216,6 +216,7 @@ pub fn command() -> clap::Command {
         root = root.arg(flag.long(name).global(true).help_heading(COMMON_HEADING));
     }
 
+    // Each command, with the common flags that it does not use.
     for (name, flags) in [
         ("dev", &["tls-dir", "bootstrap", "cluster", "watch"][..]),
         ("server", &["bootstrap", "cluster", "watch"]),
@@ -241,7 +242,7 @@ pub fn command() -> clap::Command {
         }
     }
 
-    // `dev` itself starts a cluster. Its actions apply to a running cluster, which these flags select.
+    // `dev` itself starts a cluster. Its subcommands, such as `dev kill`, select a running cluster with these flags.
     let bootstrap = find(&root, "bootstrap");
     root.mut_subcommand("dev", |dev| {
         let directory = find(&dev, "data_dir");

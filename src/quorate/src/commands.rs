@@ -1,4 +1,4 @@
-//! The commands that call a cluster or read its files. The `args` module of each has its flags.
+//! The commands that call a cluster or read its files. Most define their flags in an `args` submodule.
 
 pub(crate) mod bench;
 pub(crate) mod broker;

@@ -139,7 +139,7 @@ async fn run_cluster(global: &Global, args: DevArgs) -> Outcome {
     let what = NOT_STARTED;
     let to_failure = |error: io::Error| Failure::new(what, error);
 
-    // As a side effect, listing the clusters removes the temporary data of any `quorate dev` that was killed.
+    // Called only for its side effect: it removes the temporary data of any `quorate dev` that was killed.
     clusters::running();
     let (directory, temporary) = data_directory(args.data_dir.as_ref()).map_err(to_failure)?;
     let count = node_count(&args, &directory)?;
@@ -392,6 +392,7 @@ async fn handle_action(
     };
     let (verb, argument) = line.split_once(' ').unwrap_or((line.as_str(), ""));
 
+    // The console's failover page sends `watch`, `write` and `stop-writing` to control the probe that writes records.
     if verb == "watch" {
         let _ = control::answer(stream, &watch.report(cluster)).await;
         return false;

@@ -99,7 +99,7 @@ fn execute(cli: Cli, log: &LogWriter) -> Outcome {
         .map_err(|reason| Failure::usage("the log-level setting is invalid", reason))?;
 
     let runtime = Runtime::new().map_err(could_not_start)?;
-    // Box the future. `block_on` polls it in several places, and each would get its own copy of the command's code.
+    // Box the future. Otherwise, the command's code would be inlined into each place where `block_on` polls it.
     let future: LocalBoxFuture<'_, Outcome> = match (cli.command, settings) {
         (Command::Server(args), Some(settings)) => {
             Box::pin(server::run(settings, args.exit_with_parent, &logging, log))

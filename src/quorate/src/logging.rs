@@ -22,8 +22,8 @@ pub(crate) const DEFAULT_LEVELS: &str = "default";
 /// The maximum time that an exiting process waits for its last log lines to be written.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Verbose modules, with the level that each keeps unless a change names it explicitly. openraft warns about every
-/// failed call, whereas `quorum` reports an unresponsive member only once.
+/// Verbose modules, each with the level that it keeps when the levels are changed, unless the new levels name that
+/// module. openraft warns about every failed call, whereas the `quorum` crate reports an unresponsive member only once.
 const QUIET_MODULES: [(&str, &str); 2] = [("openraft", "error"), ("sled", "warn")];
 
 /// A handle to the logging of this process.
@@ -115,8 +115,8 @@ fn log_panics(writer: LogWriter) {
     }));
 }
 
-/// Appends the levels of the [`QUIET_MODULES`] that `levels` does not name, if it sets a default of info or more
-/// verbose.
+/// Appends the level of each of the [`QUIET_MODULES`] that `levels` does not name. Appends nothing unless `levels` sets
+/// the level for all modules to info, debug or trace.
 fn with_quiet_modules(levels: &str) -> String {
     let directives: Vec<&str> = levels.split(',').map(str::trim).collect();
     let is_verbose_default =

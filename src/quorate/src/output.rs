@@ -110,23 +110,27 @@ impl<T> Column<T> {
     }
 }
 
-/// Shortens a name to `longest` characters by removing its middle, because names often differ only at the end.
-pub(crate) fn cut(name: &str, longest: usize) -> String {
+/// Shortens a name to `max_length` characters by removing its middle, because names often differ only at the end.
+pub(crate) fn shorten(name: &str, max_length: usize) -> String {
     let length = name.chars().count();
-    if length <= longest {
+    if length <= max_length {
         return name.to_owned();
     }
 
-    let last = longest.saturating_sub(1) / 2;
-    let first = longest.saturating_sub(1) - last;
-    let start = name.chars().take(first);
-    let end = name.chars().skip(length - last);
+    let suffix_length = max_length.saturating_sub(1) / 2;
+    let prefix_length = max_length.saturating_sub(1) - suffix_length;
+    let start = name.chars().take(prefix_length);
+    let end = name.chars().skip(length - suffix_length);
     start.chain(['…']).chain(end).collect()
 }
 
 /// Returns the maximum length of names with which a table fits in `available_width`. `table_width` is the width of all
 /// columns and the gaps between them, and `name_width` that of the name column.
-pub(crate) fn longest_name(name_width: usize, table_width: usize, available_width: usize) -> usize {
+pub(crate) fn max_name_length(
+    name_width: usize,
+    table_width: usize,
+    available_width: usize,
+) -> usize {
     let excess = table_width.saturating_sub(available_width);
     name_width.saturating_sub(excess).max(MIN_NAME_WIDTH)
 }
@@ -144,9 +148,9 @@ fn fit<T>(columns: &[Column<T>], rows: &mut [Vec<String>], width: usize) {
         let widths: usize = (0..columns.len())
             .map(|index| width_of(rows, index) + COLUMN_GAP)
             .sum();
-        let longest = longest_name(width_of(rows, column), widths - COLUMN_GAP, width);
+        let longest = max_name_length(width_of(rows, column), widths - COLUMN_GAP, width);
         for row in &mut *rows {
-            row[column] = cut(&row[column], longest);
+            row[column] = shorten(&row[column], longest);
         }
     }
 }
@@ -225,8 +229,8 @@ pub fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Creates a progress line with the number of records so far. Other lines must be written to stderr within its
-/// `suspend`. It is hidden if stderr is not a terminal, or if `is_visible` is false.
+/// Creates a progress line with the number of records so far. While it is shown, write other lines to stderr only
+/// inside [`ProgressBar::suspend`]. It is hidden if stderr is not a terminal, or if `is_visible` is false.
 pub fn records_so_far(is_visible: bool) -> ProgressBar {
     if !is_visible || !io::stderr().is_terminal() {
         return ProgressBar::hidden();

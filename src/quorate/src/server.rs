@@ -210,8 +210,9 @@ pub(crate) async fn run(
     tokio::spawn(check_advertised(advertised));
 
     let version = env!("CARGO_PKG_VERSION");
-    let buffer_limit = format_bytes(settings.buffer_bound() >> 20 << 20);
-    let memory_limit = format_bytes(settings.memory_bound() >> 20 << 20);
+    let round_down_to_mib = |bytes: u64| (bytes >> 20) << 20;
+    let buffer_limit = format_bytes(round_down_to_mib(settings.buffer_bound()));
+    let memory_limit = format_bytes(round_down_to_mib(settings.memory_bound()));
     let data = settings.data_dir.display();
     info!(version, node = %settings.node_id, %data, %buffer_limit, %memory_limit, "starting; `memory_limit` is the sum of all memory budgets, and `buffer_limit` is the part for connections and records; metadata, partitions and the handling of requests need additional memory");
     let metrics = quorate_console::install_metrics();

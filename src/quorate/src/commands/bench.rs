@@ -85,7 +85,8 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
     };
 
     let stop = Stop::new()?;
-    let bar = output::records_so_far(true);
+    let is_visible = true;
+    let bar = output::records_so_far(is_visible);
     let result = tokio::select! {
         result = load => result,
         failure = on_signals(stop, &monitor, &bar) => Err(failure),
@@ -306,7 +307,8 @@ async fn fill(
         records: Some(expected_records),
         rate: None,
     };
-    let options = produce_options(topic, plan, &write, false, &mut json!({}));
+    let one_per_request = false;
+    let options = produce_options(topic, plan, &write, one_per_request, &mut json!({}));
 
     let clients = [client.clone()];
     let report = quorate_workload::produce(&clients, &options, monitor).await;
@@ -339,7 +341,8 @@ async fn end_to_end(
     let consumers = clients(global, args.read.consumers)?;
     let mut settings = describe_topic(&producers[0], topic).await?;
     let plan = plan(&args.length, Some(args.rate));
-    let options = produce_options(topic, plan, &args.write, false, &mut settings);
+    let one_per_request = false;
+    let options = produce_options(topic, plan, &args.write, one_per_request, &mut settings);
     settings["consumers"] = json!(args.read.consumers);
     settings["fetch_size"] = json!(args.read.fetch_size);
 

@@ -1,4 +1,7 @@
 //! `quorate broker`: lists, drains and removes brokers (OPS-12, OPS-43).
+//!
+//! These commands set a broker's *mark*, which is its decommissioning state: it `Stays` in normal service, `Drains`
+//! (its replicas move to other nodes), or `Leaves` (it is drained and then removed).
 
 pub(crate) mod status;
 
@@ -104,7 +107,8 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         OutputFormat::Text => print(&drain, options)?,
     }
 
-    let is_done = is_removed || drain.replicas == 0 && mark == v1::BrokerMark::Drains;
+    let is_drained = drain.replicas == 0 && mark == v1::BrokerMark::Drains;
+    let is_done = is_removed || is_drained;
     if options.wait && !is_done {
         let verb = if mark == v1::BrokerMark::Leaves {
             "removed"
@@ -141,10 +145,10 @@ fn print(drain: &v1::Drain, options: MoveOptions) -> Outcome {
 async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
     let node = drain.node_id;
     let initial_replicas = drain.replicas;
-    let mut is_marked = true;
+    let mut is_listed = true;
     moves::wait(client, Vec::new(), |move_list| {
         let current_drain = move_list.drains.iter().find(|drain| drain.node_id == node);
-        is_marked = current_drain.is_some();
+        is_listed = current_drain.is_some();
         drain.clone_from(current_drain?);
 
         let awaits_removal =
@@ -156,11 +160,13 @@ async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
                 moves::progress(move_list)
             )
         };
-        (drain.replicas > drain.stuck || awaits_removal).then(line)
+        // `stuck` is the number of remaining replicas that cannot be moved at the moment.
+        let keep_waiting = drain.replicas > drain.stuck || awaits_removal;
+        keep_waiting.then(line)
     })
     .await?;
 
-    if is_marked {
+    if is_listed {
         return Ok(false);
     }
 

@@ -39,7 +39,8 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
 }
 
 pub(crate) async fn describe(client: &Client) -> Result<v1::DescribeClusterResponse, Failure> {
-    let response = client.describe_state(true).await;
+    let all_topics = true;
+    let response = client.describe_state(all_topics).await;
     response.map_err(|error| client_failure("cannot describe the cluster", &error))
 }
 

@@ -1,4 +1,4 @@
-//! `quorate group`: lists, describes and deletes consumer groups. `group_reset` resets offsets.
+//! `quorate group`: lists, describes and deletes consumer groups. The `reset` module resets offsets.
 
 pub(crate) mod args;
 mod reset;

@@ -13,7 +13,7 @@ use crate::client::{client, client_failure, notice_outage};
 use crate::commands::broker::status::state_name;
 use crate::commands::cluster::events;
 use crate::commands::partition::args::PartitionCommand;
-use crate::commands::partition::why::{common, explain};
+use crate::commands::partition::why::{description_of, explain};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
@@ -84,18 +84,26 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
 
 pub(crate) fn partition_table(states: &[v1::PartitionState]) -> String {
     let columns: [Column<v1::PartitionState>; 9] = [
-        Column::number("PARTITION", |state| common(state).partition.to_string()),
-        Column::number("LEADER", |state| output::or_dash(common(state).leader)),
-        Column::number("EPOCH", |state| common(state).leader_epoch.to_string()),
-        Column::words("REPLICAS", |state| output::list(common(state).replicas)),
-        Column::words("ISR", |state| output::list(common(state).isr)),
+        Column::number("PARTITION", |state| {
+            description_of(state).partition.to_string()
+        }),
+        Column::number("LEADER", |state| {
+            output::or_dash(description_of(state).leader)
+        }),
+        Column::number("EPOCH", |state| {
+            description_of(state).leader_epoch.to_string()
+        }),
+        Column::words("REPLICAS", |state| {
+            output::list(description_of(state).replicas)
+        }),
+        Column::words("ISR", |state| output::list(description_of(state).isr)),
         Column::number("MIN ISR", |state| state.effective_min_isr.to_string()),
-        Column::words("ELR", |state| output::list(common(state).elr)),
+        Column::words("ELR", |state| output::list(description_of(state).elr)),
         Column::number("LAST LEADER", |state| {
             output::or_dash(state.last_known_leader)
         }),
         Column::number("HIGH WATERMARK", |state| {
-            output::or_dash(common(state).high_watermark)
+            output::or_dash(description_of(state).high_watermark)
         }),
     ];
     output::table(&columns, states)
@@ -114,7 +122,7 @@ fn replica_table(state: &v1::PartitionState) -> String {
 }
 
 fn as_json(topic: &str, state: &v1::PartitionState, why: bool) -> Value {
-    let description = common(state);
+    let description = description_of(state);
     let replicas: Vec<Value> = state
         .replicas
         .iter()

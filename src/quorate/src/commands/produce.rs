@@ -35,7 +35,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// The size of the producer's buffer, which fits the largest record that a topic can accept.
 const BUFFER_BYTES: usize = 65 << 20;
-/// The maximum number of blocks of records whose deliveries have not been counted yet.
+/// The input is read in blocks of lines. This is the maximum number of blocks whose deliveries are still awaited.
 const MAX_PENDING_BLOCKS: usize = 1_024;
 
 /// A record that was sent, or why it could not be.
@@ -76,7 +76,7 @@ impl Shutdown {
 }
 
 /// Counts deliveries in the order in which the records were sent. Because the final report may be hours away, it also
-/// reports failures immediately through `on_failure`: the first one, and the first after each success.
+/// reports failures immediately through `on_failure`, but only the first of several consecutive failures.
 async fn count_deliveries(
     mut deliveries: mpsc::Receiver<Vec<SendResult>>,
     shutdown: Shutdown,
@@ -197,7 +197,7 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     }
 
     // Hide the progress line if the user types records in the terminal, because it would erase them.
-    let bar = output::records_so_far(!record_input::is_typed(&args));
+    let bar = output::records_so_far(!record_input::is_interactive(&args));
     bar.enable_steady_tick(Duration::from_millis(100));
     let notice_bar = bar.clone();
     let print_notice = move |line: &str| notice_bar.suspend(|| output::notice(line));
@@ -213,7 +213,7 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     };
     topic.map_err(|error| write_failure(&args, &what, &error))?;
 
-    if record_input::is_typed(&args) {
+    if record_input::is_interactive(&args) {
         output::notice("type one record per line, and press Ctrl-D to finish");
     }
     if let Some(id) = args.transaction.clone() {
@@ -296,7 +296,7 @@ fn check_complete(
     }
 
     // A user who types the input can see which lines were read.
-    if !input_ended && !record_input::is_typed(args) {
+    if !input_ended && !record_input::is_interactive(args) {
         let what = "only part of the input was written";
         let reason = format!("interrupted after line {}", tally.sent());
         return Err(Failure::new(what, reason));

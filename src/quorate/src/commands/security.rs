@@ -26,8 +26,18 @@ use crate::parse::rfc3339;
 
 type SecurityDescription = v1::DescribeSecurityResponse;
 
-pub(crate) async fn describe(client: &Client, nodes: bool) -> Result<SecurityDescription, Failure> {
-    let response = client.describe_security(nodes).await;
+/// Describes the cluster-wide security settings.
+pub(crate) async fn describe(client: &Client) -> Result<SecurityDescription, Failure> {
+    let include_nodes = false;
+    request_description(client, include_nodes).await
+}
+
+/// With `include_nodes`, the description also has each node's certificate, callers and refused requests.
+async fn request_description(
+    client: &Client,
+    include_nodes: bool,
+) -> Result<SecurityDescription, Failure> {
+    let response = client.describe_security(include_nodes).await;
     response
         .map_err(|error| client_failure("cannot describe the cluster's security settings", &error))
 }
@@ -88,17 +98,25 @@ fn super_users(security: &SecurityDescription) -> Vec<&str> {
 
 pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outcome {
     match action {
-        None => show(global, &describe(&client(global)?, true).await?),
+        None => {
+            let include_nodes = true;
+            show(
+                global,
+                &request_description(&client(global)?, include_nodes).await?,
+            )
+        }
         Some(SecurityAction::On {
             options,
             force,
             yes,
         }) => set_mode(global, Mode::On, &options, force, yes).await,
         Some(SecurityAction::Trial(options)) => {
-            set_mode(global, Mode::Trial, &options, false, true).await
+            let (force, yes) = (false, true);
+            set_mode(global, Mode::Trial, &options, force, yes).await
         }
         Some(SecurityAction::Off(options)) => {
-            set_mode(global, Mode::Off, &options, false, true).await
+            let (force, yes) = (false, true);
+            set_mode(global, Mode::Off, &options, force, yes).await
         }
         Some(SecurityAction::Tokens {
             issuer,
@@ -121,7 +139,8 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
                 claim,
                 keys_url,
             };
-            alter(global, [Change::SetIssuer(token_issuer)], false, &message).await
+            let force = false;
+            alter(global, [Change::SetIssuer(token_issuer)], force, &message).await
         }
     }
 }
@@ -133,15 +152,15 @@ async fn set_mode(
     force: bool,
     yes: bool,
 ) -> Outcome {
-    let security = describe(&client(global)?, false).await?;
+    let security = describe(&client(global)?).await?;
     let old_policy = policy_of(&security);
     let policy = Policy {
         mode,
         is_tls_optional: options
             .tls
             .map_or(old_policy.is_tls_optional, |tls| tls == TlsArg::Optional),
-        // A trial must not refuse any client that was served before.
-        is_public: options.public || mode == Mode::Trial && old_policy.is_public,
+        // Trial mode only records what would be refused, so it must keep serving public addresses if they were served.
+        is_public: options.public || (mode == Mode::Trial && old_policy.is_public),
     };
 
     if mode == Mode::On && old_policy.mode != Mode::On && security.caller_is_super {
@@ -158,7 +177,7 @@ async fn set_mode(
     alter(global, [change], force, &format!("security is {policy}")).await
 }
 
-/// Returns the distinct callers of all nodes.
+/// Returns the distinct callers of all nodes, as rows of principal, host, authentication method and use of TLS.
 fn callers(security: &SecurityDescription) -> Vec<[String; 4]> {
     let clients = security.nodes.iter().flat_map(|node| &node.clients);
     let rows = clients.map(|client| {
@@ -173,7 +192,19 @@ fn callers(security: &SecurityDescription) -> Vec<[String; 4]> {
     rows.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-/// Returns the distinct refusals of all nodes, each with the time of its last occurrence.
+/// Returns the requests that were refused.
+fn actual_refusals(security: &SecurityDescription) -> Vec<[String; 4]> {
+    let trial = false;
+    refusals(security, trial)
+}
+
+/// Returns the requests that were served, but that would be refused if security were on.
+fn trial_refusals(security: &SecurityDescription) -> Vec<[String; 4]> {
+    let trial = true;
+    refusals(security, trial)
+}
+
+/// Returns the distinct refusals of all nodes, as rows of principal, host, time of the last occurrence and reason.
 fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
     let mut merged = BTreeMap::new();
     for refusal in security
@@ -226,8 +257,8 @@ fn to_json(security: &SecurityDescription) -> Value {
         "nodes": security.nodes.iter().map(node).collect::<Vec<_>>(),
         "silent_nodes": security.silent_nodes,
         "clients": callers(security).into_iter().map(caller).collect::<Vec<_>>(),
-        "would_be_refused": refusals(security, true).into_iter().map(refusal).collect::<Vec<_>>(),
-        "refused": refusals(security, false).into_iter().map(refusal).collect::<Vec<_>>(),
+        "would_be_refused": trial_refusals(security).into_iter().map(refusal).collect::<Vec<_>>(),
+        "refused": actual_refusals(security).into_iter().map(refusal).collect::<Vec<_>>(),
     })
 }
 
@@ -276,7 +307,7 @@ fn show(global: &Global, security: &SecurityDescription) -> Outcome {
     }
 
     let policy = policy_of(security);
-    let mark = if security.caller_is_super {
+    let super_user_note = if security.caller_is_super {
         ", a super user"
     } else {
         ""
@@ -285,7 +316,7 @@ fn show(global: &Global, security: &SecurityDescription) -> Outcome {
     let acls = security.acls.len() as u64;
     let mut lines = vec![
         format!("security     {policy}"),
-        format!("principal    {}{mark}", security.caller),
+        format!("principal    {}{super_user_note}", security.caller),
         format!(
             "permissions  {}, {}",
             counted(users, "user", "users"),
@@ -328,14 +359,14 @@ fn show(global: &Global, security: &SecurityDescription) -> Outcome {
     lines.push(section(
         "Refused in the last hour",
         headings,
-        &refusals(security, false),
+        &actual_refusals(security),
     ));
 
     if policy.mode != Mode::On {
         lines.push(section(
             "`quorate security on` would refuse",
             headings,
-            &refusals(security, true),
+            &trial_refusals(security),
         ));
         lines.push(
             "\n\

@@ -31,6 +31,7 @@ struct Screen {
     sorted_by: usize,
     selected: usize,
     filter: String,
+    /// Whether key presses edit the filter.
     is_typing: bool,
     /// The details of the opened row.
     open: Option<String>,
@@ -101,8 +102,9 @@ impl Screen {
 }
 
 async fn fetch_snapshot(client: &Client) -> Result<Snapshot, ClientError> {
+    let all_topics = false;
     let (cluster, topics, groups, incidents) = join4(
-        client.describe_state(false),
+        client.describe_state(all_topics),
         client.list_topics(),
         client.list_groups(),
         client.list_incidents(),

@@ -217,7 +217,8 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
         OutputFormat::Json => output::json(&as_json(&topic)),
         OutputFormat::Text => {
             output::line(format!("altered topic {name}"))?;
-            print_settings(&topic, false)
+            let all = false;
+            print_settings(&topic, all)
         }
     }
 }

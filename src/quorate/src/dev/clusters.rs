@@ -50,8 +50,8 @@ fn markers() -> PathBuf {
     std::env::temp_dir().join(format!("quorate-dev-clusters-{user}"))
 }
 
-/// Whether a file or a directory belongs to this user, and no other user can change it. A symbolic link never counts,
-/// because its mode allows everything.
+/// Whether a file or a directory belongs to this user, and no other user can change it. This is false for a symbolic
+/// link, because its mode allows everyone to write.
 fn is_own(path: &Path) -> bool {
     const WRITABLE_BY_OTHERS: u32 = 0o022;
 
@@ -66,7 +66,7 @@ fn addresses_path(directory: &Path) -> PathBuf {
 }
 
 /// Returns the path of the file that marks a data directory as temporary, so that it is removed with its cluster.
-fn temporary_mark(directory: &Path) -> PathBuf {
+fn temporary_flag_path(directory: &Path) -> PathBuf {
     directory.join("dev.temporary")
 }
 
@@ -78,7 +78,7 @@ impl DevCluster {
     pub(crate) fn announce(&self, temporary: bool) -> io::Result<Option<Marker>> {
         fs::write(addresses_path(&self.directory), list(&self.addresses))?;
         if temporary {
-            fs::write(temporary_mark(&self.directory), "")?;
+            fs::write(temporary_flag_path(&self.directory), "")?;
         }
 
         let markers = markers();
@@ -134,9 +134,10 @@ fn running_in(markers: &Path) -> Vec<DevCluster> {
             if is_running(&directory) {
                 return Some(DevCluster::read(directory));
             }
-            if is_own(&directory) && temporary_mark(&directory).exists() {
+            if is_own(&directory) && temporary_flag_path(&directory).exists() {
                 let _ = fs::remove_dir_all(&directory);
             }
+            // Dropping a `Marker` removes its file.
             drop(Marker(marker.path()));
             None
         })
@@ -240,7 +241,7 @@ mod tests {
                 fs::create_dir(directory).unwrap();
                 fs::set_permissions(directory, fs::Permissions::from_mode(mode)).unwrap();
             }
-            fs::write(temporary_mark(&data), "").unwrap();
+            fs::write(temporary_flag_path(&data), "").unwrap();
             fs::write(markers.join("1"), data.as_os_str().as_encoded_bytes()).unwrap();
 
             assert_eq!(running_in(&markers), []);

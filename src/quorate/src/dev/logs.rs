@@ -31,7 +31,7 @@ struct NodeLog {
 
 /// The log levels that are hidden while the cluster runs.
 const HIDDEN_LEVELS: &[&str] = &["INFO", "DEBUG", "TRACE"];
-/// The log levels that are hidden while the cluster stops, when each node warns that the others do not respond.
+/// The log levels that are hidden while the cluster stops. They include the warnings about peers that have stopped.
 const HIDDEN_LEVELS_WHILE_STOPPING: &[&str] = &["INFO", "DEBUG", "TRACE", "WARN"];
 
 /// The outages that `quorate dev` has caused on purpose. Warnings about them are hidden.
@@ -45,7 +45,7 @@ struct ExpectedSilence {
 
 impl ExpectedSilence {
     /// Returns whether a line should be hidden, because its level is low or it reports an expected outage.
-    fn explains(&self, line: &[u8]) -> bool {
+    fn hides(&self, line: &[u8]) -> bool {
         let hidden_levels = if self.stop {
             HIDDEN_LEVELS_WHILE_STOPPING
         } else {
@@ -128,7 +128,7 @@ impl LogForwarder {
             loop {
                 let is_last =
                     stop_receiver.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Timeout);
-                let hide = |line: &[u8]| !all && thread_expected.lock().explains(line);
+                let hide = |line: &[u8]| !all && thread_expected.lock().hides(line);
                 for log in &mut logs {
                     // If stderr is closed, there is nowhere to report it.
                     let _ = log.forward(hide, &mut io::stderr().lock());
@@ -191,8 +191,7 @@ mod tests {
         let mut shown = |text: &str| {
             file.write_all(text.as_bytes()).unwrap();
             let mut out = Vec::new();
-            log.forward(|line| expected.explains(line), &mut out)
-                .unwrap();
+            log.forward(|line| expected.hides(line), &mut out).unwrap();
             String::from_utf8(out).unwrap()
         };
         assert_eq!(shown("2026-01-31T12:00:00Z  INFO quorate: well\n"), "");

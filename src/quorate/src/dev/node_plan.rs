@@ -38,9 +38,10 @@ impl NodePlan {
         (1..=count)
             .map(|number| {
                 let port = u32::from(base) + 10 * (number - 1);
-                let endpoint = |number: u32| {
-                    let port = u16::try_from(number)
-                        .map_err(|_| io::Error::other(format!("port {number} is above 65535")))?;
+                let endpoint = |port_number: u32| {
+                    let port = u16::try_from(port_number).map_err(|_| {
+                        io::Error::other(format!("port {port_number} is above 65535"))
+                    })?;
                     Ok::<_, io::Error>(Endpoint {
                         host: "127.0.0.1".to_owned(),
                         port,

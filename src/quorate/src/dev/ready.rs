@@ -172,7 +172,7 @@ async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
         .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id))
 }
 
-/// Asks each partition's leader for its high watermark. A response shows that the leader is ready to serve its epoch.
+/// Asks each partition's leader for its high watermark. A response shows that the leader is ready to serve clients.
 async fn probe(client: &Client) -> Result<(), ClientError> {
     use quorate_proto::v1::list_offsets_request::{Latest, Position};
     for partition in (0..PARTITIONS).map(PartitionId::new) {

@@ -69,7 +69,7 @@ impl DevSecurity {
 
     /// On the first secure start, creates the console user and turns security on if it is off.
     pub(crate) async fn complete(&self, client: &Client) -> Outcome {
-        let security = describe(client, false).await?;
+        let security = describe(client).await?;
         if security.users.iter().any(|user| user.name == ADMIN) {
             return Ok(());
         }
@@ -85,10 +85,11 @@ impl DevSecurity {
             policy.map(Change::SetPolicy)
         };
 
+        let force = true;
         propose(
             client,
             [Change::CreateUser(user)].into_iter().chain(policy_change),
-            true,
+            force,
         )
         .await
     }

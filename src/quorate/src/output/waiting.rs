@@ -15,6 +15,7 @@ const CHECKS_BEFORE_NOTICE: u32 = 6;
 #[derive(Default)]
 struct WaitNotices {
     checks: u32,
+    /// The reason for waiting at the previous check.
     last: Option<String>,
     /// The last reason that was reported.
     reported: Option<String>,

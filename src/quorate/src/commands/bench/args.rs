@@ -91,7 +91,7 @@ pub struct LengthArgs {
     pub records: Option<u64>,
 
     /// How long to write before the measurement starts
-    #[arg(long, value_parser = warm_up, default_value = "1s", value_name = "TIME")]
+    #[arg(long, value_parser = duration_or_zero, default_value = "1s", value_name = "TIME")]
     pub warm_up: Duration,
 }
 
@@ -146,7 +146,7 @@ pub struct WriteArgs {
     pub batch_size: u32,
 
     /// How long to wait for more records before sending a batch that is not full
-    #[arg(long, value_parser = warm_up, default_value = "5ms", value_name = "TIME")]
+    #[arg(long, value_parser = duration_or_zero, default_value = "5ms", value_name = "TIME")]
     pub linger: Duration,
 
     /// Maximum number of unacknowledged records per producer [default: as many as fit in 16 MiB, up
@@ -191,7 +191,7 @@ pub struct ConsumeBench {
     pub duration: Duration,
 
     /// How long to read before the measurement starts
-    #[arg(long, value_parser = warm_up, default_value = "0s", value_name = "TIME")]
+    #[arg(long, value_parser = duration_or_zero, default_value = "0s", value_name = "TIME")]
     pub warm_up: Duration,
 
     /// Size of each record's value in the temporary topic
@@ -296,7 +296,7 @@ pub struct FailoverBench {
     pub duration: Option<Duration>,
 
     /// How long to write before the measurement starts
-    #[arg(long, value_parser = warm_up, default_value = "1s", value_name = "TIME")]
+    #[arg(long, value_parser = duration_or_zero, default_value = "1s", value_name = "TIME")]
     pub warm_up: Duration,
 
     /// Target rate in records per second, across all partitions; records are written with acks=all
@@ -341,14 +341,14 @@ fn rate(text: &str) -> Result<f64, String> {
 
 /// Parses a duration above 0 and up to [`MAX_DURATION`].
 fn run_duration(text: &str) -> Result<Duration, String> {
-    match warm_up(text)? {
+    match duration_or_zero(text)? {
         Duration::ZERO => Err("must be more than 0s".to_owned()),
         duration => Ok(duration),
     }
 }
 
 /// Parses a duration up to [`MAX_DURATION`], which may be 0.
-fn warm_up(text: &str) -> Result<Duration, String> {
+fn duration_or_zero(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         duration if duration > MAX_DURATION => Err("must be at most 24h".to_owned()),
         duration => Ok(duration),
@@ -368,6 +368,6 @@ mod tests {
         assert_eq!(run_duration("24h"), Ok(MAX_DURATION));
         assert!(run_duration("25h").is_err());
         assert!(run_duration("0s").is_err());
-        assert_eq!(warm_up("0s"), Ok(Duration::ZERO));
+        assert_eq!(duration_or_zero("0s"), Ok(Duration::ZERO));
     }
 }

@@ -126,11 +126,8 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
         0 => "no warm-up".to_owned(),
         records => format!("{} more during warm-up, not counted", grouped(records)),
     };
-    let unit = if bench == "transactions" {
-        bench
-    } else {
-        "records"
-    };
+    let is_transactions = bench == "transactions";
+    let unit = if is_transactions { bench } else { "records" };
     row(
         unit,
         format!("{} measured; {warm_up}", grouped(report.records)),
@@ -138,7 +135,7 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
 
     let rate = grouped(report.records_per_second as u64);
     let seconds = report.seconds;
-    let bytes = if unit == bench {
+    let bytes = if is_transactions {
         String::new()
     } else {
         format!(" {:.2} MB/s,", report.mb_per_second)
@@ -162,7 +159,7 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
     }
 
     let cpu = |seconds: f64, per_gb: Option<f64>| match per_gb {
-        Some(_) if unit == bench => format!(
+        Some(_) if is_transactions => format!(
             "{seconds:.2} s ({:.0} µs each)",
             seconds * 1e6 / report.records as f64
         ),

@@ -1,4 +1,6 @@
 //! Formats the state of brokers for output, and asks a node why it is not ready.
+//!
+//! A broker's *mark* is its decommissioning state: whether it stays in service, is being drained, or is being removed.
 
 use std::time::Duration;
 

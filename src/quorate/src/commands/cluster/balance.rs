@@ -11,6 +11,7 @@ use crate::failure::Outcome;
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
 
+/// The measures of a node's load, in the order in which `BrokerShare::amounts` lists them.
 const AMOUNTS: [&str; 4] = [
     "replicas",
     "bytes",
@@ -31,7 +32,8 @@ fn cell(node: &v1::BrokerShare, nodes: &[v1::BrokerShare], index: usize) -> Stri
     let amount = amount_of(node);
     let total: u64 = nodes.iter().map(amount_of).sum();
 
-    let text = if index == 0 {
+    let is_replica_count = index == 0;
+    let text = if is_replica_count {
         output::grouped(amount)
     } else {
         ByteSize(amount).to_string()

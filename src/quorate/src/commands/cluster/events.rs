@@ -35,9 +35,10 @@ struct PrintedEvents {
 }
 
 impl PrintedEvents {
-    /// Returns whether an event is new and should be printed. `stream_count` counts the events with [`Self::index`]
-    /// that the current stream has delivered.
-    fn admit(&mut self, index: i64, stream_count: &mut usize) -> bool {
+    /// Advances past an event with this `index`. Returns whether the event is new and should be printed, because a new
+    /// stream repeats old events. `stream_count` is the number of events with [`Self::index`] that the current stream
+    /// has delivered.
+    fn advance(&mut self, index: i64, stream_count: &mut usize) -> bool {
         if index < self.index {
             return false;
         }
@@ -96,8 +97,9 @@ pub(crate) async fn run(global: &Global, follow: bool) -> Outcome {
 /// differ.
 async fn print_history(global: &Global) -> Result<PrintedEvents, Failure> {
     let to_failure = |error| client_failure("cannot watch events", &error);
+    let follow = false;
     let mut stream = client(global)?
-        .watch_events(false)
+        .watch_events(follow)
         .await
         .map_err(to_failure)?;
     let mut printed = PrintedEvents::default();
@@ -108,7 +110,7 @@ async fn print_history(global: &Global) -> Result<PrintedEvents, Failure> {
         .await
         .map_err(|status| to_failure(status.into()))?
     {
-        printed.admit(event.index, &mut stream_count);
+        printed.advance(event.index, &mut stream_count);
         events.push(event);
     }
 
@@ -163,7 +165,7 @@ async fn follow_events(global: &Global, mut printed: PrintedEvents) -> Outcome {
                 ));
             }
             is_first = false;
-            if printed.admit(event.index, &mut stream_count) {
+            if printed.advance(event.index, &mut stream_count) {
                 print(global, &event)?;
             }
         };
@@ -192,7 +194,8 @@ async fn connect(
                 ..ClientOptions::default()
             };
             let client = global.client_of(vec![node.clone()], options)?;
-            let response = timeout(NODE_TIMEOUT, client.watch_events(true)).await;
+            let follow = true;
+            let response = timeout(NODE_TIMEOUT, client.watch_events(follow)).await;
             match response
                 .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no response"))))
             {
@@ -241,7 +244,7 @@ mod tests {
         let mut shown = PrintedEvents::default();
         let mut printed = |indices: &[i64]| -> Vec<bool> {
             let mut seen = 0;
-            let mut one = |index: &i64| shown.admit(*index, &mut seen);
+            let mut one = |index: &i64| shown.advance(*index, &mut seen);
             indices.iter().map(&mut one).collect()
         };
         assert_eq!(printed(&[3, 5, 5]), [true; 3]);

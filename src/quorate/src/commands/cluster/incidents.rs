@@ -38,8 +38,8 @@ fn print(global: &Global, incident: &v1::Incident) -> Outcome {
     output::line(format!("{time}  {}. {}", incident.what, incident.details).trim_end())
 }
 
-/// Prints the incidents in the responding node's history and, with `follow`, new ones as they occur. A later response
-/// may come from another node whose history has other old incidents, which are skipped.
+/// Prints the incidents in the responding node's history and, with `follow`, new ones as they occur. A later poll may
+/// be answered by another node, whose history can contain old incidents that were not printed. Those are skipped.
 pub(crate) async fn run(global: &Global, client: &Client, follow: bool) -> Outcome {
     /// The value in `event_counts` for an incident that has been printed.
     const PRINTED: u32 = u32::MAX;
@@ -81,10 +81,11 @@ pub(crate) async fn run(global: &Global, client: &Client, follow: bool) -> Outco
         {
             let key = (incident.first_index, incident.what.clone());
             let previous_count = event_counts.insert(key.clone(), incident.events);
-            if previous_count == Some(PRINTED) || previous_count == Some(incident.events) {
+            let has_stopped_growing = previous_count == Some(incident.events);
+            if previous_count == Some(PRINTED) || has_stopped_growing {
                 event_counts.insert(key, PRINTED);
             }
-            if previous_count == Some(incident.events) {
+            if has_stopped_growing {
                 print(global, incident)?;
             }
         }

@@ -53,10 +53,12 @@ impl StatusCounts {
             let partitions = topic.partitions.iter();
             partitions
                 .filter(|partition| {
-                    // Without a quorum, a dead replica stays in the ISR and blocks every write.
-                    let required = min_isr
-                        .min(partition.replicas.len() - partition.adding.len())
-                        .max(partition.isr.len());
+                    // Replicas that a move is still adding do not raise the minimum.
+                    let replication_factor = partition.replicas.len() - partition.adding.len();
+                    let effective_min_isr = min_isr.min(replication_factor);
+                    // Without a quorum, a dead replica stays in the ISR and blocks every write, so all ISR members
+                    // must be active.
+                    let required = effective_min_isr.max(partition.isr.len());
                     !is_offline(partition) && in_sync(partition) < required
                 })
                 .count()
@@ -80,8 +82,8 @@ impl StatusCounts {
     }
 }
 
-/// Prints the status. Fails if the quorum is offline, the node belongs to a second cluster (M33), or a partition is
-/// offline or refuses writes.
+/// Prints the status. Fails if the quorum is offline, if the responding node and the controllers belong to different
+/// clusters (M33), or if a partition is offline or refuses writes.
 pub(crate) fn run(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outcome {
     let counts = StatusCounts::new(cluster);
     match global.output {

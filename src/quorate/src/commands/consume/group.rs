@@ -29,13 +29,13 @@ use crate::stop::Stop;
 /// The interval at which a member without partitions checks whether it will get any.
 const ASSIGNMENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Leaving a group takes less than this if the cluster responds. After this time, a notice says what the command is
-/// waiting for. It also limits the wait for the last write to stdout.
+/// waiting for. The same duration limits the wait for the last write to stdout.
 const SHUTDOWN_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 /// The member's progress toward `--max` and `--exit-at-end`.
 struct Progress {
     /// The number of records that may still be printed.
-    records: u64,
+    remaining_records: u64,
     /// With `--exit-at-end`: the end offset of each partition that has not been read to its end.
     ends: Option<BTreeMap<TopicPartition, Offset>>,
     /// Whether the member has received its assignment.
@@ -49,7 +49,7 @@ struct OutputWrite {
     partition: TopicPartition,
     first: Offset,
     /// The first record that was fetched but is not written, because `--max` or the end offset was reached.
-    rest: Option<Offset>,
+    first_unwritten: Option<Offset>,
     task: JoinHandle<io::Result<()>>,
 }
 
@@ -63,7 +63,7 @@ impl OutputWrite {
     ) -> Option<Self> {
         let offset = |index: usize| batch.records.get(index).map(|record| record.offset);
         let first = offset(0)?;
-        let rest = offset(record_count);
+        let first_unwritten = offset(record_count);
 
         let task = tokio::task::spawn_blocking(move || {
             let mut out = io::stdout().lock();
@@ -72,7 +72,7 @@ impl OutputWrite {
         Some(Self {
             partition,
             first,
-            rest,
+            first_unwritten,
             task,
         })
     }
@@ -80,7 +80,7 @@ impl OutputWrite {
     /// Moves the member back to the first record that was not written, so that it is not committed.
     fn rewind(&self, member: &mut GroupConsumer, is_written: bool) -> Result<(), ClientError> {
         let from = if is_written {
-            self.rest
+            self.first_unwritten
         } else {
             Some(self.first)
         };
@@ -91,7 +91,7 @@ impl OutputWrite {
 impl Progress {
     fn is_over(&self) -> bool {
         let at_end = self.ends.as_ref().is_some_and(BTreeMap::is_empty);
-        self.records == 0 || (at_end && self.assigned)
+        self.remaining_records == 0 || (at_end && self.assigned)
     }
 
     fn forget(&mut self, partitions: &[TopicPartition]) {
@@ -134,7 +134,7 @@ pub(crate) async fn run(
     }
 
     let mut progress = Progress {
-        records: args.max.unwrap_or(u64::MAX),
+        remaining_records: args.max.unwrap_or(u64::MAX),
         ends: args.exit_at_end.then(BTreeMap::new),
         assigned: false,
         writing: None,
@@ -155,7 +155,8 @@ pub(crate) async fn run(
     // partition, but then its offset is not committed either.
     if let Some(mut writing) = progress.writing.take() {
         let result = timeout(SHUTDOWN_NOTICE_DELAY, &mut writing.task).await;
-        let _lost = writing.rewind(&mut member, matches!(result, Ok(Ok(Ok(())))));
+        let is_written = matches!(result, Ok(Ok(Ok(()))));
+        let _ = writing.rewind(&mut member, is_written);
     }
 
     let notice = async {
@@ -311,7 +312,7 @@ async fn record_end_offsets(
         let what = || format!("cannot read {}-{}", start.topic, start.partition);
         let end = response.map_err(|error| client_failure(what(), &error))?;
         let end = end.unwrap_or_default();
-        // A start offset beyond the end is not paused, because the consumer resets it to an offset within the log.
+        // Pause only if the start equals the end. The consumer resets a start beyond the end to an offset in the log.
         if start.offset == end {
             pause(member, &start.topic_partition())?;
         } else {
@@ -332,7 +333,7 @@ async fn write(
     let ends = progress.ends.as_ref();
     let until = ends.and_then(|ends| ends.get(&partition).copied());
     let mut text = Vec::new();
-    let result = format.write_all(&mut text, batch, until, &mut progress.records);
+    let result = format.write_all(&mut text, batch, until, &mut progress.remaining_records);
     let record_count = result.map_err(Failure::stdout)?;
 
     progress.writing = OutputWrite::begin(partition.clone(), batch, record_count, text);

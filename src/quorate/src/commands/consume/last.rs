@@ -18,7 +18,7 @@ use crate::failure::{Failure, Outcome};
 
 /// The maximum number of partitions whose offsets are looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 64;
-/// The factor by which the window grows in each round that does not find enough matching records.
+/// Each round reads a window of offsets per partition. If too few records match, the window grows by this factor.
 const WINDOW_GROWTH: u64 = 4;
 
 /// The offsets of a partition that have not been read yet: `start..end`.
@@ -26,7 +26,7 @@ const WINDOW_GROWTH: u64 = 4;
 struct UnreadRange {
     start: Offset,
     end: Offset,
-    /// The timestamp of the oldest record that was read.
+    /// The timestamp of the first record read in the last round. The unread records precede that record.
     oldest_read: Option<Timestamp>,
 }
 
@@ -153,13 +153,14 @@ pub(crate) async fn print(
 
         // Once there are enough candidates, a partition's unread records matter only if they may be newer than the
         // oldest candidate.
-        let oldest = if candidates.len() == count {
+        let oldest_candidate = if candidates.len() == count {
             candidates.first().map(|candidate| candidate.sort_key.0)
         } else {
             None
         };
         unread.retain(|_, range| {
-            range.start < range.end && (range.oldest_read.is_none() || range.oldest_read >= oldest)
+            range.start < range.end
+                && (range.oldest_read.is_none() || range.oldest_read >= oldest_candidate)
         });
         if unread.is_empty() {
             break;

@@ -40,6 +40,7 @@ struct LogRange {
 impl LogRange {
     /// Returns the committed offset. A committed `Earliest` or `Latest` position resolves to that end of the log.
     fn resolve(self, committed: &v1::CommittedOffset) -> Option<Offset> {
+        // The `position` getter returns a default if the field is not set, so check the field first.
         match committed.position.map(|_| committed.position()) {
             Some(v1::Position::Earliest) => Some(self.start),
             Some(v1::Position::Latest) => Some(self.end),
@@ -57,11 +58,11 @@ impl LogRange {
 }
 
 pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
-    refuse_duplicates(&not_reset(&args), "partition", &args.partition)?;
-    refuse_duplicates(&not_reset(&args), "topic", &args.topic)?;
+    refuse_duplicates(&error_headline(&args), "partition", &args.partition)?;
+    refuse_duplicates(&error_headline(&args), "topic", &args.topic)?;
     if !args.partition.is_empty() && args.topic.len() != 1 {
         let reason = "--partition requires exactly one --topic";
-        return Err(Failure::usage(not_reset(&args), reason));
+        return Err(Failure::usage(error_headline(&args), reason));
     }
     let client = client(global)?;
 
@@ -75,7 +76,7 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
         let topics: BTreeSet<&String> = before.keys().map(|(topic, _)| topic).collect();
         if topics.is_empty() {
             return Err(Failure::new(
-                not_reset(&args),
+                error_headline(&args),
                 "the group has no committed offsets",
             ));
         }
@@ -106,7 +107,7 @@ pub(crate) async fn run(global: &Global, args: ResetArgs) -> Outcome {
         client
             .alter_offsets(&args.group, &offsets)
             .await
-            .map_err(|error| client_failure(not_reset(&args), &error))?;
+            .map_err(|error| client_failure(error_headline(&args), &error))?;
     }
     print_changes(global, &args, &changes)
 }
@@ -118,7 +119,7 @@ async fn partitions_to_reset(
     topic: &str,
 ) -> Result<Vec<(String, PartitionId)>, Failure> {
     let response = client.topic(topic).await;
-    let info = response.map_err(|error| client_failure(not_reset(args), &error))?;
+    let info = response.map_err(|error| client_failure(error_headline(args), &error))?;
     let count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
 
     let numbers: Vec<u32> = match &args.partition[..] {
@@ -127,7 +128,7 @@ async fn partitions_to_reset(
     };
     if let Some(number) = numbers.iter().find(|number| **number >= count) {
         let reason = PartitionId::new(*number).missing_message(topic, count);
-        return Err(Failure::new(not_reset(args), reason));
+        return Err(Failure::new(error_headline(args), reason));
     }
 
     let partitions = numbers.into_iter().map(PartitionId::new);
@@ -136,7 +137,8 @@ async fn partitions_to_reset(
         .collect())
 }
 
-fn not_reset(args: &ResetArgs) -> String {
+/// Returns the headline of this command's errors.
+fn error_headline(args: &ResetArgs) -> String {
     format!("the offsets of group {} were not reset", args.group)
 }
 
@@ -148,14 +150,14 @@ async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<Committe
         Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => {
             return Ok(CommittedOffsets::new());
         }
-        Err(error) => return Err(client_failure(not_reset(args), &error)),
+        Err(error) => return Err(client_failure(error_headline(args), &error)),
     };
 
     let count = description.members.len() as u64;
     if count > 0 {
         let members = output::counted(count, "member", "members");
         let failure = Failure::new(
-            not_reset(args),
+            error_headline(args),
             format!("NON_EMPTY_GROUP: the group still has {members}"),
         );
         return Err(
@@ -165,7 +167,7 @@ async fn committed_offsets(client: &Client, args: &ResetArgs) -> Result<Committe
 
     // Unlike `describe_group`, this call is guaranteed to include every acknowledged commit.
     let response = client.committed_offsets(&args.group).await;
-    let offsets = response.map_err(|error| client_failure(not_reset(args), &error))?;
+    let offsets = response.map_err(|error| client_failure(error_headline(args), &error))?;
     let entries = offsets.into_iter().filter_map(|offset| {
         let partition = PartitionId::from_signed(offset.partition).ok()?;
         Some(((offset.topic.clone(), partition), offset))
@@ -213,7 +215,7 @@ async fn new_offset(
             let reason = format!(
                 "{name} has no committed offset, so --shift-by has no offset to start from"
             );
-            return Err(Failure::new(not_reset(args), reason)
+            return Err(Failure::new(error_headline(args), reason)
                 .hint("use --partition to select only partitions that have a committed offset"));
         };
         i128::from(start.get()) + i128::from(shift)

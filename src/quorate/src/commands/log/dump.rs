@@ -104,7 +104,7 @@ impl PartitionDump<'_> {
     fn run(&mut self, only_segment: Option<quorate_types::Offset>) -> Outcome {
         let dir = self.offline.dir();
         let folder = self.partition.path.as_str();
-        let bases = segments(dir, folder).map_err(|error| self.failed(error))?;
+        let base_offsets = segments(dir, folder).map_err(|error| self.failed(error))?;
         let files = PartitionFiles::read(dir, folder).map_err(|error| self.failed(error))?;
 
         let path = self.offline.root().join(folder).display().to_string();
@@ -124,8 +124,8 @@ impl PartitionDump<'_> {
         if only_segment.is_none() {
             self.files(&files)?;
         }
-        for (index, base) in bases.iter().enumerate() {
-            let next = bases.get(index + 1);
+        for (index, base) in base_offsets.iter().enumerate() {
+            let next = base_offsets.get(index + 1);
             let is_before_start =
                 next.is_some_and(|end| end.get() <= self.args.from_offset.unwrap_or(0));
             if only_segment.is_some_and(|only_base| only_base != *base)
@@ -165,6 +165,7 @@ impl PartitionDump<'_> {
 
         for (snapshot_offset, states) in &files.snapshots {
             for producer in states.iter() {
+                // The producer's last batches, which the log remembers in order to detect duplicates.
                 let last: Vec<Value> = producer
                     .last
                     .iter()
@@ -229,7 +230,8 @@ impl PartitionDump<'_> {
                     header,
                 }) => {
                     if let Some(header) = &header {
-                        self.header(position, header, false)?;
+                        let crc_ok = false;
+                        self.header(position, header, crc_ok)?;
                     }
                     let object = json!({
                         "position": position,
@@ -246,7 +248,8 @@ impl PartitionDump<'_> {
     }
 
     fn batch(&mut self, position: u64, batch: &Batch) -> Outcome {
-        self.header(position, batch.header(), true)?;
+        let crc_ok = true;
+        self.header(position, batch.header(), crc_ok)?;
         if !self.args.records {
             self.remaining -= 1;
             return Ok(());

@@ -1,4 +1,4 @@
-//! Prints the identity and the metadata of a data directory for `quorate log dump`. `log_dump` prints the partitions.
+//! Prints the identity and the metadata of a data directory for `quorate log dump`.
 
 use quorate_log::{Findings, Offline, verify_directory};
 use quorate_metadata::{BrokerState, LogId, MetadataImage};

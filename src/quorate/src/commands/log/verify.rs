@@ -88,7 +88,7 @@ pub(crate) fn run(offline: &Offline, path: &Path, format: OutputFormat) -> Outco
 }
 
 /// Checks that the metadata files are intact, that they belong to the same cluster as the data directory, and that the
-/// metadata log reaches the entry that the directory has recorded.
+/// metadata log reaches the entry that registered the node's last start (whose index is the broker epoch).
 fn verify_metadata(
     offline: &Offline,
     facts: &DirectoryFacts,

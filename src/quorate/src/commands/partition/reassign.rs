@@ -138,11 +138,12 @@ pub(crate) async fn run(global: &Global, args: ReassignArgs) -> Outcome {
         }
     }
 
-    let is_idle = |result: &v1::Reassignment| {
+    // When several moves are canceled at once, omit the partitions that were not moving, unless that omits all of them.
+    let had_no_move = |result: &v1::Reassignment| {
         result.error.as_deref() == Some(ErrorCode::NoReassignmentInProgress.name())
     };
-    if args.partition.is_none() && !results.iter().all(is_idle) {
-        results.retain(|result| !is_idle(result));
+    if args.partition.is_none() && !results.iter().all(had_no_move) {
+        results.retain(|result| !had_no_move(result));
     }
 
     let options = MoveOptions {

@@ -1,5 +1,7 @@
 //! `quorate partition describe --why`: a partition's state in one sentence, what would change it, and the
 //! events that led to it.
+//!
+//! A replica's `since` is the event that put its node into its current state.
 
 use quorate_proto::v1;
 use quorate_types::Timestamp;
@@ -8,7 +10,7 @@ use crate::output::{self, Column};
 use crate::parse::rfc3339;
 
 /// Returns the part of the state that `topic describe` also shows.
-pub(crate) fn common(state: &v1::PartitionState) -> v1::PartitionDescription {
+pub(crate) fn description_of(state: &v1::PartitionState) -> v1::PartitionDescription {
     state.partition.clone().unwrap_or_default()
 }
 
@@ -19,7 +21,8 @@ fn is_starting(replica: &v1::ReplicaState) -> bool {
         && since.is_some_and(|event| event.kind == "broker-registered")
 }
 
-/// Returns whether the node is down although the quorum has not been able to fence it.
+/// Returns whether the node is down although the quorum has not been able to fence it. Such a node is reported as
+/// fenced, but without an event that fenced it.
 fn is_unresponsive(replica: &v1::ReplicaState) -> bool {
     replica.state() == v1::BrokerState::Fenced && replica.since.is_none()
 }
@@ -88,11 +91,13 @@ pub(crate) fn explain(state: &v1::PartitionState) -> String {
         ));
     }
 
-    let is_offline = common(state).leader.is_none();
+    let is_offline = description_of(state).leader.is_none();
     // During a quorum outage, no in-sync replica can be elected, so those replicas are not the obstacle.
     let is_outage = state.replicas.iter().any(is_unresponsive);
     let needs_explanation = |replica: &&v1::ReplicaState| {
-        is_offline && !is_outage || !replica.in_sync && !state.adding.contains(&replica.node_id)
+        let blocks_election = is_offline && !is_outage;
+        let has_fallen_behind = !replica.in_sync && !state.adding.contains(&replica.node_id);
+        blocks_election || has_fallen_behind
     };
     let replicas = state.replicas.iter().filter(needs_explanation);
     lines.extend(replicas.map(|replica| format!("  {}", obstacle(replica))));

@@ -41,7 +41,7 @@ impl From<String> for InputError {
 pub(crate) type Line = Result<Vec<u8>, InputError>;
 
 /// Returns whether the user is typing the records in a terminal.
-pub(crate) fn is_typed(args: &ProduceArgs) -> bool {
+pub(crate) fn is_interactive(args: &ProduceArgs) -> bool {
     args.file.is_none() && args.whole_file.is_none() && io::stdin().is_terminal()
 }
 

@@ -20,8 +20,8 @@ pub(crate) struct Tally {
     pub(crate) undecided: u64,
     /// Whether any undecided record was sent, and so may have been written.
     pub(crate) may_be_written: bool,
-    /// The minimum, over all acknowledgments, of the replicas that had the record and of those that had it on disk.
-    weakest: Option<(u32, u32)>,
+    /// The fewest replicas that had any acknowledged record, and the fewest that had one on disk.
+    min_durability: Option<(u32, u32)>,
     /// The first failed record, counted from 1, and its error.
     pub(crate) first_error: Option<(u64, ClientError)>,
 }
@@ -36,8 +36,9 @@ impl Tally {
         match result {
             Some(Ok(acked)) => {
                 self.acknowledged += 1;
-                let (replicas, fsynced) = self.weakest.unwrap_or((u32::MAX, u32::MAX));
-                self.weakest = Some((replicas.min(acked.replicas), fsynced.min(acked.fsynced)));
+                let (replicas, fsynced) = self.min_durability.unwrap_or((u32::MAX, u32::MAX));
+                self.min_durability =
+                    Some((replicas.min(acked.replicas), fsynced.min(acked.fsynced)));
             }
             Some(Err(error)) => {
                 self.failed += 1;
@@ -64,7 +65,7 @@ impl Tally {
             );
         }
 
-        let durability = match self.weakest {
+        let durability = match self.min_durability {
             Some((count, fsynced)) if count > 0 => {
                 let replicas = counted(count.into(), "replica", "replicas");
                 format!(", each on {replicas}, {fsynced} of them synced to disk")
@@ -92,8 +93,8 @@ impl Tally {
             "undecided": self.undecided,
             "seconds": seconds,
             "records_per_second": self.acknowledged as f64 / seconds.max(1e-9),
-            "min_replicas": self.weakest.map(|weakest| weakest.0),
-            "min_fsynced": self.weakest.map(|weakest| weakest.1),
+            "min_replicas": self.min_durability.map(|min_durability| min_durability.0),
+            "min_fsynced": self.min_durability.map(|min_durability| min_durability.1),
         }))
     }
 }

@@ -49,6 +49,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     let resources = lists
         .into_iter()
         .flat_map(|(kind, names)| names.iter().map(move |name| Resource { kind, name }));
+    // `--cluster` without a value means the cluster resource. With a value, it selects the cluster to connect to.
     let cluster = (args.cluster.as_deref() == Some("")).then_some(Resource::CLUSTER);
 
     let mut acls = Vec::new();
@@ -89,7 +90,7 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
 }
 
 async fn existing_acls(global: &Global) -> Result<Vec<Acl>, Failure> {
-    let security = describe(&client(global)?, false).await?;
+    let security = describe(&client(global)?).await?;
     Ok(security
         .acls
         .iter()
@@ -125,10 +126,11 @@ pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
     };
 
     let lines: Vec<String> = rules.iter().map(|acl| format!("{verb}: {acl}")).collect();
+    let force = false;
     alter(
         global,
         rules.iter().map(acl_to_proto).map(change),
-        false,
+        force,
         &lines.join("\n"),
     )
     .await
@@ -198,17 +200,18 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
     };
 
     let message = format!("the quotas of {} are {verb}", quota_entity(&quotas[0]));
+    let force = false;
     alter(
         global,
         quotas.into_iter().map(Change::SetQuota),
-        false,
+        force,
         &message,
     )
     .await
 }
 
 async fn list_quotas(global: &Global) -> Outcome {
-    let quotas = describe(&client(global)?, false).await?.quotas;
+    let quotas = describe(&client(global)?).await?.quotas;
     if global.output == OutputFormat::Json {
         let row = |quota: &v1::Quota| json!({ "user": quota.user, "client_id": quota.client_id, "ip": quota.ip, "name": quota.name, "value": quota.value });
         return output::json(&quotas.iter().map(row).collect::<Vec<_>>());

@@ -141,6 +141,7 @@ struct Signer {
     trusted: String,
     /// The names of the trusted CAs.
     names: Vec<String>,
+    /// The cluster's trust domain, as in a SPIFFE ID: a random name that is generated once per directory.
     domain: String,
 }
 
@@ -197,11 +198,11 @@ impl Signer {
         };
         let is_reusable = |old: Certificate| {
             // Do not renew together with --new-ca, because no peer trusts the new CA yet.
-            let is_unexpired = args.new_ca || old.ends.millis() - now.millis() > RENEW_BEFORE_MS;
-            let is_same =
+            let may_keep = args.new_ca || old.ends.millis() - now.millis() > RENEW_BEFORE_MS;
+            let has_same_identity =
                 old.role == holder.role && holder.hosts.iter().all(|host| old.is_for(host));
-            is_unexpired
-                && is_same
+            may_keep
+                && has_same_identity
                 && self.names.contains(&old.issuer)
                 && folder.join(KEY_FILE).exists()
         };

@@ -40,7 +40,8 @@ pub(crate) async fn run(global: &Global, command: UserCommand) -> Outcome {
         }
         UserCommand::Delete { name } => {
             let message = format!("user {name} was deleted");
-            alter(global, [Change::DeleteUser(name)], false, &message).await
+            let force = false;
+            alter(global, [Change::DeleteUser(name)], force, &message).await
         }
         UserCommand::List => list(global).await,
     }
@@ -89,8 +90,8 @@ fn read_password(file: &Path) -> io::Result<String> {
     }
 }
 
-/// Writes a user's credentials directory. The trusted CAs are copied from `trusted`, the credentials directory of the
-/// command itself.
+/// Writes a user's credentials directory. The trusted CAs are copied from `trusted`, the credentials directory with
+/// which this command connects to the cluster.
 pub(crate) fn write_login(
     folder: &Path,
     trusted: Option<&Path>,
@@ -135,10 +136,11 @@ async fn set_password(
     if let Some(folder) = &args.folder {
         create_folder(folder).map_err(|error| unwritable(folder, error))?;
     }
+    let force = false;
     propose(
         &client(global)?,
         [change(with_password(name, &password))],
-        false,
+        force,
     )
     .await?;
 
@@ -179,7 +181,7 @@ fn mechanisms(user: &v1::User) -> Vec<&'static str> {
 }
 
 async fn list(global: &Global) -> Outcome {
-    let users = describe(&client(global)?, false).await?.users;
+    let users = describe(&client(global)?).await?.users;
     if global.output == OutputFormat::Json {
         let row = |user: &v1::User| json!({ "name": user.name, "is_super": user.is_super, "mechanisms": mechanisms(user) });
         return output::json(&users.iter().map(row).collect::<Vec<_>>());

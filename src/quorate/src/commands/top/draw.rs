@@ -8,9 +8,9 @@ use ratatui::widgets::{Cell, Paragraph, Row, Table, TableState, Wrap};
 
 use super::Screen;
 use super::snapshot::{VIEWS, View};
-use crate::output::{cut, longest_name};
+use crate::output::{max_name_length, shorten};
 
-/// The maximum number of findings that are shown. The rest are only counted.
+/// The maximum number of findings (problems that the cluster reports) to show. Only the number of the rest is shown.
 const MAX_FINDINGS: usize = 4;
 /// The number of spaces between two columns.
 const COLUMN_GAP: u16 = 2;
@@ -94,9 +94,9 @@ fn list(frame: &mut Frame<'_>, screen: &Screen, area: Rect) {
     let mut widths: Vec<usize> = longest.collect();
     if matches!(screen.view, View::Topics | View::Groups) {
         let table_width = widths.iter().sum::<usize>() + usize::from(COLUMN_GAP) * last;
-        widths[0] = longest_name(widths[0], table_width, area.width.into());
+        widths[0] = max_name_length(widths[0], table_width, area.width.into());
         for row in &mut table.rows {
-            row.cells[0] = cut(&row.cells[0], widths[0]);
+            row.cells[0] = shorten(&row.cells[0], widths[0]);
         }
     }
 
