@@ -41,7 +41,8 @@ pub struct Conn {
     pub(crate) socket: Socket,
     /// Resolves when the connection must end, with the reason.
     end: Option<BoxFuture<'static, &'static str>>,
-    /// The peer and the number of bytes that it may still send. `None` if it has logged in or does not need to.
+    /// The peer, and the number of bytes that it may still send before it logs in. `None` if it has logged in or does
+    /// not need to.
     before_login: Option<(Peer, usize)>,
 }
 
@@ -95,7 +96,7 @@ impl Conn {
         });
     }
 
-    /// Stops reading after [`BYTES_BEFORE_LOGIN`] until the peer is admitted.
+    /// Stops reading after [`BYTES_BEFORE_LOGIN`] until the peer has logged in.
     pub(crate) fn limit_until_login(&mut self, peer: Peer) {
         self.before_login = Some((peer, BYTES_BEFORE_LOGIN));
     }
@@ -151,8 +152,9 @@ impl Conn {
         }
     }
 
-    /// Whether a peer that has not logged in has reached its byte limit. The task is woken when the peer is admitted.
-    fn must_wait(&mut self, cx: &Context<'_>) -> bool {
+    /// Whether reading must pause, because the peer has reached its byte limit without logging in. Also arranges for
+    /// the task to be woken when the peer logs in, and removes the limit once it has.
+    fn check_login_limit(&mut self, cx: &Context<'_>) -> bool {
         let Some((peer, remaining)) = &self.before_login else {
             return false;
         };
@@ -175,6 +177,7 @@ impl AsyncRead for Conn {
         if let Some(end) = &mut self.end
             && let Poll::Ready(reason) = end.poll_unpin(cx)
         {
+            // Keep the reason for later reads. A future that has completed must not be polled again.
             self.end = Some(std::future::ready(reason).boxed());
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -182,7 +185,7 @@ impl AsyncRead for Conn {
             )));
         }
 
-        if self.must_wait(cx) {
+        if self.check_login_limit(cx) {
             return Poll::Pending;
         }
 

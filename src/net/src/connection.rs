@@ -1,4 +1,5 @@
-//! Accepted HTTP connections, which are closed when they are idle or displaced by a newer connection.
+//! Accepted HTTP connections. A connection is closed when it is idle, or when it is *displaced*: the port is at its
+//! connection limit, and a newer connection takes its slot.
 //!
 //! An HTTP/2 client responds to the server's pings, so a live client sends something every few seconds. Half-open
 //! connections, port scanners and forgotten telnet sessions send nothing, and are closed.
@@ -24,12 +25,18 @@ use crate::quota::{Displaced, OpenConnection};
 use crate::shared_limit::SharedPermit;
 
 /// The end of an HTTP/1.1 request's headers. The HTTP/2 connection preface contains the same sequence.
-const HEAD_END: &[u8] = b"\r\n\r\n";
+const HEADER_END: &[u8] = b"\r\n\r\n";
 
 /// Whether a connection's first byte indicates Kafka's protocol. A Kafka request begins with its length, whose first
 /// byte is 0, whereas HTTP begins with a letter.
 pub(crate) fn is_kafka(first: u8) -> bool {
     first == 0
+}
+
+/// Whether a connection's first bytes are consistent with the HTTP/2 preface, which begins with `PRI * HTTP/2.0`.
+fn may_be_http2_preface(bytes: &[u8]) -> bool {
+    let prefix = &bytes[..bytes.len().min(3)];
+    b"PRI".starts_with(prefix)
 }
 
 /// Limits of a listener.
@@ -51,7 +58,7 @@ pub(crate) fn connections(
     accepted.map(move |accepted| Ok(Connection::new(accepted, limits, Arc::clone(&log_limit))))
 }
 
-/// An accepted connection, which counts against the limit while it is open.
+/// An accepted connection. It occupies one slot of the port's connection limit while it is open.
 pub struct Connection {
     stream: Conn,
     peer: Peer,
@@ -59,17 +66,17 @@ pub struct Connection {
     /// The time at which the peer was last known to be alive.
     last_active: Instant,
     has_received: bool,
-    /// Whether a successful write counts as activity. This is the case for HTTP/1.1, which has no pings: a browser that
-    /// is reading a stream sends nothing.
+    /// Whether a successful write shows that the peer is alive. This is the case for HTTP/1.1, which has no pings: a
+    /// browser that is reading a stream sends nothing.
     writes_are_activity: bool,
     idle_timer: Pin<Box<Sleep>>,
     log_limit: Arc<LogLimit>,
-    /// The number of bytes of [`HEAD_END`] that the input has matched so far.
-    head_end: usize,
+    /// The number of bytes of [`HEADER_END`] that the input has matched so far.
+    header_end_bytes_matched: usize,
     open: OpenConnection,
     /// `None` once the connection was displaced.
     displaced: Option<Displaced>,
-    /// The runtime to which the connection should move, once one has been chosen (S25).
+    /// The Tokio runtime to which the connection should move, once the server has chosen one (S25).
     pub(crate) new_runtime: Arc<OnceLock<Handle>>,
     has_moved: bool,
     window_permit: Option<SharedPermit>,
@@ -87,7 +94,7 @@ impl Connection {
             writes_are_activity: false,
             idle_timer: Box::pin(sleep_until(now + limits.first_byte)),
             log_limit,
-            head_end: 0,
+            header_end_bytes_matched: 0,
             open: accepted.open,
             displaced: Some(accepted.displaced),
             new_runtime: Arc::default(),
@@ -101,7 +108,8 @@ impl Connection {
         self.window_permit = Some(permit);
     }
 
-    fn follow_runtime(&mut self) -> io::Result<()> {
+    /// Moves the socket to `new_runtime`, if that has been set and the socket has not moved yet.
+    fn move_to_new_runtime(&mut self) -> io::Result<()> {
         if !self.has_moved
             && let Some(runtime) = self.new_runtime.get()
         {
@@ -112,8 +120,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Rejects a Kafka client without responding. It would read an HTTP response as the length of a huge message, and
-    /// run out of memory.
+    /// Rejects a Kafka client without responding. The client would read the start of an HTTP response as the length of
+    /// a huge message, and run out of memory.
     fn check_first_bytes(&self, bytes: &[u8]) -> io::Result<()> {
         if self.has_received || !bytes.first().is_some_and(|first| is_kafka(*first)) {
             return Ok(());
@@ -128,26 +136,34 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::InvalidData, why))
     }
 
-    /// Scans the input for the end of the first request's headers. Until then, the connection counts as having no request.
-    fn find_request(&mut self, bytes: &[u8]) {
+    /// Scans the input for the end of the first request's headers. Until the headers are complete, the connection may
+    /// be closed to make room for a new one.
+    fn scan_for_request(&mut self, bytes: &[u8]) {
         for byte in bytes {
-            if self.head_end == HEAD_END.len() {
+            if self.header_end_bytes_matched == HEADER_END.len() {
                 break;
             }
-            self.head_end = match *byte {
-                byte if byte == HEAD_END[self.head_end] => self.head_end + 1,
+            self.header_end_bytes_matched = match *byte {
+                byte if byte == HEADER_END[self.header_end_bytes_matched] => {
+                    self.header_end_bytes_matched + 1
+                }
                 b'\r' => 1,
                 _ => 0,
             };
         }
 
-        if self.head_end == HEAD_END.len() {
+        self.report_request_if_complete();
+    }
+
+    /// Tells the port's quota that this connection has sent a request, if the first request's headers are complete.
+    fn report_request_if_complete(&self) {
+        if self.header_end_bytes_matched == HEADER_END.len() {
             self.open.on_request();
         }
     }
 
-    /// Fails once the node has closed the connection. Both reads and writes check this, because a client can keep the
-    /// server from doing either.
+    /// Fails once the node has closed the connection. Both reads and writes check this, because a stalled client can
+    /// leave the server blocked in a read or in a write.
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         if let Some(displaced) = &mut self.displaced
             && Pin::new(displaced).poll(cx).is_pending()
@@ -195,21 +211,21 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_open(cx)?;
-        self.follow_runtime()?;
+        self.move_to_new_runtime()?;
 
-        // This task is also woken when the peer logs in, which is when an earlier request begins to count.
-        self.find_request(&[]);
+        // A request protects the connection from being displaced only once the peer has logged in. The login wakes
+        // this task, so report any earlier request again.
+        self.report_request_if_complete();
 
         let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(cx, buffer) {
             Poll::Ready(result) => {
                 let bytes = &buffer.filled()[before..];
                 let result = result.and_then(|()| self.check_first_bytes(bytes));
-                self.find_request(bytes);
+                self.scan_for_request(bytes);
 
                 if !self.has_received {
-                    // HTTP/2 begins with `PRI * HTTP/2.0`.
-                    self.writes_are_activity = !b"PRI".starts_with(&bytes[..bytes.len().min(3)]);
+                    self.writes_are_activity = !may_be_http2_preface(bytes);
                 }
                 self.last_active = Instant::now();
                 self.has_received = true;
@@ -227,7 +243,7 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.check_open(cx)?;
-        self.follow_runtime()?;
+        self.move_to_new_runtime()?;
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.note_write(&result);
         result
@@ -239,7 +255,7 @@ impl AsyncWrite for Connection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         self.check_open(cx)?;
-        self.follow_runtime()?;
+        self.move_to_new_runtime()?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.note_write(&result);
         result
@@ -335,7 +351,7 @@ mod tests {
         let (at, mut incoming) = listening(1, SHORT).await;
         let mut client = TcpStream::connect(at).await.unwrap();
         let mut first = incoming.next().await.unwrap().unwrap();
-        client.write_all(HEAD_END).await.unwrap();
+        client.write_all(HEADER_END).await.unwrap();
         first.read_exact(&mut [0; 4]).await.unwrap();
         let mut second = TcpStream::connect(at).await.unwrap();
         let mut third = None;

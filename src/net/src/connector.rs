@@ -103,8 +103,9 @@ impl Connector {
             let transport = transport.clone();
             let address = address.clone();
             async move {
-                // If a call is dropped while it connects, the channel passes the result of that attempt to the next
-                // call, however much later it comes. The node may have restarted by then, so retry a refusal once.
+                // If a call is dropped while the channel connects, the channel passes the result of that attempt to the
+                // next call, however much later that call comes. A refusal may therefore be outdated because the node
+                // has restarted since, so retry it once.
                 let result = match transport.open(&address, limit).await {
                     Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
                         transport.open(&address, limit).await
@@ -119,7 +120,8 @@ impl Connector {
 
 fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
     // Always use the `http` scheme. With `https`, tonic would try to perform the TLS handshake itself.
-    let endpoint = tonic::transport::Endpoint::from_shared(web_address(to, false))?;
+    let is_encrypted = false;
+    let endpoint = tonic::transport::Endpoint::from_shared(web_address(to, is_encrypted))?;
     Ok(endpoint
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)

@@ -23,7 +23,7 @@ use crate::tls::{Certificate, NodeTls, chain_fingerprints, explain};
 const TLS_RECORD: u8 = 0x16;
 /// The timeout for each of these steps: receiving the `ClientHello`, completing the handshake, and logging in (SEC-20).
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Together, these two limit a client port to 500 handshakes per second, with bursts of 50.
+/// This interval and `HANDSHAKE_BURST` limit a client port to 500 handshakes per second, with bursts of 50.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_millis(2);
 const HANDSHAKE_BURST: Duration = Duration::from_millis(100);
 
@@ -31,9 +31,10 @@ const HANDSHAKE_BURST: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct Handshakes {
     tls: NodeTls,
+    /// Whether this is the internal port, which only other nodes connect to.
     is_internal: bool,
     /// The time at which the next handshake may begin, not counting the burst allowance.
-    next: Arc<Mutex<Instant>>,
+    next_allowed: Arc<Mutex<Instant>>,
     log_limit: Arc<LogLimit>,
 }
 
@@ -43,7 +44,7 @@ impl Handshakes {
         Self {
             tls,
             is_internal: false,
-            next: Arc::new(Mutex::new(Instant::now())),
+            next_allowed: Arc::new(Mutex::new(Instant::now())),
             log_limit: Arc::default(),
         }
     }
@@ -62,7 +63,7 @@ impl Handshakes {
     }
 
     /// Waits up to `limit` for the peer's first byte, and completes the TLS handshake if the peer has begun one. Returns
-    /// `None` if either step fails, or if the connection is displaced by a newer one.
+    /// `None` if either step fails, or if the connection must be closed to make room for a newer one.
     pub async fn complete(&self, accepted: Accepted, limit: Duration) -> Option<Accepted> {
         let Accepted {
             mut stream,
@@ -99,7 +100,7 @@ impl Handshakes {
             return None;
         } else if self.is_internal {
             stream.end_when(
-                self.tls.plaintext_ends(None),
+                self.tls.wait_until_tls_required(None),
                 "connections between nodes now require TLS",
             );
         }
@@ -113,6 +114,7 @@ impl Handshakes {
             let login_timeout = async move {
                 sleep(STEP_TIMEOUT).await;
                 if !caller.is_pending() {
+                    // The peer has logged in, so the timeout never fires.
                     std::future::pending().await
                 }
             };
@@ -151,7 +153,7 @@ impl Handshakes {
         let config = if self.is_internal {
             &identity.for_nodes
         } else {
-            self.wait_for_turn().await;
+            self.wait_for_rate_limit().await;
             &identity.for_clients
         };
         open.on_handshake();
@@ -166,7 +168,10 @@ impl Handshakes {
         peer.is_encrypted = true;
 
         if let Some(certificate) = certificate {
-            conn.end_when(self.tls.revocation(keys), "the certificate is revoked");
+            conn.end_when(
+                self.tls.wait_until_revoked(keys),
+                "the certificate is revoked",
+            );
             let role = certificate.role_in(&identity.own.domain);
             peer.certificate = Some((Arc::new(certificate), role));
         }
@@ -174,8 +179,8 @@ impl Handshakes {
     }
 
     /// Waits until the rate limit allows another handshake.
-    async fn wait_for_turn(&self) {
-        let mut next = self.next.lock().await;
+    async fn wait_for_rate_limit(&self) {
+        let mut next = self.next_allowed.lock().await;
         if *next > Instant::now() + HANDSHAKE_BURST {
             sleep_until(*next - HANDSHAKE_BURST).await;
         }

@@ -46,7 +46,9 @@ impl Incoming {
         }
     }
 
-    /// Waits for the next connection. At the limit, a new connection either displaces another one or is closed at once.
+    /// Waits for the next connection. At the limit, either an open connection is closed to make room for the new one,
+    /// or the new one is closed at once.
+    ///
     /// `needs_login` returns whether a new connection is restricted until it has logged in (SEC-20).
     pub async fn next(&mut self, needs_login: impl Fn() -> bool) -> Accepted {
         let port = self.quota.port;

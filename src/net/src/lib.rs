@@ -1,7 +1,8 @@
 //! Opens and accepts all connections of a process, with or without TLS.
 //!
 //! [`accept`] serves a port up to a connection limit, and a [`Connector`] opens gRPC connections. The crate also has the
-//! limits by which tenants share a node: [`SharedLimit`] and [`WorkQueue`].
+//! limits by which tenants (the principals that are charged for resources) share a node: [`SharedLimit`] and
+//! [`WorkQueue`].
 
 mod conn;
 mod connection;

@@ -17,7 +17,8 @@ const MAX_CLIENTS: usize = 1_000;
 pub struct LogLimit(Mutex<BTreeMap<(IpAddr, &'static str), Instant>>);
 
 impl LogLimit {
-    /// Whether a message about this client and reason may be logged now. If so, it counts against the limit.
+    /// Whether a message about this client and reason may be logged now. If so, this call records the message, and
+    /// further calls for the same client and reason return `false` for the next 10 s.
     pub fn allows(&self, client: IpAddr, reason: &'static str) -> bool {
         let key = (client, reason);
         let now = Instant::now();

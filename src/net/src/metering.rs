@@ -1,7 +1,8 @@
 //! Charges the time that a request takes to its sender, including the time on threads for blocking work (SEC-30).
 //!
-//! A frontend runs each request through [`Meter::run`]. Code below it hands blocking work to a [`WorkQueue`] or to
-//! [`spawn_metered`], which find the meter of the request that is being polled. Work outside a request is not charged.
+//! A frontend (the Kafka or gRPC server) runs each request through [`Meter::run`]. The code that handles the request
+//! passes blocking work to a [`WorkQueue`] or to [`spawn_metered`], which find the request's meter in a task-local
+//! variable. Work outside a request is not charged.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ tokio::task_local! {
 /// Identifies the sender of a request, and charges it for the time that the request takes.
 #[derive(Clone, Default)]
 pub struct Meter {
-    /// The tenant whose share of a [`WorkQueue`] the request uses.
+    /// The account, usually the sender's principal, whose share of a [`WorkQueue`] the request uses.
     pub tenant: Tenant,
     /// Receives each span of time for which the request has kept a thread busy. `None` if no quota applies.
     pub charge: Option<Arc<dyn Fn(Duration) + Send + Sync>>,
@@ -32,7 +33,8 @@ impl Meter {
         let is_default = self.tenant == Tenant::Privileged && self.charge.is_none();
 
         std::future::poll_fn(|cx| {
-            if is_default || METER.try_with(|_| ()).is_ok() {
+            let is_nested = || METER.try_with(|_| ()).is_ok();
+            if is_default || is_nested() {
                 return request.as_mut().poll(cx);
             }
             METER.sync_scope(self.clone(), || self.measure(|| request.as_mut().poll(cx)))
@@ -65,7 +67,8 @@ pub fn spawn_metered<T: Send + 'static>(
     tokio::task::spawn_blocking(move || meter.measure(work))
 }
 
-/// Limits how many expensive jobs, such as decompressions, run at a time. Tenants take turns (SEC-31).
+/// Limits how many expensive jobs, such as decompressions, run at a time. Free slots are divided fairly among the
+/// waiting tenants (SEC-31).
 #[derive(Debug)]
 pub struct WorkQueue(SharedLimit);
 

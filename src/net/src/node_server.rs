@@ -1,4 +1,5 @@
-//! The HTTP/2 server of the internal port. Unlike tonic's server, it can move a connection to another runtime (S25).
+//! The HTTP/2 server of the internal port, which other nodes connect to. Unlike tonic's server, it can move a
+//! connection to another Tokio runtime (S25).
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -76,7 +77,8 @@ pub async fn serve_http2<S, B>(
             let http2 = Builder::new(CallExecutor(Arc::clone(&new_runtime)))
                 .timer(TokioTimer::new())
                 .max_concurrent_streams(max_streams)
-                // Disable this limit. Its count never decreases, and any call that is refused unread may increase it.
+                // Disable this limit. It closes the connection after a total number of stream resets, and any call
+                // that is refused before its request was read may add to that total.
                 .max_local_error_reset_streams(None)
                 .max_frame_size(FRAME_BYTES)
                 .initial_stream_window_size(STREAM_WINDOW)

@@ -1,6 +1,9 @@
 //! The table of a port's open connections. It decides which connection to close when the port is at its limit.
 //!
-//! Closing a connection only removes it from this table. Its task notices that and ends.
+//! To close a connection, the table only removes it. The connection's task notices the removal and ends.
+//!
+//! After its login, a connection is charged to a *tenant*: its principal, or one account for all privileged callers.
+//! Each tenant may use only a share of the port's limit.
 
 use std::cmp::max_by_key;
 use std::collections::{BTreeMap, HashMap};
@@ -16,14 +19,14 @@ use tokio::sync::oneshot;
 #[derive(Debug, Default)]
 pub(crate) struct OpenConnections {
     limit: usize,
-    next: u64,
+    next_number: u64,
     by_address: BTreeMap<IpAddr, BTreeMap<u64, oneshot::Sender<()>>>,
     /// The silent connections that have not begun a TLS handshake.
     waiting: BTreeMap<u64, IpAddr>,
     /// The silent connections that have begun a TLS handshake.
     handshaking: BTreeMap<u64, IpAddr>,
-    /// The last address that had more than half of the connections.
-    largest: Option<IpAddr>,
+    /// The address that most recently had more than half of `limit` connections. It may have fewer by now.
+    majority_address: Option<IpAddr>,
     /// The tenant of each connection that has one.
     tenants: HashMap<u64, Tenant>,
     /// The inverse of `tenants`. A tenant without connections has no entry.
@@ -44,8 +47,8 @@ impl ConnectionEntry {
         self.table.lock().remove(self.number, self.address);
     }
 
-    /// Counts the connection toward a tenant's share. Returns `false`, and changes nothing, if the share is used up or the
-    /// connection is closed.
+    /// Charges the connection to a tenant. Returns `false`, and changes nothing, if the tenant has used up its share of
+    /// the connections or if the connection is closed.
     pub(crate) fn charge_to(&self, tenant: &Tenant) -> bool {
         let mut table = self.table.lock();
         table.charge(self.number, self.address, tenant)
@@ -61,14 +64,14 @@ impl OpenConnections {
     }
 
     pub(crate) fn add(&mut self, address: IpAddr, end: oneshot::Sender<()>) -> u64 {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_number;
+        self.next_number += 1;
         self.waiting.insert(number, address);
 
         let connections = self.by_address.entry(address).or_default();
         connections.insert(number, end);
         if connections.len() > self.limit / 2 {
-            self.largest = Some(address);
+            self.majority_address = Some(address);
         }
         number
     }
@@ -85,7 +88,7 @@ impl OpenConnections {
         }
     }
 
-    /// Stops counting a connection as silent.
+    /// Records that a connection is no longer silent.
     pub(crate) fn remove_silent(&mut self, number: u64) {
         self.waiting.remove(&number);
         self.handshaking.remove(&number);
@@ -131,9 +134,9 @@ impl OpenConnections {
         has_room
     }
 
-    /// Whether a tenant may have one more connection (SEC-31). If its share is used up, this closes the newest connection
-    /// of the principal that has the most. That principal must have at least two more connections than the tenant, so
-    /// that the two cannot keep displacing each other.
+    /// Returns whether a tenant may have one more connection (SEC-31). If the tenant has used up its share, this makes
+    /// room by closing the newest connection of the principal that has the most connections. That principal must have
+    /// at least two more connections than the tenant, so that the two cannot keep closing each other's connections.
     fn make_room_for_tenant(&mut self, tenant: &Tenant) -> bool {
         let count = self.by_tenant.get(tenant).map_or(0, BTreeMap::len);
         if tenant.headroom(self.limit as u64, self.tenants.len() as u64, count as u64) > 0 {
@@ -156,7 +159,7 @@ impl OpenConnections {
         true
     }
 
-    /// The silent connection to close next: the oldest one in the longer queue.
+    /// The silent connection to close next: the oldest one in `handshaking` or `waiting`, whichever is longer.
     fn next_silent(&self) -> Option<(u64, IpAddr)> {
         let longer = max_by_key(&self.handshaking, &self.waiting, |queue| queue.len());
         let oldest = longer.first_key_value();
@@ -164,7 +167,7 @@ impl OpenConnections {
     }
 
     /// Closes a silent connection if there are at least `max` of them. Returns whether it closed one.
-    pub(crate) fn limit_silent(&mut self, max: usize) -> bool {
+    pub(crate) fn close_silent_if_at_limit(&mut self, max: usize) -> bool {
         if self.waiting.len() + self.handshaking.len() < max {
             return false;
         }
@@ -179,7 +182,7 @@ impl OpenConnections {
     /// Closes a connection in favor of a new one from `address`. Returns `false` if none may be closed.
     pub(crate) fn make_room(&mut self, address: IpAddr) -> bool {
         let oldest_of_largest = || {
-            let largest = self.largest?;
+            let largest = self.majority_address?;
             let connections = self.by_address.get(&largest)?;
             if largest == address || connections.len() <= self.limit / 2 {
                 return None;

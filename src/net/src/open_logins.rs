@@ -1,7 +1,8 @@
-//! Tracks the logins of a node's open connections and streams, and closes them when their login ends (SEC-33).
+//! Tracks the logins of a node's open connections and streams, and closes a connection when its login ends (SEC-33).
+//! A login ends when it expires, or when its credentials are changed or revoked.
 //!
-//! A sweep checks only the logins that are new or have expired, so idle connections cost nothing. It checks all logins
-//! only after the security settings have changed.
+//! A periodic *sweep* checks only the logins that are new or have expired, so idle connections cost nothing. It checks
+//! all logins only after the security settings have changed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -35,7 +36,7 @@ struct LoginTable {
     expirations: BTreeSet<(Timestamp, u64)>,
     /// The logins that have ended, each with the time at which its connection is closed.
     closing: VecDeque<(Instant, u64)>,
-    /// The settings at the last sweep, and the first ID that it did not check.
+    /// The settings and the mode at the last sweep, and the first login ID that the sweep did not check.
     last_sweep: Option<(Arc<Security>, Mode, u64)>,
 }
 
@@ -85,8 +86,8 @@ impl OpenLogins {
     /// `settings` must return the current settings. `now` is the cluster's time.
     pub fn sweep(&self, settings: impl FnOnce() -> (Arc<Security>, Mode), now: Timestamp) {
         let mut table = self.table.lock();
-        // Read the settings under the lock. Otherwise they could predate a login, whose new user would then seem to
-        // have been deleted.
+        // Read the settings under the lock. Otherwise they could be older than a login in the table. If that login's
+        // user had just been created, the settings would lack the user, which would then seem to have been deleted.
         let (security, mode) = settings();
         let instant = Instant::now();
 
@@ -117,13 +118,17 @@ impl LoginTable {
     /// The logins that may have ended since the last sweep.
     fn take_due(&mut self, security: &Arc<Security>, mode: Mode, now: Timestamp) -> Vec<u64> {
         let current = (Arc::clone(security), mode, self.next_id);
-        let first = match self.last_sweep.replace(current) {
+        let first_unchecked = match self.last_sweep.replace(current) {
             Some((old, old_mode, next_id)) if Arc::ptr_eq(&old, security) && old_mode == mode => {
                 next_id
             }
             _ => 0,
         };
-        let mut ids: Vec<u64> = self.logins.range(first..).map(|(id, _)| *id).collect();
+        let mut ids: Vec<u64> = self
+            .logins
+            .range(first_unchecked..)
+            .map(|(id, _)| *id)
+            .collect();
 
         while let Some(&(end, id)) = self.expirations.first()
             && end <= now

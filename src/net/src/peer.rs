@@ -1,4 +1,7 @@
 //! The remote end of an accepted connection, and its login state.
+//!
+//! While security is on, a new peer is *pending* until it logs in: it may send only a limited number of bytes, and its
+//! connection may be closed to make room for another. *Admitting* the peer lifts these restrictions.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,9 +41,9 @@ struct LoginState {
     is_pending: AtomicBool,
     reader: AtomicWaker,
     /// The `authorization` header of the last call, and the login that it resulted in.
-    last: Mutex<Option<(Secret, Login)>>,
+    last_login: Mutex<Option<(Secret, Login)>>,
     entry: OnceLock<ConnectionEntry>,
-    /// The tenant whose share of the connections this one counts toward.
+    /// The account, usually the peer's principal, to which this connection is charged.
     tenant: Mutex<Option<Tenant>>,
     /// Closes the connection when its login ends.
     watch: Mutex<Option<LoginWatch>>,
@@ -53,7 +56,7 @@ impl Peer {
         let state = LoginState {
             is_pending: needs_login.into(),
             reader: AtomicWaker::new(),
-            last: Mutex::default(),
+            last_login: Mutex::default(),
             entry: OnceLock::new(),
             tenant: Mutex::default(),
             watch: Mutex::default(),
@@ -73,8 +76,8 @@ impl Peer {
         self.state.entry.get_or_init(|| entry);
     }
 
-    /// Counts the connection toward a tenant's share (SEC-31), and lifts the restrictions that apply before a login.
-    /// Returns `false`, and changes nothing, if the tenant has used up its share.
+    /// Charges the connection to a tenant (SEC-31), and lifts the restrictions that apply before a login. Returns
+    /// `false`, and changes nothing, if the tenant has used up its share of the port's connections.
     pub fn admit_as(&self, tenant: &Tenant) -> bool {
         let mut current = self.state.tenant.lock();
         if current.as_ref() == Some(tenant) {
@@ -105,9 +108,9 @@ impl Peer {
         logins.watch(login, self.state.entry.get().cloned())
     }
 
-    /// Takes a permit for a call whose caller has not been identified yet: one of the connection's own four, or else one
-    /// from `shared`. A new client can therefore log in even if others have used up `shared`. Returns `None` if no
-    /// permit is available.
+    /// Takes a permit for a call whose caller has not been identified yet. It is one of the connection's own four
+    /// permits, or else one from `shared`. A new client can therefore log in even if other clients have used up
+    /// `shared`. Returns `None` if no permit is available.
     pub fn begin_unidentified_call(&self, shared: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
         [&self.state.unidentified_calls, shared]
             .into_iter()
@@ -133,12 +136,12 @@ impl Peer {
 
     /// Caches the login for an `authorization` header, so that the next call need not check a password or a signature.
     pub fn remember(&self, header: Secret, login: Login) {
-        *self.state.last.lock() = Some((header, login));
+        *self.state.last_login.lock() = Some((header, login));
     }
 
     /// The cached login, if it is for the same header. The login may have ended since it was cached.
     pub fn remembered(&self, header: &Secret) -> Option<Login> {
-        let last = self.state.last.lock();
+        let last = self.state.last_login.lock();
         let (last_header, login) = last.as_ref()?;
         (last_header == header).then(|| login.clone())
     }

@@ -15,7 +15,7 @@ use crate::incoming::{Accepted, Incoming};
 use crate::quota::ConnectionQuota;
 
 /// The maximum number of connections that are queued for the HTTP server.
-const PENDING: usize = 16;
+const MAX_QUEUED: usize = 16;
 
 /// Accepts connections, completes their TLS handshakes, and returns the HTTP connections. If `kafka` is set, Kafka
 /// connections are sent there. Dropping the stream closes the port.
@@ -28,7 +28,7 @@ pub fn accept(
 ) -> impl Stream<Item = io::Result<Connection>> {
     let quota = ConnectionQuota::new(port, limits.connections);
     let mut incoming = Incoming::new(listener, quota);
-    let (http, receiver) = mpsc::channel(PENDING);
+    let (http, receiver) = mpsc::channel(MAX_QUEUED);
 
     tokio::spawn(async move {
         let mut tasks = JoinSet::new();
@@ -62,7 +62,8 @@ pub fn accept(
     connections(http_connections, limits)
 }
 
-/// Peeks at the first byte. Returns `None` if the client sends nothing in time, or if the connection is displaced.
+/// Peeks at the first byte. Returns `None` if the client sends nothing in time, or if the connection must be closed to
+/// make room for a newer one.
 async fn wait_for_first_byte(mut accepted: Accepted, limit: Duration) -> Option<(Accepted, u8)> {
     let first = tokio::select! {
         result = timeout(limit, accepted.stream.peek_byte()) => result.ok()?.ok()??,

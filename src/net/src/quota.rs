@@ -1,13 +1,15 @@
 //! Limits the open connections of a port, so that a client that keeps reconnecting cannot lock out all others.
 //!
-//! At the limit, a new connection displaces the oldest *silent* one, which has not sent a request yet. If there is none,
-//! an address that has more than half of the connections loses its oldest one to another address. It cannot win that
-//! slot back, so two addresses never keep displacing each other.
+//! At the limit, a new connection *displaces* another one, which is closed. The first choice is the oldest *silent*
+//! connection, which has not sent a request yet. If no connection is silent, an address that holds more than half of
+//! the slots loses its oldest connection to a client from another address. It cannot take that slot back, so two
+//! addresses never keep displacing each other.
 //!
-//! While security is on, a connection counts as silent until it has logged in, and silent connections may use a quarter
-//! of the slots (SEC-20). Those that have begun a TLS handshake form a separate queue, and the longer queue loses a
-//! connection first. With a single queue, the retries of many clients would displace every login before it completes.
-//! After its login, a connection counts toward the share of its principal (SEC-31).
+//! While security is on, a connection remains silent until it has logged in, and silent connections may use only a
+//! quarter of the slots (SEC-20). They are kept in two queues, depending on whether they have begun a TLS handshake,
+//! and the oldest connection of the longer queue is displaced first. With a single queue, the retries of many clients
+//! would displace every connection before its login completes. After its login, a connection is charged to its
+//! principal, which may use only a share of the slots (SEC-31).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,7 +64,8 @@ impl ConnectionQuota {
     /// Takes a slot for a new connection, displacing another one if necessary. Returns `None` if no slot becomes free.
     pub(crate) async fn admit(&self, peer: &Peer) -> Option<(OpenConnection, Displaced)> {
         let address = peer.address.ip();
-        if peer.is_pending() && self.open.lock().limit_silent(self.limit.div_ceil(4)) {
+        let max_silent = self.limit.div_ceil(4);
+        if peer.is_pending() && self.open.lock().close_silent_if_at_limit(max_silent) {
             count_refused_connection(self.port);
         }
 
@@ -97,7 +100,8 @@ impl ConnectionQuota {
 }
 
 impl OpenConnection {
-    /// Records that the client has sent a request. Has no effect before a required login.
+    /// Records that the client has sent a request, so that the connection is no longer silent. Has no effect if the
+    /// client still has to log in.
     pub fn on_request(&self) {
         if self.is_silent.load(Ordering::Relaxed) && !self.peer.is_pending() {
             self.is_silent.store(false, Ordering::Relaxed);

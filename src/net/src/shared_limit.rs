@@ -1,4 +1,5 @@
-//! A semaphore that divides its permits fairly among tenants (SEC-31).
+//! A semaphore that divides its permits fairly among tenants (SEC-31). A *tenant* is a principal, or the single account
+//! that all privileged callers use.
 //!
 //! Use a [`SharedLimit`] for anything on a node that clients compete for: requests, streams, or bytes of memory. Each tenant
 //! gets at most its [share](Tenant::share) and waits in a queue of its own, so no tenant waits behind another.
@@ -19,10 +20,12 @@ pub struct SharedLimit {
 
 struct State {
     capacity: usize,
+    /// The units that all tenants hold together.
     total: usize,
     /// The units that each tenant holds. A tenant that holds nothing has no entry.
     held: HashMap<Tenant, usize>,
-    /// The waiters of each tenant, ordered by ticket. A tenant without waiters has no entry.
+    /// The waiters of each tenant, keyed by a ticket that increases in order of arrival. A tenant without waiters has
+    /// no entry.
     queues: HashMap<Tenant, BTreeMap<u64, Waiter>>,
     next_ticket: u64,
 }
@@ -50,8 +53,10 @@ impl State {
         self.headroom(tenant)
     }
 
+    /// Reduces `units` to the most that the tenant could hold if no other tenant held any.
     fn clamp(&self, tenant: &Tenant, units: usize) -> usize {
-        units.min(tenant.share(self.capacity as u64, 0) as usize)
+        let used_by_others = 0;
+        units.min(tenant.share(self.capacity as u64, used_by_others) as usize)
     }
 
     fn take(&mut self, tenant: &Tenant, units: usize) {
@@ -81,7 +86,8 @@ impl State {
         waiter
     }
 
-    /// The waiter to serve next. Of the tenants whose first waiter fits, it picks the one that holds the fewest units.
+    /// The tenant and ticket of the waiter to serve next. Among the tenants whose share has room for their first
+    /// waiter, this picks the tenant that holds the fewest units.
     fn next_waiter(&self) -> Option<(Tenant, u64)> {
         let candidates = self.queues.iter().filter_map(|(tenant, queue)| {
             let (ticket, waiter) = queue.first_key_value()?;
@@ -213,6 +219,7 @@ impl Drop for QueuedPermit {
         let mut state = self.permit.limit.state.lock();
         let waiter = state.remove_waiter(&self.permit.tenant, self.ticket);
         if waiter.is_some() {
+            // The units were never granted, so the permit must not release them.
             self.permit.units = 0;
             state.grant_waiters();
         }

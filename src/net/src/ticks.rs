@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
 /// Creates an interval that ticks immediately, and then at each multiple of `period` on the wall clock. All timers whose
-/// periods are multiples of 50 ms therefore wake up together with the pulses (M27).
+/// periods are multiples of 50 ms therefore wake up together with the timer for the heartbeats between nodes (M27).
 ///
 /// The wall clock is read only once. Missed ticks are skipped.
 ///
@@ -15,9 +15,10 @@ pub fn aligned_interval(period: Duration) -> Interval {
     let wall_time = SystemTime::now().duration_since(UNIX_EPOCH);
     let phase = wall_time.unwrap_or_default().as_nanos() % period.as_nanos();
     let now = Instant::now();
-    let previous = now.checked_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or(0)));
+    let previous_multiple =
+        now.checked_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or(0)));
 
-    let mut ticks = interval_at(previous.unwrap_or(now), period);
+    let mut ticks = interval_at(previous_multiple.unwrap_or(now), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }

@@ -77,6 +77,7 @@ impl Transport {
             // In TLS 1.3, the client's handshake succeeds before the server has verified the client's certificate. So
             // while plaintext is still allowed, a probe is needed to find out whether TLS works.
             Self::Node(tls) if tls.may_fall_back(to) => {
+                // Check again after the probe, because the mode may have changed or another probe may have succeeded.
                 if tls.probe_on(stream, to).await.is_err() && tls.may_fall_back(to) {
                     return tls.without_tls(timeout(limit, dial(to)).await??, to);
                 }
@@ -97,7 +98,7 @@ impl NodeTls {
 
         let mut conn = Conn::plain(stream);
         conn.end_when(
-            self.plaintext_ends(Some(to.clone())),
+            self.wait_until_tls_required(Some(to.clone())),
             "connections between nodes now require TLS",
         );
         Ok(conn)
@@ -117,7 +118,7 @@ impl NodeTls {
         let keys = chain_fingerprints(chain).unwrap_or_default();
 
         let mut conn = Conn::encrypted(encrypted);
-        conn.end_when(self.revocation(keys), "the certificate is revoked");
+        conn.end_when(self.wait_until_revoked(keys), "the certificate is revoked");
         Ok(conn)
     }
 

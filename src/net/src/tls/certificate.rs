@@ -77,8 +77,9 @@ fn key_fingerprint(key: &SubjectPublicKeyInfo<'_>) -> Option<Fingerprint> {
 
     if *algorithm == oids::OID_KEY_TYPE_EC_PUBLIC_KEY {
         let x = match bytes.split_first()? {
+            // A compressed point starts with 2 or 3 and contains only x. An uncompressed one contains x and y.
             (2 | 3, x) => x,
-            (_, both) => &both[..both.len() / 2],
+            (_, x_and_y) => &x_and_y[..x_and_y.len() / 2],
         };
         return Some(Fingerprint::of(x));
     }
@@ -172,9 +173,9 @@ impl Certificate {
         hosts.any(|name| name.eq_ignore_ascii_case(host) || wildcard.as_ref() == Some(name))
     }
 
-    /// Whether nodes accept it from each other at this cluster time, including the grace period. If the time is unknown,
-    /// the validity period is not checked (SEC-11).
-    pub(crate) fn serves_nodes_at(&self, time: Option<Timestamp>) -> bool {
+    /// Whether nodes accept this certificate from each other at the given cluster time. They do so until [`NODE_GRACE`]
+    /// after it has expired. If the time is unknown, the validity period is not checked (SEC-11).
+    pub(crate) fn is_valid_between_nodes_at(&self, time: Option<Timestamp>) -> bool {
         let last = self
             .ends
             .millis()

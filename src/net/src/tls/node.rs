@@ -58,8 +58,11 @@ pub(crate) struct NodeIdentity {
     roots: RootCertStore,
     /// The keys in `ca.crt` that may sign certificates.
     authority_keys: Vec<Fingerprint>,
+    /// The server configuration for the ports that clients connect to.
     pub(crate) for_clients: Arc<ServerConfig>,
+    /// The server configuration for the internal port.
     pub(crate) for_nodes: Arc<ServerConfig>,
+    /// The client configuration with which this node connects to other nodes.
     pub(crate) dialing: Arc<ClientConfig>,
 }
 
@@ -207,8 +210,8 @@ impl NodeTls {
         let for_clients = public.unwrap_or_else(|| Arc::clone(&identity));
         let public = parse_leaf(&for_clients.cert, PUBLIC_FILES[0])?;
 
-        // Do not replace a certificate with an expired one that ends even earlier. The grace period is only for a node
-        // that would otherwise have no certificate at all.
+        // Do not replace the current certificate with one that has expired and ends even earlier. The grace period in
+        // which an expired certificate is accepted is meant only for a node that would otherwise have none at all.
         let now = self.cluster.time().unwrap_or_else(Timestamp::now);
         if self
             .identity()
@@ -243,7 +246,8 @@ impl NodeTls {
             .map(|identity| [identity.own.clone(), identity.public.clone()])
     }
 
-    /// Whether a key belongs to a CA in `ca.crt`. Revoking it would not stop it from signing certificates (SEC-11).
+    /// Whether a key belongs to a CA in `ca.crt`. Revoking such a key would not stop that CA from signing
+    /// certificates (SEC-11).
     pub fn is_trusted_authority(&self, key: &Fingerprint) -> bool {
         self.identity()
             .is_some_and(|identity| identity.authority_keys.contains(key))
@@ -298,6 +302,7 @@ impl NodeTls {
     }
 
     /// Records the outcome of a handshake with another node. A success closes the plaintext connections to that node.
+    /// A failure cancels an earlier success only while security is off.
     pub(crate) fn set_reached(&self, node: &Endpoint, is_reached: bool) {
         self.cluster.rules.send_if_modified(|rules| {
             if is_reached {
@@ -320,8 +325,9 @@ impl NodeTls {
         }
     }
 
-    /// Resolves when a plaintext connection between nodes must be closed. `to` is set for an outgoing connection.
-    pub(crate) fn plaintext_ends(
+    /// Resolves when a plaintext connection between nodes must be closed: when security is on, or when TLS has been
+    /// found to work with the node `to`. `to` is `None` for an incoming connection.
+    pub(crate) fn wait_until_tls_required(
         &self,
         to: Option<Endpoint>,
     ) -> impl Future<Output = ()> + Send + use<> {
@@ -331,7 +337,7 @@ impl NodeTls {
     }
 
     /// Resolves when one of the keys in a peer's chain is revoked.
-    pub(crate) fn revocation(
+    pub(crate) fn wait_until_revoked(
         &self,
         keys: Vec<Fingerprint>,
     ) -> impl Future<Output = ()> + Send + use<> {

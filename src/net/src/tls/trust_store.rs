@@ -47,7 +47,7 @@ impl TrustStore {
         self.authorities.iter().map(|(_, der)| der)
     }
 
-    /// Whether exactly this certificate is in `ca.crt`, as a self-signed one must be.
+    /// Whether exactly this certificate is in `ca.crt`. That is the only way in which a self-signed one is trusted.
     pub(crate) fn contains(&self, der: &CertificateDer<'_>) -> bool {
         self.certificates
             .iter()
@@ -79,7 +79,7 @@ impl TrustStore {
         let intermediates = intermediates.iter().take(MAX_INTERMEDIATES);
         let mut unused: Vec<_> = intermediates.filter_map(|der| parse(der).ok()).collect();
         let mut depth = 0;
-        while !self.has_signed(&certificate) {
+        while !self.is_signed_by_trusted_ca(&certificate) {
             let is_issuer = |issuer: &X509Certificate<'_>| {
                 check_intermediate(issuer, depth, now).is_ok()
                     && normalized(issuer.subject()) == normalized(certificate.issuer())
@@ -96,7 +96,7 @@ impl TrustStore {
     }
 
     /// Whether a CA in `ca.crt` has signed the certificate.
-    fn has_signed(&self, certificate: &X509Certificate<'_>) -> bool {
+    fn is_signed_by_trusted_ca(&self, certificate: &X509Certificate<'_>) -> bool {
         let issuer = normalized(certificate.issuer());
         let candidates = self
             .authorities
@@ -223,6 +223,7 @@ impl<'a> SignedPart<'a> {
         Some(Self {
             message: signed.encoded,
             algorithm: algorithm.content,
+            // The first byte of a bit string is its number of unused bits, which must be 0.
             signature: signature.content.strip_prefix(&[0])?,
         })
     }

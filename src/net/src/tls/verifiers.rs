@@ -44,7 +44,7 @@ pub(crate) struct PeerVerifier {
     /// The trust domain in this cluster's SPIFFE IDs.
     domain: String,
     /// Whether peers must present a node certificate.
-    wants_nodes: bool,
+    requires_node_certificate: bool,
     cluster: Arc<dyn ClusterState>,
 }
 
@@ -77,14 +77,14 @@ impl PeerVerifier {
             roots,
             chains: chains.build().ok(),
             domain: domain.to_owned(),
-            wants_nodes: true,
+            requires_node_certificate: true,
             cluster,
         }
     }
 
     pub(crate) fn for_clients(&self) -> Self {
         Self {
-            wants_nodes: false,
+            requires_node_certificate: false,
             ..self.clone()
         }
     }
@@ -98,14 +98,15 @@ impl PeerVerifier {
         let certificate = Certificate::parse(der).ok_or(CertificateError::BadEncoding)?;
         let time = self.cluster.time();
 
-        // Check the intermediates too, so that a revoked client that is marked as a CA cannot sign its own successor.
+        // Check the intermediates too. Otherwise a client whose revoked certificate is marked as a CA could use it to
+        // sign a new certificate for itself.
         let mut keys = chain_fingerprints(intermediates).ok_or(CertificateError::BadEncoding)?;
         keys.push(certificate.fingerprint.clone());
         if keys.iter().any(|key| self.cluster.is_revoked(key)) {
             return Err(CertificateError::Revoked.into());
         }
 
-        if !self.wants_nodes {
+        if !self.requires_node_certificate {
             return Ok(unix_time(time.unwrap_or_else(Timestamp::now)));
         }
 
@@ -114,8 +115,9 @@ impl PeerVerifier {
         }
 
         let now = time.unwrap_or_else(Timestamp::now);
-        if certificate.serves_nodes_at(time) {
-            // Clamp the time to the validity period, so that the chain check passes during the grace period.
+        if certificate.is_valid_between_nodes_at(time) {
+            // Nodes accept an expired certificate for a grace period. Clamp the time to the validity period, so that
+            // the chain check passes during that grace period too.
             Ok(unix_time(now.min(certificate.ends).max(certificate.begins)))
         } else if now < certificate.begins {
             Err(CertificateError::NotValidYet.into())
@@ -161,7 +163,8 @@ impl PeerVerifier {
             .map(drop)
     }
 
-    /// Builds a port's configuration. Session resumption is off, because it would keep an old client certificate (SEC-7).
+    /// Builds a port's configuration. Session resumption is off, because a resumed session would reuse the client's
+    /// earlier certificate without verifying it again (SEC-7).
     pub(crate) fn server(&self, identity: Arc<CertifiedKey>) -> Arc<ServerConfig> {
         let mut config = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER))
             .with_safe_default_protocol_versions()
@@ -316,7 +319,7 @@ impl ServerCertVerifier for PeerVerifier {
 
 impl ClientCertVerifier for PeerVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.wants_nodes
+        self.requires_node_certificate
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -332,7 +335,8 @@ impl ClientCertVerifier for PeerVerifier {
         let time = self.check(certificate, intermediates)?;
         match self.check_web_chain(certificate, intermediates, time) {
             Ok(()) => {}
-            Err(_) if !self.wants_nodes => {
+            // The Web PKI rules reject some client certificates that Kafka accepts, so try the more lenient rules.
+            Err(_) if !self.requires_node_certificate => {
                 self.trusted
                     .verify_client(certificate, intermediates, time)?
             }
