@@ -246,8 +246,8 @@ impl Acl {
         }
     }
 
-    /// Whether the ACL applies to an operation. Allowing an operation also allows the matching describe operation, but
-    /// denying it does not deny that.
+    /// Whether the ACL applies to an operation. An ACL that allows an operation also allows the matching describe
+    /// operation. An ACL that denies an operation does not deny the describe operation.
     pub(crate) fn covers(&self, operation: Operation) -> bool {
         use Operation as O;
         let is_implied = matches!(
@@ -256,10 +256,11 @@ impl Acl {
                 | (O::AlterConfigs, O::DescribeConfigs)
         );
         [operation, O::All].contains(&self.operation)
-            || is_implied && self.permission == Permission::Allow
+            || (is_implied && self.permission == Permission::Allow)
     }
 
-    /// Rejects a malformed ACL, and a denial that would not have the effect that its author expects (SEC-21).
+    /// Rejects a malformed ACL. Also rejects a deny ACL that can never match what it appears to match, because its
+    /// author would wrongly believe that access is denied (SEC-21).
     pub(crate) fn check(&self) -> Result<(), RequestError> {
         let is_valid = |text: &str, limit| {
             (1..=limit).contains(&text.len()) && !text.contains(char::is_control)

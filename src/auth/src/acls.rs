@@ -34,21 +34,23 @@ fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = 
                 return Some(list);
             }
 
-            // Any remaining match is a prefix of the part that both names have in common.
+            // This ACL's name is not a prefix of `name`. Any remaining match must be a prefix of the part that the two
+            // names have in common, so continue the search there.
             let common = name.chars().zip(prefix.chars()).take_while(|(a, b)| a == b);
-            upper = Bound::Included(&name[..common.map(|(a, _)| a.len_utf8()).sum()]);
+            let common_len: usize = common.map(|(a, _)| a.len_utf8()).sum();
+            upper = Bound::Included(&name[..common_len]);
         }
     });
     lists.flatten()
 }
 
-/// Whether an ACL that was found in the index applies to a caller. Only a caller with a certificate matches other
-/// spellings of its name.
+/// Whether an ACL that was found in the index applies to a caller. The index also finds ACLs that spell the same
+/// certificate subject differently. Those apply only to a caller with a certificate. Other callers need an exact match.
 fn applies(acl: &Acl, login: &Login) -> bool {
-    let is_named = !login.certificate_names.is_empty()
+    let matches_principal = !login.certificate_names.is_empty()
         || acl.principal == login.principal
         || acl.principal == *Principal::everybody();
-    is_named && acl.principal_type.is_none() && acl.hosts.contains(login.host)
+    matches_principal && acl.principal_type.is_none() && acl.hosts.contains(login.host)
 }
 
 impl Acls {
@@ -73,6 +75,18 @@ impl Acls {
         let names = kinds.and_then(|kinds| kinds.get(&(acl.resource_type, acl.pattern)));
         let list = names.and_then(|names| names.get(&acl.name));
         list.is_some_and(|list| list.binary_search(acl).is_ok())
+    }
+
+    /// Adds an ACL unless it exists.
+    pub(crate) fn insert(&mut self, acl: &Acl) {
+        let is_present = true;
+        self.set(acl, is_present);
+    }
+
+    /// Removes an ACL if it exists.
+    pub(crate) fn remove(&mut self, acl: &Acl) {
+        let is_present = false;
+        self.set(acl, is_present);
     }
 
     /// Adds an ACL if `is_present` is true, and removes it otherwise.
@@ -138,6 +152,7 @@ impl Acls {
             let prefixed = prefixed.flat_map(|names| with_prefix_of(names, resource.name));
             literal.flatten().flatten().chain(prefixed)
         });
+        // `Deny` sorts before `Allow`, so the minimum is a denial if there is one.
         rules
             .filter(|acl| acl.covers(operation) && applies(acl, login))
             .map(|acl| acl.permission)
@@ -155,7 +170,7 @@ impl Acls {
 impl From<Vec<Acl>> for Acls {
     fn from(rules: Vec<Acl>) -> Self {
         let mut acls = Self::default();
-        rules.iter().for_each(|acl| acls.set(acl, true));
+        rules.iter().for_each(|acl| acls.insert(acl));
         acls
     }
 }

@@ -16,7 +16,7 @@ use crate::security::{Policy, Security, User};
 
 const MAX_ACLS: usize = 20_000;
 /// The maximum number of users, of quota entities, and of revoked certificates.
-const MAX_OTHERS: usize = 10_000;
+const MAX_ENTRIES_PER_KIND: usize = 10_000;
 /// The maximum length, in characters, of the name that is stored with a revocation.
 const MAX_NAME: usize = 255;
 
@@ -125,16 +125,16 @@ impl Security {
                 if !self.acls.contains(acl) {
                     check_capacity(self.acls.len(), MAX_ACLS, "ACLs")?;
                 }
-                self.acls.set(acl, true);
+                self.acls.insert(acl);
             }
-            SecurityChange::RemoveAcl(acl) => self.acls.set(acl, false),
+            SecurityChange::RemoveAcl(acl) => self.acls.remove(acl),
             SecurityChange::SetQuota(entity, kind, rate) => {
                 entity.check()?;
                 if rate.is_some() {
                     entity.check_kind(*kind)?;
                 }
                 if rate.is_some() && !self.quotas.all().contains_key(entity) {
-                    check_capacity(self.quotas.all().len(), MAX_OTHERS, "quotas")?;
+                    check_capacity(self.quotas.all().len(), MAX_ENTRIES_PER_KIND, "quotas")?;
                 }
                 self.quotas.set(entity, *kind, *rate);
             }
@@ -145,7 +145,11 @@ impl Security {
                 }
             }
             SecurityChange::Revoke(fingerprint, name) => {
-                check_capacity(self.revoked.len(), MAX_OTHERS, "revoked certificates")?;
+                check_capacity(
+                    self.revoked.len(),
+                    MAX_ENTRIES_PER_KIND,
+                    "revoked certificates",
+                )?;
                 let name = name
                     .chars()
                     .filter(|character| !character.is_control())
@@ -176,7 +180,7 @@ impl Security {
             )
         };
         let old_keys = existing.map_or(&[][..], |user| &user.keys);
-        let without = |mechanism| {
+        let old_keys_without = |mechanism| {
             let others = old_keys.iter().filter(|keys| keys.mechanism != mechanism);
             others.cloned().collect::<Vec<_>>()
         };
@@ -198,27 +202,29 @@ impl Security {
                 checked_keys(keys.clone())?
             }
             UserChange::SetKeys(keys) => {
-                checked_keys([without(keys.mechanism), vec![keys.clone()]].concat())?
+                checked_keys([old_keys_without(keys.mechanism), vec![keys.clone()]].concat())?
             }
             _ if existing.is_none() => return Err(missing("")),
             UserChange::SetPassword(keys) => checked_keys(keys.clone())?,
-            UserChange::DeleteKeys(mechanism) if without(*mechanism) == old_keys => {
+            UserChange::DeleteKeys(mechanism) if old_keys_without(*mechanism) == old_keys => {
                 return Err(missing(&format!(" with {mechanism}")));
             }
-            UserChange::DeleteKeys(mechanism) => without(*mechanism),
+            UserChange::DeleteKeys(mechanism) => old_keys_without(*mechanism),
             UserChange::Delete => Vec::new(),
         };
 
         if existing.is_none() {
-            check_capacity(self.users.len(), MAX_OTHERS, "users")?;
+            check_capacity(self.users.len(), MAX_ENTRIES_PER_KIND, "users")?;
         }
 
-        // Operators often set the same password again, and a node cannot tell that from a new password because the salt
-        // differs. Changes through Kafka's API therefore do not end logins (SEC-19).
+        // A new `version` ends the user's logins. Administrators and their tools often set the same password
+        // again, and a node cannot tell that from a new password because the salt differs. `SetKeys` and `DeleteKeys`,
+        // which come from Kafka's API, therefore keep the version (SEC-19).
         let version = match (existing, change) {
             (Some(user), UserChange::SetKeys(_) | UserChange::DeleteKeys(_)) => user.version,
             _ => at,
         };
+        // A new `keys_version` ends the user's console sessions. It is needed if any old key was replaced or deleted.
         let keys_version = match existing {
             Some(user) if user.keys.iter().all(|old| keys.contains(old)) => user.keys_version,
             _ => at,

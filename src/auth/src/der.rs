@@ -30,7 +30,9 @@ impl<'a> DerElement<'a> {
         Some(children)
     }
 
+    /// Parses the element at the start of `bytes`, and ignores what follows it.
     fn first(bytes: &'a [u8]) -> Option<Self> {
+        // A length below 0x80 takes one byte. Otherwise, 0x81 or 0x82 announces a length of one or two bytes.
         let (start, length): (usize, usize) = match *bytes {
             [_, length @ 0..=0x7f, ..] => (2, length.into()),
             [_, 0x81, length @ 0x80..=0xff, ..] => (3, length.into()),

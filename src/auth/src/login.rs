@@ -55,7 +55,7 @@ pub enum CertificateRole {
 pub enum LoginMethod {
     /// The caller has not authenticated.
     None,
-    /// With a user's password. The index is the [`User::version`](crate::User::version).
+    /// With a user's password. The index is the [`User::version`](crate::User::version) at the time of the login.
     Password(RaftIndex),
     /// With a token. The index is the metadata entry that set the issuer.
     Token(RaftIndex),
@@ -97,7 +97,8 @@ pub struct Login {
     pub host: IpAddr,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// Whether the address is one that an unsecured cluster serves (SEC-5).
+    /// Whether the address is private or in the node's own network. By default, a cluster without security serves only
+    /// such addresses (SEC-5).
     pub is_nearby: bool,
     /// The client id. The client chooses it, and it is not authenticated.
     pub client_id: Arc<str>,
@@ -122,7 +123,8 @@ impl Login {
 
     /// A node that acts on its own behalf.
     pub fn node() -> Self {
-        let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), true, true);
+        let (is_encrypted, is_nearby) = (true, true);
+        let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), is_encrypted, is_nearby);
         local.named(Principal::node(), LoginMethod::Node, None)
     }
 
@@ -154,7 +156,8 @@ impl Login {
         fingerprint: Fingerprint,
         ends: Timestamp,
     ) -> Option<Self> {
-        // A common name such as "CN=bob,O=Example" must not get the permissions of that subject.
+        // Ignore a common name that itself looks like a subject, such as "CN=bob,O=Example". Otherwise its holder would
+        // get the permissions of that subject.
         let short_name = match Subject::parse(short_name) {
             Some(_) => None,
             None => Principal::new(short_name).ok(),
@@ -167,7 +170,8 @@ impl Login {
         let mut names: Vec<_> = subjects.chain(short_name).collect();
         names.dedup();
 
-        // The principal is the shortest name that distinguishes this certificate's holder from others.
+        // The principal is the shortest name that distinguishes this certificate's holder from other holders. `names`
+        // starts with the full subject and ends with the short name, if those are valid.
         let needs_subject = subject.common_name().is_some() && subject.has_several_attributes();
         let principal = if needs_subject {
             names.first()

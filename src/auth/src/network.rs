@@ -17,8 +17,8 @@ const MAX_HOST: usize = 255;
 
 /// The callers to which an ACL applies: an address, a network (KIP-1276), or `*` for all, which is the default.
 ///
-/// It keeps the text as it was written, because tools compare what they list with what they created. Any other text, such
-/// as a host name, matches no caller, as in Kafka.
+/// The text is kept as it was written, because tools compare the ACLs that they list with the ACLs that they created.
+/// Text of any other form, such as a host name, matches no caller, as in Kafka.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hosts {

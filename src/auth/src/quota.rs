@@ -16,7 +16,8 @@ use crate::principal::{MAX_BYTES, invalid};
 
 /// The capacity of a bucket: an idle client may use this much time's worth of its rate at once.
 const BURST: Duration = Duration::from_secs(1);
-/// Debt beyond this is forgiven.
+/// A bucket's debt is the time that it needs to earn back what was used beyond its capacity. Debt beyond this is
+/// forgiven.
 const MAX_DEBT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What a quota limits.
@@ -160,7 +161,8 @@ impl QuotaEntity {
     /// `INVALID_REQUEST`.
     pub fn check(&self) -> Result<(), RequestError> {
         let has_client = self.user != QuotaName::Absent || self.client_id != QuotaName::Absent;
-        if has_client == (self.ip != QuotaName::Absent) {
+        let has_ip = self.ip != QuotaName::Absent;
+        if has_client == has_ip {
             return Err(invalid(
                 "a quota must apply to a user, a client id, both, or only an IP address",
             ));
@@ -184,8 +186,11 @@ impl QuotaEntity {
         }
     }
 
+    /// Checks that a connection rate is set only for an address, and any other quota only for a user or client id.
     pub(crate) fn check_kind(&self, kind: QuotaKind) -> Result<(), RequestError> {
-        if (kind == QuotaKind::ConnectionCreationRate) == (self.ip != QuotaName::Absent) {
+        let needs_ip = kind == QuotaKind::ConnectionCreationRate;
+        let has_ip = self.ip != QuotaName::Absent;
+        if needs_ip == has_ip {
             return Ok(());
         }
         Err(invalid(format!(
@@ -323,8 +328,8 @@ impl Bucket {
     /// Changes the rate. Any debt is paid off at the new rate, so raising a quota takes effect immediately.
     pub fn set_rate(&mut self, rate: Rate, now: Instant) {
         if rate != self.rate {
-            let missing = self.full_at.saturating_duration_since(now);
-            let used = missing.as_secs_f64() * self.rate.get();
+            let time_until_full = self.full_at.saturating_duration_since(now);
+            let used = time_until_full.as_secs_f64() * self.rate.get();
 
             *self = Self::new(rate, now);
             self.charge(used, now);
@@ -338,8 +343,8 @@ impl Bucket {
 
     /// Refunds an amount that was charged.
     pub fn refund(&mut self, amount: f64, now: Instant) {
-        let missing = self.full_at.saturating_duration_since(now);
-        self.full_at = now + missing.saturating_sub(self.time_for(amount));
+        let time_until_full = self.full_at.saturating_duration_since(now);
+        self.full_at = now + time_until_full.saturating_sub(self.time_for(amount));
     }
 
     fn time_for(self, amount: f64) -> Duration {

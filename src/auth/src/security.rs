@@ -20,7 +20,8 @@ use crate::secret::Secret;
 
 /// The maximum number of characters of a resource name in an error message.
 const SHOWN_NAME: usize = 255;
-/// The number of real users whose keys may be imitated for unknown users. This bounds the work for a login.
+/// The number of real users whose keys may serve as the model for an unknown user's fake keys. This bounds the work
+/// for a login.
 const MAX_MODELS: usize = 1_000;
 
 /// Whether the cluster enforces TLS and ACLs (SEC-3).
@@ -95,9 +96,11 @@ impl fmt::Display for Policy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
-    /// The metadata entry that created the user or last ended its logins. Logins with another version are invalid.
+    /// The index of the metadata entry that created the user or last ended its logins. A login is valid only while it
+    /// carries this version.
     pub version: RaftIndex,
-    /// The metadata entry that last replaced or deleted keys, or logged the user out. Older console cookies are invalid.
+    /// The index of the metadata entry that last replaced or deleted keys, or logged the user out. Console cookies with
+    /// an older version are invalid.
     pub keys_version: RaftIndex,
     /// Whether the user may do everything.
     pub is_super: bool,
@@ -129,7 +132,8 @@ pub struct Security {
     pub policy: Policy,
     /// The entry of the metadata log that set the policy.
     pub policy_version: RaftIndex,
-    /// The cluster's secret key, from which console cookies, fake salts and producer id owners are derived.
+    /// The cluster's secret key. It signs console cookies, and is used to derive the fake salts of unknown users and
+    /// the hashes that tie producer ids to principals.
     pub(crate) key: Option<Secret>,
     /// The users by name.
     pub users: OrdMap<Principal, User>,
@@ -177,8 +181,9 @@ impl Security {
         (ScramKeys::fake(mechanism, &seed, model), RaftIndex::ZERO)
     }
 
-    /// Chooses the real keys that fake ones imitate. Each tool uses its own iteration count and salt format, so fake keys
-    /// must have the same mix as real ones. Rendezvous hashing keeps most choices stable when users are added or deleted.
+    /// Chooses the real keys that an unknown user's fake keys imitate. Each tool that creates users has its own
+    /// iteration count and salt format. Fake keys must show the same mix of formats as real keys, or they would reveal
+    /// that a user does not exist. Rendezvous hashing keeps most choices stable when users are added or deleted.
     fn model_keys(&self, mechanism: ScramMechanism, seed: u64) -> Option<&ScramKeys> {
         const MIXER: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -269,7 +274,8 @@ impl Security {
             .filter(|acl| acl.resource_type == ResourceType::Topic && acl.covers(Operation::Write));
         let mut names = write_grants.map(|acl| match acl.pattern {
             Pattern::Literal => acl.name.clone(),
-            // This name represents all topics with the prefix. No ACL can contain it, so only a prefix or `*` can deny it.
+            // This name represents all topics with the prefix. No ACL can have a NUL in its name, so only a prefixed
+            // ACL or `*` can deny it.
             Pattern::Prefixed => format!("{}\0", acl.name),
         });
         names.find(|name| {

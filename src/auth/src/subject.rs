@@ -106,10 +106,11 @@ impl Subject {
     /// A form that does not depend on string encodings or on the order of attributes within a relative name. Values keep
     /// their case.
     pub fn normalized(&self) -> String {
+        let prefers_text = true;
         let names = self.0.iter().map(|name| {
             let mut attributes: Vec<_> = name
                 .iter()
-                .map(|attribute| attribute.format(true))
+                .map(|attribute| attribute.format(prefers_text))
                 .collect();
             attributes.sort();
             attributes.join("+")
@@ -158,7 +159,8 @@ impl Attribute {
         })
     }
 
-    /// Java writes the values of types without a keyword in hexadecimal, even if they are strings.
+    /// Formats the attribute as `TYPE=VALUE`. Like Java, this writes the value in hexadecimal if its type has no
+    /// keyword, even if the value is a string. `prefers_text` writes such a value as text instead.
     fn format(&self, prefers_text: bool) -> String {
         let keyword = KEYWORDS.iter().find(|(_, oid)| *oid == self.oid);
         let name = keyword.map_or(self.oid.as_str(), |(keyword, _)| keyword);
@@ -190,7 +192,8 @@ fn dotted(content: &[u8]) -> Option<String> {
     }
 
     let arcs: Vec<_> = arcs.iter().map(u128::to_string).collect();
-    (*content.last()? < 0x80).then(|| arcs.join("."))
+    let is_last_arc_complete = *content.last()? < 0x80;
+    is_last_arc_complete.then(|| arcs.join("."))
 }
 
 /// Decodes an ASN.1 string. Invalid strings are not repaired, because two different subjects could then have the same text.
@@ -218,7 +221,9 @@ fn decode_string(value: DerElement<'_>) -> Option<String> {
 }
 
 fn escape(text: &str) -> String {
-    let inner = text.len() - text.trim_start_matches(' ').len()..text.trim_end_matches(' ').len();
+    // Leading and trailing spaces, which lie outside of `inner`, must be escaped.
+    let leading_spaces = text.len() - text.trim_start_matches(' ').len();
+    let inner = leading_spaces..text.trim_end_matches(' ').len();
 
     let mut escaped = String::new();
     for (index, character) in text.char_indices() {
@@ -245,7 +250,7 @@ fn unescape(value: &str) -> Option<String> {
     };
 
     let mut bytes = Vec::new();
-    let mut significant = 0;
+    let mut len_without_trailing_spaces = 0;
     while let [first, after @ ..] = rest {
         let (byte, length) = match (*first, after.get(..2).and_then(hex_byte)) {
             (b'\\', Some(byte)) => (byte, 3),
@@ -254,12 +259,12 @@ fn unescape(value: &str) -> Option<String> {
         };
         bytes.push(byte);
         if *first != b' ' || quoted.is_some() {
-            significant = bytes.len();
+            len_without_trailing_spaces = bytes.len();
         }
         rest = &rest[length..];
     }
 
-    bytes.truncate(significant);
+    bytes.truncate(len_without_trailing_spaces);
     String::from_utf8(bytes).ok()
 }
 

@@ -1,8 +1,8 @@
 //! Sessions of the web console (SEC-16).
 //!
-//! A cookie contains the user's name, the user's versions and an expiration time, and is signed with the cluster's key.
-//! Every node can therefore verify it, and none has to store it. Logging out raises the user's `keys_version`, which
-//! ends all of that user's sessions.
+//! A cookie contains the user's name, the user's `version` and `keys_version`, and an expiration time. It is signed
+//! with the cluster's key, so every node can verify it and no node has to store it. Logging out raises the user's
+//! `keys_version`, which ends all of that user's sessions.
 
 use std::time::Duration;
 

@@ -4,8 +4,9 @@
 //! attacker, who can treat the lack of a quick response as a rejection. The only effective limit is therefore the rate
 //! of checks, and correct passwords are subject to it too.
 //!
-//! Two measures keep clients with an outdated password from exhausting that budget. Their rejections are delayed, which
-//! slows down their retries, and a password that is already known to be wrong is not checked again.
+//! Each user has a *budget* of password checks per client network, which refills over time. Two measures keep clients
+//! with an outdated password from exhausting that budget. Their rejections are delayed, which slows down their
+//! retries, and a password that is already known to be wrong is not checked again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -22,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_BURST: Duration = Duration::from_secs(3);
 /// The number of failures that are rejected without a delay.
 const FREE_FAILURES: u32 = 5;
-/// The minimum time between later rejections.
+/// The minimum time between rejections after the first [`FREE_FAILURES`].
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 /// Failures are forgotten after this long without another one.
 const WINDOW: Duration = Duration::from_secs(60);
@@ -51,7 +52,8 @@ impl Guesses {
     pub fn failures(&mut self, user: &Principal, host: IpAddr, now: Instant) -> &mut Failures {
         let key = (user.clone(), network_of(host));
         if self.0.len() >= MAX_PAIRS && !self.0.contains_key(&key) {
-            // Evict limited entries last, so that failures under many other names cannot reset one user's budget.
+            // First evict the entries that limit nobody at the moment. Otherwise an attacker could reset one user's
+            // budget by failing under many other names.
             self.0.retain(|_, failures| failures.is_limited(now));
             while self.0.len() > MAX_PAIRS / 2 {
                 self.0.pop_last();
@@ -107,7 +109,8 @@ impl Failures {
         }
     }
 
-    /// Counts a failure, and returns when it may be rejected. Returns `None` if every slot until `deadline` is taken.
+    /// Records a failure, and returns the time at which its rejection may be sent. Returns `None`, and records nothing,
+    /// if earlier rejections would delay this one beyond `deadline`.
     pub fn schedule_refusal(&mut self, now: Instant, deadline: Instant) -> Option<Instant> {
         if now >= self.last_refusal + WINDOW {
             self.count = 0;

@@ -147,11 +147,12 @@ impl ScramKeys {
         let is_text =
             model.is_some_and(|model| model.salt.expose().iter().all(|byte| DIGITS.contains(byte)));
 
-        // Derive the salt from its format too, because a real salt changes completely whenever its format does.
+        // The iteration count, length and alphabet are inputs too. A real salt changes completely whenever one of them
+        // changes, so a fake salt must do the same.
         let mut salt = Vec::new();
         while salt.len() < length {
-            let position = format!("{iterations} {length} {is_text} {}", salt.len());
-            salt.extend_from_slice(seed.sign("salt", position.as_bytes()).expose());
+            let input = format!("{iterations} {length} {is_text} {}", salt.len());
+            salt.extend_from_slice(seed.sign("salt", input.as_bytes()).expose());
         }
         salt.truncate(length);
         if is_text {

@@ -137,9 +137,9 @@ impl TokenKeys {
     ) -> Result<(Principal, Timestamp), TokenError> {
         let claims = self.signed_claims(token.expose())?;
 
-        let claimed_issuer = claims["iss"].as_str().map(comparable);
+        let claimed_issuer = claims["iss"].as_str().map(normalize_issuer);
         let mut issuers = self.discovered_issuer.iter().chain([&issuer.url]);
-        if !issuers.any(|url| Some(comparable(url)) == claimed_issuer) {
+        if !issuers.any(|url| Some(normalize_issuer(url)) == claimed_issuer) {
             return Err(TokenError::Invalid("the token is from another issuer"));
         }
         issuer.check_audience(&claims)?;
@@ -186,7 +186,8 @@ impl TokenKeys {
         let header = json(header)?;
         let signature = decode(signature)?;
 
-        // No key of the issuer can verify these, so do not return `UnknownKey`, which makes the node fetch the keys again.
+        // No key of the issuer can verify an unsigned or HMAC token. Do not return `UnknownKey` for such a token,
+        // because that error makes the node fetch the keys again.
         let algorithm = header["alg"].as_str().unwrap_or("none");
         if algorithm == "none" || algorithm.starts_with("HS") || signature.is_empty() {
             return Err(TokenError::Invalid(
@@ -209,7 +210,7 @@ impl TokenKeys {
 
 /// Normalizes an issuer for comparison. Auth0 and Entra ID end `iss` with a slash that operators tend to omit, and
 /// Google may omit the scheme.
-fn comparable(issuer: &str) -> &str {
+fn normalize_issuer(issuer: &str) -> &str {
     issuer
         .strip_prefix(HTTPS)
         .unwrap_or(issuer)

@@ -118,7 +118,8 @@ fn ecdsa(
     let mut point = vec![UNCOMPRESSED];
     for name in ["x", "y"] {
         let coordinate = integer(&jwk[name])?;
-        point.resize(point.len() + size.checked_sub(coordinate.len())?, 0);
+        let padding = size.checked_sub(coordinate.len())?;
+        point.resize(point.len() + padding, 0);
         point.extend(coordinate);
     }
 
