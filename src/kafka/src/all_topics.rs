@@ -13,7 +13,7 @@ use quorate_auth::Security;
 use quorate_metadata::{Broker, MetadataImage, Registration, Topic};
 use quorate_types::{NodeId, TopicId, TopicPartition};
 
-/// The cache key: everything that a response depends on, other than the image.
+/// The cache key: everything that a response depends on, other than the image (the snapshot of the cluster metadata).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ResponseKey {
     pub(crate) version: i16,
@@ -51,7 +51,8 @@ impl AllTopicsCache {
         // Holding the lock while encoding makes concurrent requests share one encoding.
         let mut encoded = self.encoded.lock();
 
-        // Images share the maps that did not change. Offset commits change none of these maps.
+        // A new image shares the maps that did not change with the previous image, so comparing pointers is enough.
+        // Offset commits create new images too, but they change none of these maps.
         let is_current = encoded.brokers.ptr_eq(image.brokers())
             && encoded.topics.ptr_eq(image.topics())
             && encoded.partitions.ptr_eq(image.partitions())

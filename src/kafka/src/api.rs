@@ -1,5 +1,5 @@
 //! The request handlers, with one module for each API or family of APIs. A handler decodes the request, calls the
-//! gateway, and encodes the response.
+//! gateway (the node's protocol-independent API), and encodes the response.
 
 mod admin;
 pub(crate) mod api_versions;
@@ -139,7 +139,8 @@ const CONCURRENT_ITEMS: usize = 256;
 /// Maximum number of errors per request that keep their message. A message is about a hundred times larger than the
 /// item that caused it.
 const MAX_ERROR_MESSAGES: usize = 1_000;
-/// Maximum total size of a request's error messages. Each may quote a long name that appears only once in the request.
+/// Maximum total size of a request's error messages. Many messages may quote the same long name, although that name
+/// appears only once in the request.
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
 
 /// Limits the error messages for the items of one request (SEC-34).
@@ -172,7 +173,7 @@ impl MessageBudget {
 }
 
 /// Processes the items of a request concurrently, and returns the results in request order. Items that need to confirm
-/// that this node's image is current can then share one round trip to the metadata quorum.
+/// that this node's metadata is current can then share one round trip to the metadata quorum.
 ///
 /// Box a large `T`, because the result of a failed item takes as much memory as that of a successful one (SEC-34).
 async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
@@ -253,7 +254,7 @@ fn group_id(name: &str) -> Result<GroupId, RequestError> {
     GroupId::new(name).map_err(invalid)
 }
 
-/// Parses the ID of a group that may only be used to store offsets. As in Kafka, such an ID can be empty.
+/// Parses the ID of a group that might have no members and only store offsets. As in Kafka, such an ID can be empty.
 ///
 /// # Errors
 /// `INVALID_GROUP_ID`.
@@ -341,7 +342,7 @@ fn committed_position(number: i64) -> Result<CommittedPosition, ErrorCode> {
     }
 }
 
-fn committed_number(position: CommittedPosition) -> i64 {
+fn committed_offset_to_wire(position: CommittedPosition) -> i64 {
     match position {
         CommittedPosition::Offset(offset) => offset.to_signed(),
         CommittedPosition::Earliest => EARLIEST,

@@ -1,11 +1,13 @@
 //! Keeps a producer's batches in order while the partition has no state for that producer (R11).
 //!
-//! An unknown producer may start at any sequence number, but it can have several batches in flight. If the first is
-//! rejected, for example by a replica that becomes leader a moment later, the second must not start the sequence: the
-//! first could never be appended after it, and librdkafka would still report it as delivered.
+//! A producer that the partition does not know may start at any sequence number, but it can have several batches in
+//! flight. Suppose that the first batch is rejected, for example by a replica that becomes leader a moment later. The
+//! second batch must then not start the sequence. Otherwise the first batch could never be appended, and librdkafka
+//! would still report it as delivered.
 //!
 //! A client sends the batches for a partition in order on one connection, and retries the oldest first. A batch
-//! therefore must not start the sequence if it is ahead of an unacknowledged batch on the same connection.
+//! therefore must not start the sequence while a batch with a lower sequence number is unacknowledged on the same
+//! connection.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};

@@ -160,7 +160,11 @@ async fn begin_request<R: AsyncRead + Unpin>(
     let version = frames.i16().await?;
     let correlation_id = frames.i32().await?;
     // The client ID is never a compact string, not even in flexible versions.
-    let client_id = frames.nullable_string(false).await?.unwrap_or_default();
+    let is_compact = false;
+    let client_id = frames
+        .nullable_string(is_compact)
+        .await?
+        .unwrap_or_default();
 
     let (api_index, api) = Api::find(key).ok_or(CloseReason::Unsupported { key, version })?;
     let in_flight = |reply, started_at| InFlightRequest {
@@ -194,7 +198,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
 
         if api.key == ApiKey::Produce {
             let request = produce::read(frames, version).await?;
-            session.is_established = true;
+            session.has_served_request = true;
             let permit = end_request(frames, session)?;
             let started_at = Instant::now();
             session.caller.request_time = Some(started_at);
@@ -220,8 +224,8 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let mut body = Box::pin(reply).await?;
         session.caller.request_time = None;
 
-        session.is_established |= !is_for_login(api.key);
-        body.count_towards(pending_bytes).await;
+        session.has_served_request |= !is_for_login(api.key);
+        body.charge_to_connection(pending_bytes).await;
         Ok(in_flight(ready(body.into_reply()).boxed(), started_at))
     };
 
@@ -245,7 +249,8 @@ fn is_for_login(key: ApiKey) -> bool {
 }
 
 /// Checks that the caller is authenticated, and delays it according to its quotas before the rest of the request is
-/// read. Requests that keep groups and transactions alive are throttled as urgent (SEC-30).
+/// read. Requests that keep groups and transactions alive are delayed only if the caller is far beyond its quota
+/// (SEC-30).
 async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
     use ApiKey as K;
 

@@ -64,7 +64,8 @@ impl Conversions {
                 .run(move || to_message_set(batches, start, format, limit));
             match conversion.await {
                 Ok(Ok(set)) => {
-                    // Only the first message set may wait for memory. A response must not wait while it holds some.
+                    // Only the first message set may wait for memory. Responses that waited while they held memory
+                    // could deadlock each other.
                     let permit = if total == 0 {
                         let reservation = budget.reserve_exact(set.len(), Holder::Response);
                         reservation.await.ok().flatten()
@@ -78,6 +79,7 @@ impl Conversions {
                         total += set.len();
                         fetched.bytes = set;
                     } else {
+                        // Treat the response as full, so that the remaining partitions are not converted.
                         total = MAX_BYTES;
                     }
                 }

@@ -180,7 +180,8 @@ pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
             E::ConcurrentTransactions => E::CoordinatorLoadInProgress,
             _ => transaction_code(code, false),
         },
-        // Kafka's coordinator reports a timeout with this code, and the admin client retries no other.
+        // Kafka's coordinator reports a timeout as COORDINATOR_NOT_AVAILABLE, and the admin client would not retry the
+        // original codes.
         ApiFamily::GroupAdmin => match code {
             E::RequestTimedOut | E::ThrottlingQuotaExceeded | E::LeaderNotAvailable => {
                 E::CoordinatorNotAvailable
@@ -209,7 +210,8 @@ fn valid_codes(api: ApiFamily) -> Option<&'static [ErrorCode]> {
         ApiFamily::DeleteRecords => Some(DELETE_RECORDS),
         ApiFamily::OffsetCommit => Some(OFFSET_COMMIT),
         ApiFamily::Group => Some(GROUP),
-        // `code` already restricts the codes of Metadata. Kafka's admin tools print any code with its message.
+        // The function `code` already restricts the codes of Metadata. Kafka's admin tools print any code with its
+        // message.
         ApiFamily::Metadata | ApiFamily::GroupAdmin | ApiFamily::Admin => None,
         // Clients end the transaction after any code that they do not retry.
         ApiFamily::Transaction { .. } | ApiFamily::TxnOffsetCommit(_) => None,
@@ -219,7 +221,7 @@ fn valid_codes(api: ApiFamily) -> Option<&'static [ErrorCode]> {
 /// Translates a code for the APIs that a partition's leader serves.
 fn leader_code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
     let translated = match code {
-        // Some clients treat the other codes for a missing leader as fatal.
+        // Some clients treat these three codes as fatal, although they only mean that there is no leader.
         E::BrokerNotAvailable | E::LeaderNotAvailable | E::ReplicaNotAvailable => {
             E::NotLeaderOrFollower
         }
@@ -268,7 +270,8 @@ fn coordinator_code(code: ErrorCode) -> ErrorCode {
 /// Translates a code for the transaction APIs.
 fn transaction_code(code: ErrorCode, knows_fenced: bool) -> ErrorCode {
     match coordinator_code(code) {
-        // All clients simply retry this code. The original codes make some of them look for a coordinator needlessly.
+        // All clients simply retry COORDINATOR_LOAD_IN_PROGRESS. The original codes make some clients look up the
+        // coordinator again needlessly.
         E::RequestTimedOut | E::CoordinatorNotAvailable => E::CoordinatorLoadInProgress,
         E::ProducerFenced if !knows_fenced => E::InvalidProducerEpoch,
         other => other,

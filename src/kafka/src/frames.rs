@@ -5,8 +5,8 @@
 //! request are therefore read from the socket one at a time, whereas other requests are read whole.
 //!
 //! Buffers grow as bytes arrive, and not according to the length that a client announces. All connections share a
-//! memory budget for the requests that they are receiving, and each tenant has a share of it (SEC-31). An
-//! unauthenticated client uses none of that budget.
+//! memory budget for the requests that they are receiving. Each *tenant* (a principal, or all privileged callers
+//! together) may use only a share of that budget (SEC-31). An unauthenticated client uses none of it.
 
 use std::collections::HashMap;
 use std::io;
@@ -67,7 +67,7 @@ pub(crate) enum ReadError {
 }
 
 /// The memory for the requests that all connections are receiving. Produce requests hold their memory while they wait
-/// for space in the log's queue, so other requests have a separate part.
+/// for space in the log's queue, so a separate part of the budget is set aside for all other requests.
 #[derive(Clone)]
 pub(crate) struct ReceiveBudget {
     produces: BudgetPart,
@@ -80,8 +80,9 @@ struct BudgetPart {
     /// Lets one connection at a time exceed the budget. If partially received requests have exhausted the budget, they
     /// finish one after another instead of deadlocking.
     overdraft: Arc<Semaphore>,
-    /// One permit for each tenant that holds the overdraft or is waiting for it. Only the request with that permit
-    /// competes for the overdraft, so tenants take turns regardless of how many connections they have.
+    /// A semaphore with one permit for each tenant that holds the overdraft or is waiting for it. Only the request that
+    /// has its tenant's permit competes for the overdraft, so tenants take turns regardless of how many connections
+    /// they have.
     turns: Arc<Mutex<HashMap<Tenant, Weak<Semaphore>>>>,
 }
 

@@ -63,17 +63,17 @@ pub struct KafkaServer {
     shared: Arc<Shared>,
     config: KafkaConfig,
     listeners: Vec<Listener>,
-    others: mpsc::Receiver<Accepted>,
+    from_client_port: mpsc::Receiver<Accepted>,
 }
 
 impl KafkaServer {
-    /// Creates a server on top of this node's gateway. `others` delivers the Kafka connections that arrive on the
-    /// client port, which is shared with gRPC and the console.
+    /// Creates a server on top of this node's gateway. `from_client_port` delivers the Kafka connections that arrive
+    /// on the client port, which is shared with gRPC and the console.
     pub fn new(
         gateway: Gateway,
         config: KafkaConfig,
         listeners: Vec<Listener>,
-        others: mpsc::Receiver<Accepted>,
+        from_client_port: mpsc::Receiver<Accepted>,
     ) -> Self {
         Self {
             gateway,
@@ -86,7 +86,7 @@ impl KafkaServer {
             }),
             config,
             listeners,
-            others,
+            from_client_port,
         }
     }
 
@@ -99,12 +99,12 @@ impl KafkaServer {
             shared,
             config,
             listeners,
-            mut others,
+            mut from_client_port,
         } = self;
 
         tokio::select! {
             () = registered => {}
-            never = reject_connections(&listeners, &mut others) => match never {},
+            never = reject_connections(&listeners, &mut from_client_port) => match never {},
             () = cancel.cancelled() => return,
         }
 
@@ -129,7 +129,7 @@ impl KafkaServer {
             accepting.spawn(Arc::clone(&connections).accept(listener.name, accepted.boxed()));
         }
 
-        let sharing_port = stream::unfold(others, async |mut receiver| {
+        let sharing_port = stream::unfold(from_client_port, async |mut receiver| {
             let accepted = receiver.recv().await?;
             Some((accepted, receiver))
         });
@@ -142,7 +142,7 @@ impl KafkaServer {
 /// response.
 async fn reject_connections(
     listeners: &[Listener],
-    others: &mut mpsc::Receiver<Accepted>,
+    from_client_port: &mut mpsc::Receiver<Accepted>,
 ) -> Infallible {
     let accept_loops = listeners.iter().map(|listener| async {
         loop {
@@ -151,7 +151,7 @@ async fn reject_connections(
             }
         }
     });
-    let drain = async { while others.recv().await.is_some() {} };
+    let drain = async { while from_client_port.recv().await.is_some() {} };
     let _: (Vec<()>, ()) = tokio::join!(join_all(accept_loops), drain);
     std::future::pending().await
 }
@@ -205,7 +205,8 @@ impl Connections {
         let Some(accepted) = accepted else { return };
 
         let logins = Logins::new(&self.gateway, &accepted.peer);
-        let caller = self.gateway.caller(logins.by_connection(), false);
+        let may_forward = false;
+        let caller = self.gateway.caller(logins.by_connection(), may_forward);
         let mut session = Session {
             fetch_set: caller.logs().fetch_set(),
             connection: caller.transactions().open_connection(),
@@ -217,15 +218,16 @@ impl Connections {
             logins,
             sasl: SaslState::Idle,
             has_bare_sasl: false,
-            last_arrival: None,
-            is_established: false,
+            last_reported: None,
+            has_served_request: false,
             refresh: None,
             batch_order: Arc::default(),
             skipped: SkippedBatches::default(),
             open: accepted.open,
         };
 
-        // A client that is about to authenticate with SASL must not count as ANONYMOUS, because anyone can exhaust that
+        // Charge the connection to its principal now only if the client has a certificate or needs no login. A client
+        // that is about to authenticate with SASL must not be charged to ANONYMOUS, because anyone can exhaust that
         // principal's share of connections.
         if session.peer.certificate.is_some() || !session.peer.is_pending() {
             session.claim_connection();

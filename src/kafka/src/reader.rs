@@ -8,14 +8,15 @@ use quorate_types::TopicId;
 pub(crate) const MAX_ITEMS: usize = 200_000;
 /// The number of items that a request of any size may have. A caller without permissions gets no more (SEC-32).
 const BASE_ITEMS: usize = 4_096;
-/// A request may have one additional item per this many bytes. Only lists of empty or repeated items are denser.
+/// A request may have one additional item per this many bytes. Only lists of empty or repeated items need fewer bytes
+/// per item.
 const BYTES_PER_ITEM: usize = 3;
 pub(crate) const TOO_MANY_ITEMS: &str = "the request has too many array items";
 /// Maximum length of a string in bytes, as in Kafka. Compact strings could otherwise be longer.
 const MAX_STRING: usize = i16::MAX as usize;
-/// Limits the total size of names, where each name counts once for every item nested below it. A topic's name is
-/// compared or copied for each of its partitions, so the cost is the name's length times the array's length. Requests
-/// with valid topic names cannot reach this limit.
+/// Limits the sum, over all arrays of a request, of the array's length times the length of the longest name before it.
+/// That product is the cost of handling the array, because a topic's name is compared or copied for each of its
+/// partitions. Requests with valid topic names cannot reach this limit.
 const MAX_REPEATED_BYTES: usize = 256 * MAX_ITEMS;
 
 /// Why a request cannot be decoded.
@@ -41,11 +42,11 @@ pub(crate) struct Reader<'a> {
     /// Whether the version has compact strings and arrays, and tagged fields (KIP-482).
     flexible: bool,
     /// The number of array items that the request may still have.
-    items: usize,
+    remaining_items: usize,
     /// The length of the longest string read so far in the current structure and its enclosing structures.
     longest_name: usize,
     /// The unused part of [`MAX_REPEATED_BYTES`].
-    repeated_bytes: usize,
+    remaining_repeated_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -55,15 +56,15 @@ impl<'a> Reader<'a> {
             bytes,
             at,
             flexible,
-            items: item_limit(bytes.len(), BYTES_PER_ITEM),
+            remaining_items: item_limit(bytes.len(), BYTES_PER_ITEM),
             longest_name: 0,
-            repeated_bytes: MAX_REPEATED_BYTES,
+            remaining_repeated_bytes: MAX_REPEATED_BYTES,
         }
     }
 
     /// Applies the item limit of a caller without any permission. Call this before anything is read.
     pub(crate) fn limit_to_base_items(&mut self) {
-        self.items = BASE_ITEMS;
+        self.remaining_items = BASE_ITEMS;
     }
 
     fn malformed<T>(&self, what: &'static str) -> Decoded<T> {
@@ -138,7 +139,8 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn nullable_string(&mut self) -> Decoded<Option<&'a str>> {
-        let Some(length) = self.length(true)? else {
+        let short = true;
+        let Some(length) = self.length(short)? else {
             return Ok(None);
         };
         if length > MAX_STRING {
@@ -162,7 +164,8 @@ impl<'a> Reader<'a> {
 
     /// Reads an opaque byte string. Null counts as empty.
     pub(crate) fn bytes(&mut self) -> Decoded<&'a [u8]> {
-        let length = self.length(false)?;
+        let short = false;
+        let length = self.length(short)?;
         self.take(length.unwrap_or(0))
     }
 
@@ -171,7 +174,8 @@ impl<'a> Reader<'a> {
         &mut self,
         mut item: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Option<Vec<T>>> {
-        let Some(count) = self.length(false)? else {
+        let short = false;
+        let Some(count) = self.length(short)? else {
             return Ok(None);
         };
 
@@ -179,17 +183,17 @@ impl<'a> Reader<'a> {
         if count > self.bytes.len() {
             return self.malformed("an array is longer than the request");
         }
-        match self.items.checked_sub(count) {
-            Some(remaining) => self.items = remaining,
+        match self.remaining_items.checked_sub(count) {
+            Some(remaining) => self.remaining_items = remaining,
             None => return self.malformed(TOO_MANY_ITEMS),
         }
 
         let longest_name = self.longest_name;
         match self
-            .repeated_bytes
+            .remaining_repeated_bytes
             .checked_sub(count.saturating_mul(longest_name))
         {
-            Some(remaining) => self.repeated_bytes = remaining,
+            Some(remaining) => self.remaining_repeated_bytes = remaining,
             None => return self.malformed("an array is too long for the name before it"),
         }
 

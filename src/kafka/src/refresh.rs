@@ -1,4 +1,5 @@
-//! Prompts librdkafka to refresh its metadata after a broker has vanished (M31).
+//! Prompts librdkafka to refresh its metadata after a broker has *vanished*, which means that it was fenced because
+//! most other nodes stopped receiving its heartbeats (M31).
 //!
 //! A machine that vanishes does not close its connections, so clients wait for it until they time out, which takes over
 //! 38 s with librdkafka's defaults. However, librdkafka abandons a broker as soon as Metadata no longer lists it, and
@@ -11,9 +12,10 @@ use quorate_metadata::MetadataImage;
 use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp, TopicPartition};
 use tokio::time::Instant;
 
-/// Later batches of a partition must not overtake the rejected batch, so they are rejected too until it is retried. The
-/// retry is recognized by its timestamp. Later batches can have the same timestamp, so a batch counts as the retry only
-/// after this delay. librdkafka waits 100 ms before it retries.
+/// The minimum time for which batches are rejected. Later batches of a partition must not overtake the rejected batch,
+/// so they are rejected too until the client retries that batch. The retry is recognized by its timestamp. But a later
+/// batch can have the same timestamp, so a batch is taken to be the retry only after this delay. librdkafka waits
+/// 100 ms before it retries.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The time after which batches are accepted again even if the retry has not been seen.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -45,7 +45,7 @@ impl Body {
         }
     }
 
-    /// Closes the connection instead of responding, for APIs whose response has no field for the error.
+    /// A body that closes the connection instead of responding, for APIs whose response has no field for the error.
     pub(crate) fn closing() -> Self {
         Self::default()
     }
@@ -67,7 +67,7 @@ impl Body {
     }
 
     /// Charges the response to its connection's [`MAX_PENDING_BYTES`], and waits if they are exhausted.
-    pub(crate) async fn count_towards(&mut self, pending_bytes: &Arc<Semaphore>) {
+    pub(crate) async fn charge_to_connection(&mut self, pending_bytes: &Arc<Semaphore>) {
         let total: usize = self.pieces.iter().map(Bytes::len).sum();
         let size = u32::try_from(total.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
         let pending = Arc::clone(pending_bytes).acquire_many_owned(size).await;

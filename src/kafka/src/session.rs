@@ -51,8 +51,8 @@ pub(crate) enum SaslState {
     Failed,
 }
 
-/// The interval at which a connection in use is reported to the gateway again.
-const ARRIVAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a connection in use is reported again to the gateway, which lists the recently seen clients.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Client IDs are truncated to this many characters.
 const MAX_CLIENT_ID: usize = 255;
 
@@ -65,24 +65,27 @@ pub(crate) struct Session {
     /// The name of the listener that the client connected to, or [`CLIENT_PORT`].
     pub(crate) listener: Arc<str>,
     pub(crate) peer: Peer,
-    /// The tenant that requests are charged to. `None` while the limits for unauthenticated clients apply.
+    /// The account, usually the client's principal, to which the connection and its requests are charged. `None` while
+    /// the limits for unauthenticated clients apply.
     pub(crate) tenant: Option<Tenant>,
     pub(crate) logins: Logins,
     pub(crate) sasl: SaslState,
     /// Whether the messages of the current SASL exchange have no headers (SaslHandshake version 0).
     pub(crate) has_bare_sasl: bool,
-    /// The time at which this caller was last reported to the gateway.
-    pub(crate) last_arrival: Option<Instant>,
+    /// The time at which this caller was last reported to the gateway as a recently seen client.
+    pub(crate) last_reported: Option<Instant>,
     /// Whether the connection has carried a request other than ApiVersions and SASL. Until then, it may be the client's
     /// only connection.
-    pub(crate) is_established: bool,
-    /// Present if the client is based on librdkafka.
+    pub(crate) has_served_request: bool,
+    /// Makes the client refresh its metadata after a broker has become unreachable. Present only if the client is based
+    /// on librdkafka.
     pub(crate) refresh: Option<RefreshPrompt>,
     /// The batches of idempotent producers that are not acknowledged yet.
     pub(crate) batch_order: Arc<BatchOrder>,
     /// The batches without records that the client's last fetch has skipped.
     pub(crate) skipped: SkippedBatches,
-    /// Establishes the order of a transactional client's connections (TX-13).
+    /// Tells which of a transactional client's connections is the newest, so that a delayed request on an older
+    /// connection is kept out of the next transaction (TX-13).
     pub(crate) connection: ClientConnection,
     /// The partitions that the client is fetching.
     pub(crate) fetch_set: FetchSet,
@@ -117,7 +120,8 @@ impl Session {
                 client_id: client_id[..end].into(),
                 ..self.caller.login().clone()
             };
-            self.caller = self.gateway().caller(login, false);
+            let may_forward = false;
+            self.caller = self.gateway().caller(login, may_forward);
         }
     }
 
@@ -139,11 +143,11 @@ impl Session {
         self.caller.check_login().await?;
         if self.tenant.is_none()
             || self
-                .last_arrival
-                .is_none_or(|at| at.elapsed() > ARRIVAL_INTERVAL)
+                .last_reported
+                .is_none_or(|at| at.elapsed() > REPORT_INTERVAL)
         {
             self.tenant = self.caller.on(&self.peer).arrive()?;
-            self.last_arrival = Some(Instant::now());
+            self.last_reported = Some(Instant::now());
         }
         Ok(())
     }
@@ -155,6 +159,7 @@ impl Session {
         mut groups: Vec<Result<Vec<SecurityChange>, RequestError>>,
         validate_only: bool,
     ) -> Vec<Result<(), RequestError>> {
+        // The first pass only validates. The second pass applies the groups that passed, unless `validate_only` is set.
         for is_check in [true, validate_only] {
             let changes: Vec<_> = groups.iter().flatten().flatten().cloned().collect();
             let result = match is_check {
@@ -168,6 +173,7 @@ impl Session {
                 .into_iter();
             for group in &mut groups {
                 let group_outcomes = outcomes.by_ref().take(group.as_ref().map_or(0, Vec::len));
+                // Unlike `find`, `reduce` consumes all outcomes of this group, so the next group starts at its own.
                 if let Some(error) = group_outcomes
                     .filter_map(Result::err)
                     .reduce(|first, _| first)

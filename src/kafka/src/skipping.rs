@@ -29,7 +29,8 @@ pub(crate) enum RecordFormat {
 }
 
 impl RecordFormat {
-    /// Whether the client finds a record in this batch. A transaction marker counts if the format can represent it.
+    /// Whether the client finds a record in this batch. A transaction marker is such a record only in the batch format,
+    /// because message sets cannot represent it.
     fn shows_record(self, header: &BatchHeader) -> bool {
         header.record_count > 0 && (self == Self::Batches || !header.is_control)
     }
@@ -42,6 +43,7 @@ pub(crate) struct SkippedBatches(BTreeMap<TopicPartition, Skip>);
 struct Skip {
     /// The offset that the client requests.
     from: Offset,
+    /// The offset from which the server reads instead.
     to: Offset,
     format: RecordFormat,
     /// The skip is valid only in this epoch, because another leader's log may have records in the skipped range.
@@ -105,8 +107,8 @@ impl SkippedBatches {
         format: RecordFormat,
         conversions: &Conversions,
     ) -> bool {
-        // The last fetched epoch is valid only for the requested offset. Clients that send it advance by batches
-        // anyway.
+        // Do not skip if the client sent a last fetched epoch, because that epoch is valid only for the requested
+        // offset. Such clients advance past batches without records by themselves.
         let position = set.position(id);
         let Some(position) = position.filter(|position| position.last_fetched_epoch.is_none())
         else {
@@ -126,8 +128,9 @@ impl SkippedBatches {
             .find_batch(id, fetched.next..end, has_visible_record)
             .await;
         let next = next.unwrap_or(fetched.next);
-        // Most clients need the empty batches at the end of a log to reach that end.
-        if next <= position.offset || next >= end && format == RecordFormat::Batches {
+        // Do not skip empty batches at the end of a log, because most clients need them to advance to that end.
+        let would_skip_to_end = next >= end && format == RecordFormat::Batches;
+        if next <= position.offset || would_skip_to_end {
             return false;
         }
 

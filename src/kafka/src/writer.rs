@@ -12,8 +12,11 @@ const PIECE_BYTES: usize = 60 << 10;
 
 /// A response body under construction.
 pub(crate) struct Writer {
+    /// The completed pieces of the body.
     pieces: Vec<Bytes>,
+    /// The piece that is being written.
     last: BytesMut,
+    /// Whether the version has compact lengths and tagged fields (KIP-482).
     flexible: bool,
 }
 
@@ -24,6 +27,12 @@ impl Writer {
             last: BytesMut::with_capacity(128),
             flexible,
         }
+    }
+
+    /// Creates a writer for the content of a tagged field, which always has the flexible encoding.
+    pub(crate) fn for_tagged_field() -> Self {
+        let flexible = true;
+        Self::new(flexible)
     }
 
     pub(crate) fn finish(mut self) -> Vec<Bytes> {

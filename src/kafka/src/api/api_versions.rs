@@ -1,7 +1,8 @@
 //! ApiVersions: lists the supported APIs and features.
 //!
 //! The response is encoded by hand, because it is also sent for request versions that this server does not know. The
-//! tagged fields must remain last, because librdkafka before 2.2 skips one byte too few of each.
+//! tagged fields must remain last, because librdkafka before 2.2 skips one byte too few of each tagged field, and
+//! would misread anything after them.
 
 use quorate_types::ErrorCode;
 
@@ -50,9 +51,11 @@ fn encode(error: i16, version: i16) -> Body {
     }
 
     if version >= 1 {
+        // The throttle time.
         out.i32(0);
     }
-    let features = features(version >= 4);
+    let has_transactions = version >= 4;
+    let features = features(has_transactions);
     out.tags(&features);
     Body::new(out, None)
 }
@@ -71,9 +74,13 @@ fn features(has_transactions: bool) -> [(usize, Writer); 3] {
         ),
         ("transaction.version", 0, 2),
     ];
-    let listed = &all[..1 + usize::from(has_transactions)];
+    let listed = if has_transactions {
+        &all[..]
+    } else {
+        &all[..1]
+    };
     let list = |is_finalized: bool| {
-        let mut out = Writer::new(true);
+        let mut out = Writer::for_tagged_field();
         out.count(Some(listed.len()));
         for (name, lowest, level) in listed {
             out.string(name);
@@ -84,7 +91,9 @@ fn features(has_transactions: bool) -> [(usize, Writer); 3] {
         out
     };
     // Clients accept a new list of features only if this epoch has increased.
-    let mut epoch = Writer::new(true);
+    let mut epoch = Writer::for_tagged_field();
     epoch.i64(has_transactions.into());
-    [(0, list(false)), (1, epoch), (2, list(true))]
+    let supported = list(false);
+    let finalized = list(true);
+    [(0, supported), (1, epoch), (2, finalized)]
 }

@@ -40,8 +40,8 @@ const STATES: [&str; 8] = [
     "Dead",
     "PrepareEpochFence",
 ];
-/// Maximum length of a pattern in bytes. Parsing a class such as `\W` takes kilobytes, which [`MAX_COMPILED_BYTES`]
-/// does not cover.
+/// Maximum length of a regular expression in bytes. Parsing a character class such as `\W` takes kilobytes of memory,
+/// which [`MAX_COMPILED_BYTES`] does not limit.
 const MAX_PATTERN_BYTES: usize = 1_024;
 /// Maximum size of a compiled pattern in bytes.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
@@ -122,7 +122,8 @@ pub(crate) async fn list(
     request.tags()?;
 
     let base = ListTransactionsResponse::default();
-    let open = match open_transactions(session, false).await {
+    let is_local = false;
+    let open = match open_transactions(session, is_local).await {
         Ok(open) => open,
         Err(error) => return Ok(Body::of(&base.with_error_code(code_of(&error)), version)),
     };
@@ -187,7 +188,10 @@ pub(crate) async fn describe(
     request.tags()?;
 
     let image = session.caller.newest_metadata().await;
-    let open = open_transactions(session, false).await.unwrap_or_default();
+    let is_local = false;
+    let open = open_transactions(session, is_local)
+        .await
+        .unwrap_or_default();
 
     let mut states = Vec::with_capacity(names.len());
     for name in names {
@@ -250,7 +254,10 @@ pub(crate) async fn describe_producers(
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
 
-    let open = open_transactions(session, true).await.unwrap_or_default();
+    let is_local = true;
+    let open = open_transactions(session, is_local)
+        .await
+        .unwrap_or_default();
     let mut response = DescribeProducersResponse::default();
     let mut remaining = MAX_PRODUCERS;
     let mut messages = MessageBudget::default();
@@ -321,7 +328,8 @@ pub(crate) async fn write_markers(
     request.tags()?;
 
     let mut response = WriteTxnMarkersResponse::default();
-    // Each abort writes to the metadata log, so a repeated marker reuses the result of the first one (SEC-34).
+    // Each abort writes to the metadata log, so a marker that is repeated in the request reuses the result of its
+    // first occurrence (SEC-34).
     let mut codes = BTreeMap::new();
     for (key, commits, topics) in requested_markers {
         let abort = async {

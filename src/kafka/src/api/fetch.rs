@@ -227,7 +227,8 @@ pub(crate) async fn handle(
         results.push(match lookup {
             Ok(partition) => {
                 let result = match fetched.partitions.remove(&partition.id) {
-                    // The partition is listed twice, or memory is short. Without records, the client fetches again.
+                    // The partition is listed twice in the request, or the node is short of memory. Return it without
+                    // records, so that the client fetches it again.
                     None | Some(Err(FetchError::Throttled)) => {
                         session.fetch_set.without_records(&partition.id)
                     }
@@ -266,9 +267,9 @@ pub(crate) async fn handle(
 /// Returns the response to an incremental fetch, which makes the client fall back to full fetches.
 fn unknown_session(version: i16) -> Body {
     let mut out = Writer::new(ApiKey::Fetch.is_flexible(version));
-    out.i32(0);
+    out.i32(0); // The throttle time.
     out.i16(ErrorCode::FetchSessionIdNotFound.number());
-    out.i32(0);
+    out.i32(0); // The session ID.
     out.count(Some(0));
     out.tags(&[]);
     Body::new(out, None)
@@ -294,7 +295,7 @@ impl FetchResponse<'_> {
         }
         if version >= 7 {
             out.i16(NONE);
-            out.i32(0);
+            out.i32(0); // The session ID.
         }
 
         let mut leaders = Vec::new();
@@ -374,6 +375,7 @@ impl FetchResponse<'_> {
             self.encode_aborted(out, aborted.unwrap_or_default());
         }
         if version >= 11 {
+            // There is no preferred read replica.
             out.i32(-1);
         }
         let diverging = fetched.as_ref().and_then(|fetched| fetched.diverging);
@@ -381,15 +383,15 @@ impl FetchResponse<'_> {
 
         let mut tags = Vec::new();
         if let Some((epoch, end)) = diverging {
-            let mut diverging = Writer::new(true);
+            let mut diverging = Writer::for_tagged_field();
             diverging.i32(epoch.to_signed());
             diverging.i64(end.to_signed());
             diverging.tags(&[]);
             tags.push((0, diverging));
         }
 
-        let has_leader_hint = code == ErrorCode::NotLeaderOrFollower.number() && version >= 12
-            || code == ErrorCode::FencedLeaderEpoch.number() && version >= 16;
+        let has_leader_hint = (code == ErrorCode::NotLeaderOrFollower.number() && version >= 12)
+            || (code == ErrorCode::FencedLeaderEpoch.number() && version >= 16);
         let hint = if has_leader_hint { leader } else { None };
         if let Some(leader) = &hint {
             tags.push((1, current_leader(leader.node, leader.epoch.to_signed())));

@@ -93,13 +93,13 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
                 ErrorCode::LeaderNotAvailable => {
                     RequestError::new(ErrorCode::CoordinatorNotAvailable, error.message)
                 }
-                // Clients try again for ever after most other errors.
+                // Use a code that clients treat as fatal. After most other codes, they would retry forever.
                 ErrorCode::UnsupportedVersion => {
                     RequestError::new(ErrorCode::TransactionalIdAuthorizationFailed, error.message)
                 }
                 _ => error,
             })?;
-            // A stale image may not show yet that a transaction has begun.
+            // Use the newest metadata, because this node's copy may not show yet that a transaction has begun.
             caller
                 .newest_metadata()
                 .await

@@ -63,15 +63,15 @@ pub(crate) async fn list(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let mut filter = |from| {
-        if version >= from {
+    let mut read_filter = |first_version| {
+        if version >= first_version {
             request.list(Reader::string)
         } else {
             Ok(Vec::new())
         }
     };
-    let states = filter(4)?;
-    let types = filter(5)?;
+    let states = read_filter(4)?;
+    let types = read_filter(5)?;
     request.tags()?;
 
     if let Err(error) = session.caller.authorize_list().await {
@@ -234,6 +234,7 @@ fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Byte
     }
 
     let mut bytes = BytesMut::new();
+    // The version of the encoding.
     bytes.put_i16(0);
     bytes.put_i32(i32::try_from(topics.len()).unwrap_or(i32::MAX));
     for (name, partitions) in topics {

@@ -67,7 +67,8 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let queries = with_topics(&topics);
-    // A search may have to decompress a batch, so duplicates are rejected. Kafka rejects all duplicate partitions.
+    // A search may have to decompress a batch, so several searches in one partition are rejected. Kafka is stricter,
+    // and rejects every partition that is listed twice.
     let searches = queries.iter().filter(|(_, query)| query.is_search());
     let repeated = duplicates(searches.map(|(name, query)| (*name, query.partition)));
     let mut results = for_each(&queries, async |(name, query)| {
@@ -80,7 +81,7 @@ pub(crate) async fn handle(
     .into_iter();
 
     if version == 0 {
-        return Ok(old_response(&topics, results));
+        return Ok(version_0_response(&topics, results));
     }
 
     let topic_responses = topics.iter().map(|(name, partitions)| {
@@ -96,12 +97,13 @@ pub(crate) async fn handle(
     Ok(Body::of(&response, version))
 }
 
-/// Encodes version 0, which has a list of offsets for each partition. Its clients need only one.
-fn old_response(
+/// Encodes version 0, which has a list of offsets for each partition. Its clients need only one offset in that list.
+fn version_0_response(
     topics: &[(&str, Vec<RequestedOffset>)],
     mut results: impl Iterator<Item = Result<Option<ListedOffset>, RequestError>>,
 ) -> Body {
-    let mut out = Writer::new(false);
+    let flexible = false;
+    let mut out = Writer::new(flexible);
     out.count(Some(topics.len()));
     for (name, partitions) in topics {
         out.string(name);

@@ -67,7 +67,10 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<MetadataRequest
     // A topic that is listed several times is described only once. If a topic has an ID, its name is ignored.
     let mut unique = BTreeSet::new();
     if let Some(topics) = &mut topics {
-        topics.retain(|topic| unique.insert(topic.id.ok_or(topic.name)));
+        topics.retain(|topic| {
+            let id_or_name = topic.id.ok_or(topic.name);
+            unique.insert(id_or_name)
+        });
     }
 
     let decoded = MetadataRequest {
@@ -88,9 +91,9 @@ pub(crate) async fn handle(
 ) -> Decoded<Body> {
     let requested = decode(version, &mut request)?;
 
-    if session.is_established {
-        // The client may have just lost its connection to a leader. This node lost its own connection at the same
-        // moment, and needs a little time to detect the failure.
+    if session.has_served_request {
+        // The client may be asking because it has just lost its connection to a leader. In that case, this node lost
+        // its own connection to that leader at the same moment, and needs a little time to detect the failure.
         sleep(FAILURE_DETECTION_TIME).await;
     }
     if requested.topics.is_none() && session.caller.authorize_list().await.is_err() {
@@ -107,7 +110,7 @@ pub(crate) async fn handle(
     let lookups = topics.iter().copied().zip(lookups);
 
     let image = session.caller.metadata();
-    let restarting = restarting(session, &image);
+    let restarting = restarting_brokers(session, &image);
     if requested.topics.is_some() {
         let response = respond(session, &image, version, &requested, lookups, &restarting);
         return Ok(Body::of(&response, version));
@@ -215,7 +218,8 @@ async fn find(
         name: name.to_owned(),
         ..NewTopic::default()
     };
-    match topics.create(creation, false).await {
+    let validate_only = false;
+    match topics.create(creation, validate_only).await {
         Ok(Some(topic)) => Ok(topic),
         // Another client has created the topic in the meantime.
         Err(error) if error.code == ErrorCode::TopicAlreadyExists => topics.find(key).await,
@@ -230,11 +234,11 @@ async fn find(
 /// clients learn those racks from the listed brokers. Omitting a restarting broker would therefore cause two
 /// rebalances.
 ///
-/// A broker that just stopped responding is never listed, because clients abandon it only when it disappears from the
-/// list. Nor is any fenced broker listed on a new connection: the client may have no other connection, and could end up
-/// waiting for an address that does not respond.
-fn restarting(session: &Session, image: &MetadataImage) -> Vec<NodeId> {
-    if !session.is_established {
+/// A broker that stopped responding without a controlled shutdown is never listed, because clients abandon it only when
+/// it disappears from the list. Nor is any fenced broker listed on a new connection: the client may have no other
+/// connection, and could end up waiting for an address that does not respond.
+fn restarting_brokers(session: &Session, image: &MetadataImage) -> Vec<NodeId> {
+    if !session.has_served_request {
         return Vec::new();
     }
 

@@ -32,8 +32,8 @@ const ZSTD_FROM: i16 = 7;
 const BATCHES_FROM: i16 = 3;
 /// The first version whose clients use a new producer epoch for each transaction (KIP-890).
 const NEW_EPOCHS_FROM: i16 = 12;
-/// Maximum number of invalid records per response that have their own error message. For the others, clients use the
-/// message of the batch.
+/// Maximum number of invalid records per response that have their own error message. For further invalid records,
+/// clients use the error message of the batch.
 const MAX_RECORD_MESSAGES: usize = 1_000;
 /// Maximum number of batches for the same partition in one request. Clients send only one, and every waiting batch
 /// slows down the leader (SEC-34).
@@ -133,6 +133,7 @@ pub(crate) async fn begin(
         let partition = (name, topic.id, number);
         let tag = continuing_producer(version, records);
         let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
+        // If the partition does not know the producer, only its oldest outstanding batch may start at any sequence.
         if let Ok(prepared) = prepared
             && batch.is_some_and(|batch| batch.is_oldest)
         {
@@ -151,7 +152,8 @@ pub(crate) async fn begin(
     }
 
     let is_acks_zero = request.acks == 0;
-    // Never prompt a metadata refresh with `acks=0`, because the rejected batch would be lost.
+    // To make librdkafka refresh its metadata after a broker has become unreachable, one batch is rejected. Never do
+    // that with `acks=0`, because the rejected batch would be lost.
     if !is_acks_zero && let Some(prompt) = &mut session.refresh {
         let image = session.caller.metadata();
         for result in &mut prepared {
@@ -197,9 +199,9 @@ pub(crate) async fn begin(
     .boxed()
 }
 
-/// Returns the producer of a batch if the batch may continue a sequence that the partition does not know (R11). As in
-/// Kafka, that is not allowed for a client that uses a new epoch for each transaction, because the start of its
-/// transaction would be missing.
+/// Returns the producer of a batch, if the batch may start at a nonzero sequence number in a partition that has no
+/// state for that producer (R11). As in Kafka, that is not allowed for a transactional client that uses a new epoch
+/// for each transaction. Its sequence starts at 0 in each transaction, so earlier batches would be missing.
 fn continuing_producer(version: i16, records: &[u8]) -> Option<ProducerTag> {
     let header = BatchHeader::read(records).ok()?;
     if header.is_transactional && version >= NEW_EPOCHS_FROM {
@@ -240,7 +242,8 @@ fn refuse_excess_batches(prepared: &mut [Prepared]) {
 }
 
 /// Rewrites the batches of a client that keeps its epoch across transactions, so that they carry the producer ID and
-/// epoch of its open transaction (TX-12). Returns `None` if the connection must be closed (TX-13).
+/// epoch that identify its open transaction (TX-12). Returns `None` if the client has moved on to a newer connection.
+/// This connection must then be closed, because its batches may belong to an earlier transaction (TX-13).
 async fn join_open_transaction(
     session: &mut Session,
     name: &str,
@@ -545,7 +548,7 @@ pub(crate) fn throttle_time(caller: &Caller, kind: QuotaKind) -> i32 {
 
 /// Encodes the content of the tagged field `CurrentLeader`.
 pub(crate) fn current_leader(node: NodeId, epoch: i32) -> Writer {
-    let mut leader = Writer::new(true);
+    let mut leader = Writer::for_tagged_field();
     leader.i32(node_number(Some(node)));
     leader.i32(epoch);
     leader.tags(&[]);
@@ -572,7 +575,7 @@ pub(crate) fn node_endpoints(
         return Vec::new();
     }
 
-    let mut out = Writer::new(true);
+    let mut out = Writer::for_tagged_field();
     out.count(Some(endpoints.len()));
     for (node, address, rack) in endpoints {
         out.i32(node_number(Some(node)));

@@ -1,7 +1,8 @@
 //! AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
 //!
-//! Only clients that keep their epoch across transactions send the first two, and the first such request begins the
-//! transaction (TX-12). Unlike in Kafka, no node keeps a list of a transaction's partitions.
+//! Only older clients, which keep their producer epoch across transactions (see [`KeptClient`]), send
+//! AddPartitionsToTxn and AddOffsetsToTxn. The first of these requests begins the transaction (TX-12). Unlike in Kafka,
+//! no node keeps a list of a transaction's partitions.
 
 use kafka_protocol::messages::add_partitions_to_txn_response::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnTopicResult,
@@ -83,9 +84,9 @@ pub(crate) async fn add_partitions(
         checks.fill(begin(session, name, key).await);
     }
 
-    let all_exist = checks.iter().all(Result::is_ok);
+    let all_succeeded = checks.iter().all(Result::is_ok);
     let mut codes = checks.iter().map(|check| match check {
-        Ok(()) if all_exist => NONE,
+        Ok(()) if all_succeeded => NONE,
         Ok(()) => ErrorCode::OperationNotAttempted.number(),
         Err(error) => code_of(error, version),
     });

@@ -122,7 +122,8 @@ async fn alter_all(
     alterations: &[Alteration<'_>],
     validate_only: bool,
 ) -> Vec<(i16, Option<StrBytes>)> {
-    // List operations and full replacements are based on the current settings, so the image must be up to date.
+    // List operations and full replacements are based on the current settings, so wait until this node's metadata is
+    // up to date.
     session.caller.fresh_metadata().await;
 
     let repeated = duplicates(
@@ -272,7 +273,9 @@ async fn alter_throttles(
                 unset.remove(&throttle.key(broker));
                 set.insert(throttle.key(broker), rate.to_owned());
             }
-            (Some(throttle), DELETE) => drop(unset.insert(throttle.key(broker))),
+            (Some(throttle), DELETE) => {
+                unset.insert(throttle.key(broker));
+            }
             (Some(throttle), _) => {
                 let why = format!("{} is not a list", throttle.name());
                 return Err(RequestError::new(ErrorCode::InvalidConfig, why));

@@ -38,9 +38,9 @@ fn count(number: i32) -> Option<u32> {
     (number != -1).then(|| u32::try_from(number).unwrap_or(0))
 }
 
-/// Whether a request has too many partitions in total. A topic that exceeds the limit by itself counts as one
-/// partition, because it is rejected before any placement.
-fn is_excessive(session: &Session, topics: &[RequestedTopic]) -> bool {
+/// Whether a request has too many partitions in total. A topic that exceeds the limit by itself adds only 1 to the
+/// total, because that topic is rejected before any of its replicas are placed.
+fn has_too_many_partitions(session: &Session, topics: &[RequestedTopic]) -> bool {
     let default = session.gateway().config().partitions;
     let counts = topics.iter().map(|topic| match topic.assignments.len() {
         0 => u64::from(topic.new.partitions.unwrap_or(default)),
@@ -103,9 +103,9 @@ pub(crate) async fn handle(
         .gateway()
         .request_timeout(timeout_ms)
         .max(MIN_TIMEOUT);
-    let is_excessive = is_excessive(session, &topics);
+    let has_too_many_partitions = has_too_many_partitions(session, &topics);
     let creations = for_each(&topics, |topic| async {
-        if is_excessive {
+        if has_too_many_partitions {
             let why = format!(
                 "a request can create at most {MAX_PARTITIONS} partitions; send fewer topics per request"
             );
@@ -135,8 +135,8 @@ pub(crate) async fn handle(
     Ok(respond(version, results))
 }
 
-/// Encodes the results one at a time, because a topic's settings take several times more memory before encoding
-/// (SEC-34).
+/// Builds and encodes the results one at a time, because a topic's settings take several times more memory as structs
+/// than in encoded form (SEC-34).
 fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicResult>) -> Body {
     let mut out = Writer::new(ApiKey::CreateTopics.is_flexible(version));
     if version >= 2 {
@@ -150,7 +150,7 @@ fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicRe
             out.structure(&result, version);
             continue;
         }
-        // Versions 0 and 1 have only the error, and version 0 no message.
+        // Versions 0 and 1 have only the name and the error code. Version 1 adds the error message.
         out.string(&result.name);
         out.i16(result.error_code);
         if version == 1 {
@@ -194,12 +194,12 @@ fn assign(new: &mut NewTopic, assignments: &[(i32, Vec<i32>)]) -> Result<(), Req
         .iter()
         .map(|(index, nodes)| (*index, nodes))
         .collect();
-    if by_partition.len() != assignments.len()
-        || !by_partition
-            .keys()
-            .copied()
-            .eq((0..).take(by_partition.len()))
-    {
+    let is_numbered_from_zero = by_partition
+        .keys()
+        .copied()
+        .eq((0..).take(by_partition.len()));
+    let has_duplicates = by_partition.len() != assignments.len();
+    if has_duplicates || !is_numbered_from_zero {
         let why = "the replica assignment must list each partition exactly once, starting at 0";
         return Err(RequestError::new(ErrorCode::InvalidReplicaAssignment, why));
     }

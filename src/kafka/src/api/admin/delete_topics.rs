@@ -55,7 +55,8 @@ pub(crate) async fn handle(
     }
 
     if version == 0 {
-        let mut out = Writer::new(false);
+        let flexible = false;
+        let mut out = Writer::new(flexible);
         out.count(Some(results.len()));
         for result in &results {
             out.string(result.name.as_ref().map_or("", |name| name.as_str()));

@@ -51,8 +51,8 @@ pub(crate) fn topic_settings(
             return (setting, value.to_owned(), FROM_TOPIC);
         }
         let value = match (setting.name, value.parse::<usize>()) {
-            // For a topic with fewer replicas, the effective minimum is its replica count. Tools compare it with the
-            // ISR.
+            // If a topic has fewer replicas than the default minimum, the effective minimum is its replica count.
+            // Report that, because tools compare this setting with the size of the ISR.
             ("min.insync.replicas", Ok(minimum)) => minimum.min(replicas).to_string(),
             _ => value.to_owned(),
         };
@@ -231,8 +231,8 @@ async fn settings_of_topic(
     let topic = topics.find(TopicKey::Name(name)).await?;
 
     let image = session.caller.metadata();
-    let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
-    let replicas = first.map_or(usize::MAX, |first| first.nodes_before().count());
+    let first_partition = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
+    let replicas = first_partition.map_or(usize::MAX, |partition| partition.nodes_before().count());
 
     let settings = topic_settings(&topic.config, replicas);
     let entries = settings.map(|(setting, value, source)| {

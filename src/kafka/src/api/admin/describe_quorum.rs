@@ -27,7 +27,8 @@ pub(crate) async fn handle(
     request.tags()?;
     let topics = distinct_partitions(topics);
 
-    // Read the committed offset first. The log keeps growing, and it must not exceed the leader's reported log end.
+    // Read the committed offset before describing the quorum. The log keeps growing, so an offset that was read later
+    // could exceed the log end that the leader reports.
     let committed = session.caller.metadata().applied().index.to_signed() + 1;
     let description = session.caller.describe_quorum().await;
     if let Err(error) = &description

@@ -91,13 +91,11 @@ pub(crate) async fn handle(
     };
     for (name, indexes) in reported_topics {
         let partitions = indexes.iter().filter_map(|index| {
+            // `outcomes` has no item for a partition that was left out of the election.
             let outcome = id(name, *index).and_then(|_| outcomes.next());
-            result(
-                *index,
-                denial.clone().map(Err).or(outcome),
-                is_for_all,
-                &mut messages,
-            )
+            // If access was refused, report that for every partition, whether or not it exists.
+            let outcome = denial.clone().map(Err).or(outcome);
+            result(*index, outcome, is_for_all, &mut messages)
         });
         let partitions: Vec<_> = partitions.collect();
         if !partitions.is_empty() {

@@ -72,7 +72,8 @@ fn code(error: &RequestError) -> i16 {
     errors::code(ApiFamily::Group, error.code).number()
 }
 
-/// Logs that a group has reached `group-max-bytes`, because the response has no field for an error message.
+/// Logs the error if it says that a group has reached `group-max-bytes`. The client cannot be told, because the
+/// response has no field for an error message.
 fn log_if_too_large(session: &Session, error: &RequestError) {
     let client = session.peer.address.ip();
     if error.code == ErrorCode::MessageTooLarge

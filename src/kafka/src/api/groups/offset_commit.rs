@@ -189,6 +189,8 @@ pub(crate) async fn in_transaction(
 
         let mut key = required(request_key)?;
         if version < NEW_EPOCHS_FROM {
+            // This client keeps its producer epoch across transactions, so its request does not identify the
+            // transaction. Look up the open one.
             let client = KeptClient {
                 name,
                 named: key,
@@ -244,8 +246,8 @@ struct CheckedRequest<'a> {
 }
 
 impl CheckedRequest<'_> {
-    /// Returns all rejected offsets by their indexes in the request, including `more`, which has indexes into
-    /// `offsets`.
+    /// Returns all rejected offsets by their indexes in the request. `more` holds further rejections, whose indexes
+    /// refer to `self.offsets` and are translated here.
     fn with_rejections(mut self, more: Vec<(usize, ErrorCode)>) -> Vec<(usize, ErrorCode)> {
         for (index, code) in more {
             if let Some(request_index) = self.indexes.get(index) {
@@ -291,13 +293,14 @@ async fn check<'a>(
         .authorize(Operation::Read, request.group)
         .await?;
 
-    if request.instance.is_some() && has_successor(session, &group, request) {
-        // This error is fatal for the consumer, so confirm it. A stale image may still show the member's predecessor.
+    if request.instance.is_some() && is_instance_id_taken(session, &group, request) {
+        // This error is fatal for the consumer, so check again with up-to-date metadata. Stale metadata may still show
+        // the previous member with this instance ID.
         if session.caller.fresh_metadata().await.is_none() {
             let groups = session.caller.groups();
             return Err(groups.error(&group, ErrorCode::CoordinatorNotAvailable));
         }
-        if has_successor(session, &group, request) {
+        if is_instance_id_taken(session, &group, request) {
             let why = "another member has joined with this instance id".to_owned();
             return Err(invalid(ErrorCode::FencedInstanceId, why));
         }
@@ -348,7 +351,7 @@ fn named_offset<'a>(
 }
 
 /// Whether another member now holds the instance ID of this static member.
-fn has_successor(session: &Session, group: &GroupId, request: &CommitRequest<'_>) -> bool {
+fn is_instance_id_taken(session: &Session, group: &GroupId, request: &CommitRequest<'_>) -> bool {
     let image = session.caller.metadata();
     let members = image.group(group).and_then(|group| group.members.classic());
     members.is_some_and(|classic| {

@@ -46,10 +46,8 @@ pub(crate) async fn delete_offsets(
     let mut index = 0;
     let topics = topics.iter().map(|(name, numbers)| {
         let partitions = numbers.iter().map(|number| {
+            let code = rejections.get(&index).map_or(NONE, |code| translate(*code));
             index += 1;
-            let code = rejections
-                .get(&(index - 1))
-                .map_or(NONE, |code| translate(*code));
             OffsetDeleteResponsePartition::default()
                 .with_partition_index(*number)
                 .with_error_code(code)
@@ -72,10 +70,12 @@ async fn delete(
     let groups = session.caller.groups();
     groups.authorize(Operation::Delete, id.as_str()).await?;
 
-    // Without a quorum, it is unknown whether the group exists (R18), and the deletion below times out.
+    // If the metadata quorum does not respond, `image` is `None` and it is unknown whether the group exists (R18). The
+    // deletion below then times out.
     let image = session.caller.fresh_metadata().await;
     let lookup = image.as_ref().map(|image| image.group(id));
-    if lookup == Some(None) {
+    let is_known_to_be_missing = lookup == Some(None);
+    if is_known_to_be_missing {
         let why = format!("there is no group {id}");
         return Err(RequestError::new(ErrorCode::GroupIdNotFound, why));
     }
@@ -103,7 +103,9 @@ async fn delete(
                 .entry((topic, partition))
                 .or_default()
                 .push(index),
-            _ => drop(rejections.insert(index, ErrorCode::UnknownTopicOrPartition)),
+            _ => {
+                rejections.insert(index, ErrorCode::UnknownTopicOrPartition);
+            }
         }
     }
 
@@ -123,6 +125,8 @@ async fn delete(
         return Ok(rejections);
     }
 
+    // Delete in the name of the group's leader, so that the deletion is rejected if the group has rebalanced since its
+    // subscriptions were checked above.
     let committer = group.zip(members).and_then(|(group, classic)| {
         Some(Committer {
             member: classic.leader.clone()?,

@@ -13,7 +13,7 @@ use quorate_metadata::{CommittedOffset, MetadataImage, OffsetStability, Offsets}
 use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
 
 use crate::api::groups::classic::member_client_id;
-use crate::api::{committed_number, distinct_partitions, text, topic_name};
+use crate::api::{committed_offset_to_wire, distinct_partitions, text, topic_name};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -63,6 +63,7 @@ fn merge_repeated(requested: Vec<RequestedGroup<'_>>) -> Vec<RequestedGroup<'_>>
         };
         match (&mut first.topics, group.topics) {
             (Some(topics), Some(more)) => topics.extend(more),
+            // One of the two entries requests all partitions.
             (topics, _) => *topics = None,
         }
     }
@@ -128,7 +129,7 @@ struct GroupOffsets<'a> {
     topics: Vec<TopicOffsets>,
 }
 
-/// Checks the Describe permission. The image has been confirmed to be current, so a denial is final.
+/// Checks the Describe permission. The metadata has already been confirmed to be current, so a denial is final.
 fn check(caller: &Caller, resource: Resource<'_>) -> Result<(), ErrorCode> {
     let authorization = caller.check(Operation::Describe, resource);
     authorization
@@ -186,10 +187,11 @@ fn fetch<'a>(
 
 /// Withholds the offsets that open transactions may still change (TX-2).
 ///
-/// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447), and other clients get the
-/// committed offsets, as in Kafka. The exception is a member whose request version predates the flag (`None`), because
-/// after a rebalance it would process the transaction's input a second time. Such a client does not know that error
-/// code, so the whole group gets a code that every client retries.
+/// A client that sets `require_stable` gets `UNSTABLE_OFFSET_COMMIT` for them (KIP-447). Other clients get the
+/// committed offsets, as in Kafka, with one exception: a group member whose request version predates the flag
+/// (`require_stable` is `None`), if the group has rebalanced while the transaction was open. That member would process
+/// the transaction's input a second time. It does not know `UNSTABLE_OFFSET_COMMIT`, so the whole group gets
+/// `COORDINATOR_LOAD_IN_PROGRESS`, which every client retries.
 fn withhold_unstable(
     offsets: &mut GroupOffsets<'_>,
     caller: &Caller,
@@ -312,7 +314,7 @@ fn single_group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchRe
                 _ => base,
             };
             partition
-                .with_committed_offset(committed_number(committed.offset))
+                .with_committed_offset(committed_offset_to_wire(committed.offset))
                 .with_metadata(Some(text(&committed.metadata)))
         });
         OffsetFetchResponseTopic::default()
@@ -337,7 +339,7 @@ fn group_response(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
                 .with_error_code(partition_code(topic.code, topic.unstable.contains(&number)));
             match offset {
                 Some(committed) => partition
-                    .with_committed_offset(committed_number(committed.offset))
+                    .with_committed_offset(committed_offset_to_wire(committed.offset))
                     .with_committed_leader_epoch(epoch(&committed))
                     .with_metadata(Some(text(&committed.metadata))),
                 None => partition

@@ -216,8 +216,12 @@ pub(crate) async fn create(
             authorization.clone().and(fields.to_acl())?,
         )])
     };
+    let validate_only = false;
     let outcomes = session
-        .alter_security(MessageBudget::collect(creations.iter().map(change)), false)
+        .alter_security(
+            MessageBudget::collect(creations.iter().map(change)),
+            validate_only,
+        )
         .await;
 
     let results = outcomes.into_iter().map(outcome);
@@ -259,8 +263,9 @@ pub(crate) async fn delete(
                     .collect()
             })
     });
+    let validate_only = false;
     let outcomes = session
-        .alter_security(MessageBudget::collect(removals), false)
+        .alter_security(MessageBudget::collect(removals), validate_only)
         .await;
 
     let results = acls_by_filter.iter().zip(outcomes).map(|(acls, removal)| {

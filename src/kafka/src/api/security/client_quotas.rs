@@ -97,8 +97,9 @@ pub(crate) async fn describe(
             })
         };
         let count = parts(entity).count();
-        (filters.len() == count || !is_strict && filters.len() < count)
-            && filters.iter().all(passes)
+        // A strict request matches only entities that have no components other than the filtered ones.
+        let is_count_allowed = filters.len() == count || (!is_strict && filters.len() < count);
+        is_count_allowed && filters.iter().all(passes)
     };
 
     let image = session.caller.newest_metadata().await;

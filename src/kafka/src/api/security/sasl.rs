@@ -13,7 +13,7 @@ use crate::session::{SaslState, Session};
 
 const PLAIN: &str = "PLAIN";
 const OAUTHBEARER: &str = "OAUTHBEARER";
-const OTHER_ID: &str = "the authorization id must be empty or the user's name";
+const WRONG_AUTHORIZATION_ID: &str = "the authorization id must be empty or the user's name";
 
 pub(crate) fn handshake(
     session: &mut Session,
@@ -122,7 +122,7 @@ pub(crate) async fn step(session: &mut Session, message: &[u8]) -> Result<Bytes,
             let (authorization_id, token) = parse_bearer(message).ok_or_else(malformed)?;
             let login = logins.by_token(&token).await?;
             if !authorization_id.is_empty() && authorization_id != login.principal.as_str() {
-                return Err(logins.refuse(Some(&login.principal), OTHER_ID));
+                return Err(logins.refuse(Some(&login.principal), WRONG_AUTHORIZATION_ID));
             }
             (login, String::new())
         }
@@ -150,9 +150,10 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
         .ends
         .is_some_and(|end| end <= session.gateway().time());
     let client_id = previous.client_id.clone();
+    let may_forward = false;
     session.caller = session
         .gateway()
-        .caller(Login { client_id, ..login }, false);
+        .caller(Login { client_id, ..login }, may_forward);
 
     // As in Kafka, a token that expired within the allowed clock skew does not cause a fatal error. The next request
     // closes the connection, and the client reconnects with a newer token.
@@ -179,7 +180,7 @@ fn parse_plain(message: &[u8]) -> Result<(&str, Secret), &'static str> {
         {
             Ok((user, Secret::new(password)))
         }
-        [_, _, _] => Err(OTHER_ID),
+        [_, _, _] => Err(WRONG_AUTHORIZATION_ID),
         _ => Err("the PLAIN message is malformed"),
     }
 }
@@ -211,7 +212,7 @@ mod tests {
         let secret = Secret::new("s");
         assert_eq!(parse_plain(b"\0a\0s"), Ok(("a", secret.clone())));
         assert_eq!(parse_plain(b"a\0a\0s"), Ok(("a", secret.clone())));
-        assert_eq!(parse_plain(b"root\0a\0s"), Err(OTHER_ID));
+        assert_eq!(parse_plain(b"root\0a\0s"), Err(WRONG_AUTHORIZATION_ID));
         assert!(parse_plain(b"\0a\0").is_err());
         assert!(parse_plain(b"a\0s").is_err() && parse_plain(b"\0a\0\xff").is_err());
         assert_eq!(

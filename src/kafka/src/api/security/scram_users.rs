@@ -143,8 +143,9 @@ pub(crate) async fn alter(
             .map(|change| SecurityChange::User(user.clone(), change))
             .collect())
     });
+    let validate_only = false;
     let outcomes = session
-        .alter_security(MessageBudget::collect(groups), false)
+        .alter_security(MessageBudget::collect(groups), validate_only)
         .await;
 
     let results =
