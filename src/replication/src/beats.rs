@@ -1,8 +1,8 @@
 //! Beats: heartbeats that cover all partitions on a stream between two nodes (R5).
 //!
 //! The leader's node periodically sends one beat on each stream, with a checksum of its subscriptions. If the
-//! follower's node has the same ones, the beat confirms that all of them are alive. An idle partition therefore causes
-//! no traffic.
+//! follower's node has the same subscriptions, the beat is *confirmed*, which shows that all of them are alive. An idle
+//! partition therefore causes no traffic. A stream is *silent* if no beat was confirmed for several intervals.
 
 #[cfg(test)]
 mod tests;
@@ -54,7 +54,7 @@ impl PeerState {
         self.checksum = checksum.wrapping_add(hash(subscription));
     }
 
-    fn equals(&self, beat: &Beat) -> bool {
+    fn has_same_subscriptions(&self, beat: &Beat) -> bool {
         self.subscriptions.len() as u64 == beat.subscriptions && self.checksum == beat.checksum
     }
 }
@@ -100,7 +100,7 @@ impl Beats {
         self.peers.remove(&peer);
     }
 
-    /// Records the subscriptions of a replica if they have changed. Call this whenever the replica has settled.
+    /// Records the subscriptions of a replica if they have changed. Call this after every [`Replica::settle`].
     pub fn update<D: Dir>(&mut self, replica: &mut Replica<D>) {
         if let Some(subscriptions) = replica.take_changed_subscriptions() {
             self.set(replica.id, &subscriptions);
@@ -142,8 +142,8 @@ impl Beats {
 
             let confirmed_at = state.confirmed_at.unwrap_or_default();
             let is_silent = now.saturating_sub(confirmed_at) > max_silence;
-            // Notify in both directions. Otherwise a follower that has left the ISR of an idle partition would never be
-            // added again when it returns.
+            // Notify the partitions also when the silence ends. Otherwise a follower that has left the ISR of an idle
+            // partition would never be added again when it returns.
             if is_silent != state.is_silent {
                 work.silent.extend(state.subscriptions.keys());
             }
@@ -170,7 +170,7 @@ impl Beats {
     pub fn on_beat(&mut self, leader: NodeId, beat: &Beat, now: Duration) -> BeatAnswer {
         let mut has_all = false;
         if let Some(state) = self.peers.get_mut(&Peer::Leader(leader))
-            && state.equals(beat)
+            && state.has_same_subscriptions(beat)
         {
             has_all = true;
             state.confirmed_at = Some(now);

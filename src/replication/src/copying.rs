@@ -1,4 +1,4 @@
-//! Limits the rate of the copies that moves add (OPS-9).
+//! Limits the rate of copies: the new replicas that reassignments (moves) add, while they are catching up (OPS-9).
 //!
 //! A copy delays its acks, and thereby its leader's next batches, until all copies on its node together are within
 //! `move-bytes` per second. Kafka's replication throttles can slow it further, on both the follower and the leader
@@ -13,31 +13,31 @@ use parking_lot::Mutex;
 use crate::messages::Batches;
 use crate::view::PartitionView;
 
-/// Copies may catch up on the budget that they left unused during this much time, because leaders pause after each read
-/// (S9).
+/// Copies may catch up on the budget that they left unused during this much time. Leaders pause after each read from
+/// disk (S9), so copies would otherwise stay below the limit.
 const SLACK: Duration = Duration::from_millis(200);
 
 /// The period over which the producers' writes are compared with the limit.
 const WRITE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The share of the limit above which producers leave too little of it for copies to catch up.
+/// If producers write more than this fraction of `move-bytes`, too little of it remains for copies to catch up.
 const MAX_WRITE_SHARE: f64 = 0.9;
 
 /// Measures what producers write to the partitions that a node is copying. If that takes almost the whole limit, the
-/// copies would never finish. These bytes are then exempt, and the limit applies only to the backlog.
+/// copies would never finish. The producers' bytes are then exempt, and the limit applies only to the backlog.
 #[derive(Debug, Default)]
 struct ProducerWrites {
     period_start: Duration,
     /// Bytes written in this period.
     bytes: u64,
-    /// Bytes that copies may still receive without charge. `None` if the writes of the last period left enough of the
-    /// limit.
+    /// Bytes that copies may still receive without counting against the limit. `None` if nothing is exempt, because the
+    /// producers' writes in the last period stayed well below the limit.
     credit: Option<u64>,
 }
 
 impl ProducerWrites {
     fn add(&mut self, bytes: u64, bytes_per_second: u64, now: Duration) {
-        // A period begins with a write, so that the time without copies does not count.
+        // A period begins with a write, so that idle time before it does not lower the measured rate.
         if self.bytes == 0 && self.credit.is_none() {
             self.period_start = now;
         }
@@ -79,7 +79,8 @@ struct CopyBudget {
 impl CopyBudget {
     /// Charges `bytes`, and returns the time at which they are within the limit. A changed limit applies immediately.
     fn charge(&mut self, bytes: usize, bytes_per_second: u64, now: Duration) -> Duration {
-        if std::mem::replace(&mut self.bytes_per_second, bytes_per_second) != bytes_per_second {
+        if self.bytes_per_second != bytes_per_second {
+            self.bytes_per_second = bytes_per_second;
             self.paid_at = now;
         }
 
@@ -120,8 +121,8 @@ impl NodeCounters {
     }
 }
 
-/// Whether the quorum knows that a follower is about to reset its log (OPS-8). An accepted subscription invalidates the
-/// report, because the follower may join the ISR through it.
+/// Whether the quorum knows that a follower is about to discard its log and start over (OPS-8). An accepted
+/// subscription invalidates the report, because the follower may join the ISR through that subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyReport {
     None,
@@ -176,8 +177,8 @@ impl CopyPace {
         }
     }
 
-    /// Ends the delay if a limit or the state of the disk has changed. What producers wrote while the copy waited for
-    /// disk space earns no credit.
+    /// Ends the delay if a limit or the state of the disk has changed. It also forgets the leader's byte count, so that
+    /// what producers wrote while the copy waited for disk space does not become exempt from the limit.
     pub(crate) fn on_view(&mut self, old: &PartitionView, new: &PartitionView) {
         if old.move_bytes != new.move_bytes
             || old.throttles != new.throttles
@@ -203,8 +204,8 @@ impl CopyPace {
         self.held_until.is_some()
     }
 
-    /// Ends the delay if it is over, and returns whether the follower may send an ack. A copy also waits while less
-    /// than twice the disk's reserve is free (R19).
+    /// Ends the delay if it is over, and returns whether the follower may send an ack. A copy also waits while its
+    /// disk is almost full ([`PartitionView::has_disk_space`], R19).
     pub(crate) fn release(&mut self, view: &PartitionView, now: Duration) -> bool {
         let is_due = self.due_at(view).is_some_and(|at| at <= now);
         if is_due || !view.registration.is_added_copy(view.me) {

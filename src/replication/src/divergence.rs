@@ -61,8 +61,9 @@ pub(crate) fn find_divergence(
     }
 }
 
-/// Whether a follower must reset its log because an unclean election has lost records or tombstones in favor of which
-/// compaction had removed older records, in either log (R20).
+/// Whether a follower must discard its log and start over after an unclean election (R20). Compaction, in the
+/// follower's log or in the leader's, may have removed old records because newer records or tombstones replaced them.
+/// If the election has lost those replacements, the two logs would end up with different values for a key.
 ///
 /// `may_be_in_isr` says that the follower is in the maximal ISR. Such a follower always agrees with its leader.
 pub(crate) fn lacks_replaced_records<D: Dir>(
@@ -94,11 +95,11 @@ pub(crate) fn lacks_replaced_records<D: Dir>(
         || log.clean_end() < follower_state.tombstones_complete_from
 }
 
-/// The offset up to which all sources of a copy are clean, once it also follows a leader with `leader_clean_end`
-/// (OPS-10).
+/// For a replica that is filling an empty log: the offset up to which all the leaders that it has copied from had
+/// compacted their logs, once it also follows a leader that has compacted up to `leader_clean_end` (OPS-10).
 ///
-/// `old_clean_end` is that offset for its earlier sources. `records_end` is its log end, or `None` if it has no
-/// records.
+/// `old_clean_end` is that offset for its earlier leaders. `records_end` is the replica's log end, or `None` if it has
+/// no records.
 pub(crate) fn source_clean_end(
     old_clean_end: Offset,
     records_end: Option<Offset>,

@@ -1,5 +1,8 @@
 //! The interface of a replica's state machine: the events that it receives, the context of each step, and the actions
 //! that it returns.
+//!
+//! A *step* handles one event and then acts on the resulting state. A *beat* is one heartbeat for all partitions on a
+//! stream between two nodes. It is *confirmed* if both nodes agree on the stream's subscriptions.
 
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
@@ -50,8 +53,8 @@ pub struct Timing {
     /// `replica-lag-time-max`: a follower that has not caught up for this long leaves the ISR. A
     /// leader whose own flush takes this long resigns.
     pub replica_lag_time_max: Duration,
-    /// A shorter limit for a replica that alone delays acknowledgments, because it has not flushed records that the
-    /// others have flushed, or because it does not respond (R6).
+    /// The time after which a replica leaves the ISR early because it delays acknowledgments: it has not flushed records
+    /// that the other replicas have flushed, or it does not respond (R6). Shorter than `replica_lag_time_max`.
     pub slow_flush: Duration,
     /// After this long without contact with the controller, a leader rejects `acks=0` and `acks=1`.
     pub session_timeout: Duration,
@@ -101,7 +104,8 @@ pub trait Streams {
     /// See [`Beats::confirmed_at`](crate::Beats::confirmed_at).
     fn confirmed_at(&self, peer: Peer) -> Option<Duration>;
 
-    /// Whether this node misses the pulses of another node although the controller receives them (R6).
+    /// Whether this node misses another node's pulses (node-to-node heartbeats) although the controller receives them
+    /// (R6).
     fn is_link_cut(&self, _node: NodeId) -> bool {
         false
     }
@@ -127,8 +131,8 @@ pub struct Context<'a> {
     pub streams: &'a dyn Streams,
     /// The transactions in the node's newest image. It is at least as new as every [`PartitionView`].
     pub transactions: &'a Transactions,
-    /// The last image that the controller has confirmed, if any. Only [`Replica::settle`](crate::Replica::settle) uses
-    /// it.
+    /// The last image that the controller has confirmed to be up to date, if any. Only
+    /// [`Replica::settle`](crate::Replica::settle) uses it.
     pub confirmed_image: Option<ConfirmedImage<'a>>,
 }
 
@@ -212,7 +216,7 @@ pub struct ReadTicket<D: Dir> {
     pub(crate) up_to: Offset,
     /// The maximum number of bytes to read, unless the first batch is larger.
     pub max: usize,
-    /// Whether the follower is a copy added by a move, which may delay its acks (OPS-9).
+    /// Whether the follower is a new replica added by a reassignment. It may delay its acks as a throttle (OPS-9).
     pub is_paced: bool,
 }
 
@@ -346,7 +350,7 @@ pub enum Action<D: Dir> {
     /// Propose to abort this transaction (TX-9). No result is reported.
     AbortTransaction(TransactionKey),
     /// Publish a new [`ReadHistory`](crate::ReadHistory) to readers, because the role has changed, the log was
-    /// truncated, or the image shows another data loss.
+    /// truncated, or the image shows another range of records that an unclean election has lost.
     PublishHistory,
 }
 
@@ -365,8 +369,8 @@ pub struct Produced {
     pub fsynced: u32,
 }
 
-/// Why a batch was not acknowledged. It may have been appended only with [`Self::TimedOut`] and
-/// [`Self::LeadershipLost`].
+/// Why a batch was not acknowledged. After [`Self::TimedOut`] and [`Self::LeadershipLost`], the batch may have been
+/// appended anyway. After any other error, it was not.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProduceError {
     /// Another node leads the partition. Nothing was appended.
@@ -451,7 +455,8 @@ pub enum ProduceError {
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
-    /// This leader has no lease, so it may be about to be fenced for missed pulses (M29). Nothing was appended.
+    /// Too few nodes confirm that they receive this leader's heartbeats, so it may be about to be fenced (M29). Nothing
+    /// was appended.
     #[error(
         "too few other nodes are receiving the leader's heartbeats, so it accepts only acks=all; check the \
          network between the nodes"

@@ -1,5 +1,8 @@
 //! The follower's side of the protocol: it subscribes to its leader, appends the batches that it receives, and
 //! acknowledges them.
+//!
+//! A *copy* is a replica that has not been in sync since its log was empty, for example because a reassignment has
+//! added it. A follower *resets* its log when it discards all records and starts over.
 
 pub(crate) mod checks;
 mod restart;
@@ -62,7 +65,9 @@ pub(crate) struct ReplicaFollower {
     /// Set while the disk is full, to the size of the records that did not fit, or to 0 if that is unknown. The leader
     /// sends no records until they fit and this follower resubscribes (R19).
     space_needed: Option<u64>,
+    /// Throttles this follower while it is a copy that a reassignment has added.
     pub(crate) pace: CopyPace,
+    /// Whether the quorum knows that this follower is about to reset its log.
     pub(crate) copy_report: CopyReport,
 }
 
@@ -169,7 +174,8 @@ impl ReplicaFollower {
         timing: &Timing,
         ticked_at: Duration,
     ) -> Option<Duration> {
-        // While beats confirm the subscription it cannot time out, and the replica gets a tick when they stop.
+        // While the heartbeats of the whole stream (beats) confirm the subscription, it cannot time out. The replica
+        // gets a tick when they stop.
         let is_confirmed =
             self.accepted().is_some() && cx.is_confirmed(Peer::Leader(self.leader), timing);
         let subscribe_at = (!is_confirmed).then(|| self.next_subscribe_at(cx, timing));
@@ -272,7 +278,8 @@ impl ReplicaFollower {
             return self.reset_log(cx, log, leader_start);
         }
 
-        // This must happen before the first ack, which would count the uncompared records as replicated.
+        // Delete the records that the leader could not compare with its own, because they lie before its log start. This
+        // must happen before the first ack, which would count them as replicated.
         if let Err(error) = drop_uncompared_records(log, leader_start) {
             return MessageOutcome::DiskFailed(error.to_string());
         }
@@ -418,9 +425,10 @@ impl ReplicaFollower {
 
     /// Whether an ack is due.
     ///
-    /// Only one of the two end offsets counts toward the high watermark (R2). The other one normally waits for the next
-    /// ack, so that a batch costs one ack instead of two. It gets an ack of its own only before the leader's window
-    /// closes, or when the leader needs a sign of life.
+    /// Depending on the topic's durability, either the log end or the flushed end counts toward the high watermark
+    /// (R2). A change of that offset is acknowledged immediately. A change of the other offset normally waits for the
+    /// next ack, so that a batch costs one ack instead of two. It gets an ack of its own only if the leader's flow
+    /// control window is filling up, or if the leader needs a sign of life.
     fn is_ack_due<D: Dir>(&self, log: &PartitionLog<D>, timing: &Timing, now: Duration) -> bool {
         let Some(last_ack) = self.last_ack else {
             return true;

@@ -2,6 +2,9 @@
 //! report a log that cannot be opened.
 //!
 //! This module performs no I/O. The broker and the simulator both carry out its decisions.
+//!
+//! A *stray* is a replica that this node has on disk although the image does not assign it to the node. A *copy* is a
+//! new replica that a reassignment (move) has added and that is still catching up.
 
 pub(crate) mod log_options;
 mod offline_replicas;
@@ -78,6 +81,7 @@ pub struct Hosting {
     strays_deleted: bool,
     /// The partitions whose leaders wait for the next change of a transactional producer.
     watchers: BTreeMap<ProducerId, BTreeSet<TopicPartition>>,
+    /// Decides when each copy may start.
     turns: CopyTurns,
 }
 
@@ -120,7 +124,8 @@ impl Hosting {
     /// retried, because each attempt would read the whole log again.
     pub fn add_unreadable(&mut self, id: TopicPartition, now: Duration, reason: String) {
         self.lost.insert(id);
-        self.offline.on_failure(id, now, false, reason);
+        let can_retry = false;
+        self.offline.on_failure(id, now, can_retry, reason);
         self.offline.set_reported(&id);
     }
 
@@ -256,7 +261,7 @@ impl Hosting {
         self.offline.on_proposal_result(partition, id, result);
     }
 
-    /// Retries and reports the logs that could not be opened, and starts waiting copies, as far as these are due.
+    /// Does the work that is due: retries and reports the logs that could not be opened, and starts waiting copies.
     pub fn tick(&mut self, now: Duration, out: &mut Vec<HostingAction>) {
         let due_ids = self.offline.due(now);
         if due_ids.is_empty() && self.turns.next_at.is_none_or(|at| at > now) {
@@ -362,8 +367,8 @@ impl Hosting {
         }
 
         let registration = &view.registration;
-        // A leader that needs a restart is always reported. Otherwise it would keep the leadership from every replica
-        // that can still serve.
+        // A leader whose log stays offline until a restart is reported even if it is the only in-sync replica.
+        // Otherwise it would stay the leader, and no replica that can still serve could take over.
         let blocks_others = registration.leader == Some(self.me) && self.offline.needs_restart(&id);
         if !blocks_others && registration.isr.iter().all(|member| *member == self.me) {
             return;
@@ -389,13 +394,21 @@ impl Hosting {
         reason: &'static str,
         out: &mut Vec<HostingAction>,
     ) {
-        let is_hosted = |id: &TopicPartition| match self.replicas.get(id) {
-            Some(phase) => self.to_open.remove(id) || *phase == LogPhase::Open,
-            None => self.lost.contains(id),
-        };
-        let ids: BTreeSet<_> = ids.into_iter().filter(is_hosted).collect();
+        let mut deleted_ids = BTreeSet::new();
+        for id in ids {
+            let is_hosted = match self.replicas.get(&id) {
+                Some(phase) => {
+                    let was_queued = self.to_open.remove(&id);
+                    was_queued || *phase == LogPhase::Open
+                }
+                None => self.lost.contains(&id),
+            };
+            if is_hosted {
+                deleted_ids.insert(id);
+            }
+        }
 
-        for id in &ids {
+        for id in &deleted_ids {
             assert!(
                 !is_assigned(&self.image, id, self.me),
                 "{id}: a replica that is assigned to this node would be deleted"
@@ -405,8 +418,8 @@ impl Hosting {
             self.replicas.insert(*id, LogPhase::Deleting);
         }
 
-        if !ids.is_empty() {
-            out.push(HostingAction::Delete(ids, reason));
+        if !deleted_ids.is_empty() {
+            out.push(HostingAction::Delete(deleted_ids, reason));
         }
     }
 
@@ -428,7 +441,8 @@ impl Hosting {
 
     /// Deletes the replicas that were found at startup but are not assigned to this node. Runs once.
     fn delete_strays(&mut self, out: &mut Vec<HostingAction>) {
-        if self.can_identify_strays() && !std::mem::replace(&mut self.strays_deleted, true) {
+        if self.can_identify_strays() && !self.strays_deleted {
+            self.strays_deleted = true;
             let ids: Vec<_> = self.replicas.keys().chain(&self.lost).copied().collect();
             self.delete_unassigned(&ids, out);
         }

@@ -1,6 +1,13 @@
 //! The leader's state: its followers, their subscriptions and positions, and the high watermark (R2).
 //!
 //! Other modules extend [`ReplicaLeader`] with appending, pushing, ISR changes and transactions.
+//!
+//! Terms used here:
+//! - A *subscription* is a follower's standing request for records, which the leader then pushes to it.
+//! - A *beat* is one heartbeat for all partitions on a stream between two nodes. It *confirms* the subscriptions on
+//!   that stream if the follower's node replies that it has the same ones.
+//! - A log's *clean end* is the offset up to which it is compacted.
+//! - The *tombstone horizon* is the offset below which compaction may remove tombstones.
 
 mod isr;
 pub(crate) mod kept_epochs;
@@ -30,9 +37,9 @@ use crate::messages::{
 };
 use crate::view::PartitionView;
 
-/// The period in which a follower's removals for silence are counted.
+/// The period in which the leader counts how often it has removed a follower from the ISR for not responding.
 const SILENCE_PERIOD: Duration = Duration::from_secs(60);
-/// From this many removals within [`SILENCE_PERIOD`], a follower must wait before it rejoins the ISR (R6).
+/// A follower that is removed this many times within [`SILENCE_PERIOD`] must wait before it rejoins the ISR (R6).
 const MAX_SILENCES: u32 = 3;
 
 /// The two end offsets of a follower's log, as it has acknowledged them.
@@ -72,6 +79,7 @@ pub(crate) struct Subscription {
     pub(crate) is_reading: bool,
     pub(crate) sent_high_watermark: Offset,
     pub(crate) last_sent: Duration,
+    /// Throttles the pushes if the follower is a new replica that a reassignment has added.
     pub(crate) pace: SendPace,
     /// The last log start that was sent to the follower.
     pub(crate) sent_log_start: Offset,
@@ -79,11 +87,11 @@ pub(crate) struct Subscription {
     pub(crate) since: Duration,
     /// Free bytes of the follower's disk, if it is full and accepts no more records.
     pub(crate) full_disk: Option<u64>,
-    /// When the follower's flushed end last advanced, or when it received unflushed records if that was later. `None`
-    /// if it has flushed everything.
+    /// Since when the follower has had unflushed records without its flushed end advancing. `None` if it has flushed
+    /// everything.
     pub(crate) flushing_since: Option<Duration>,
-    /// If the follower started with an empty log: the offset up to which all logs that it has copied from were clean
-    /// (OPS-10).
+    /// If the follower started with an empty log: the lowest clean end among the leaders that it has copied from. The
+    /// records that it copies below this offset are already compacted (OPS-10).
     pub(crate) source_clean_end: Offset,
 }
 
@@ -155,7 +163,7 @@ pub(crate) struct Follower {
     pub(crate) catch_up_target: (Offset, Duration),
     /// When the leader last proposed to remove the follower because of a slow disk or repeated silence.
     pub(crate) slow_at: Option<Duration>,
-    /// The number of removals for silence since `first_silence_at`.
+    /// How often the follower was removed from the ISR for not responding since `first_silence_at`.
     silences: u32,
     first_silence_at: Duration,
 }
@@ -163,7 +171,7 @@ pub(crate) struct Follower {
 impl Follower {
     /// Counts a removal from the ISR because the follower did not respond. From the third removal within a minute, the
     /// follower must wait before it rejoins (R6).
-    pub(crate) fn on_silence(&mut self, now: Duration) {
+    pub(crate) fn on_removed_for_silence(&mut self, now: Duration) {
         if self.silences == 0 || now.saturating_sub(self.first_silence_at) > SILENCE_PERIOD {
             self.silences = 0;
             self.first_silence_at = now;
@@ -194,8 +202,9 @@ impl Follower {
     /// Stores what the confirmed beats prove about this follower: that it was alive, and caught up if its catch-up
     /// `position` has reached `log_end`.
     ///
-    /// Beats do not update each partition. Their effect is derived on demand from the subscription and the log end, so
-    /// it must be stored before the subscription ends or the log grows.
+    /// To keep idle partitions cheap, a beat does not update the state of each partition. Its effect is derived on
+    /// demand from the subscription and the log end, so it must be stored before the subscription ends or the log
+    /// grows.
     pub(crate) fn record_beats(
         &mut self,
         cx: &Context<'_>,
@@ -252,15 +261,15 @@ pub(crate) struct ReplicaLeader {
     /// A lower bound for the deadlines of all waiting requests.
     pub(crate) expires_at: Option<Duration>,
     pub(crate) proposal: Option<Proposal>,
-    /// All replicas proposed for the ISR since the image's partition epoch. Each of these proposals
-    /// may still be applied (R2, KIP-497).
+    /// All replicas that this leader has proposed for the ISR since the partition epoch last changed in the image. Each
+    /// of these proposals may still be applied (R2, KIP-497).
     pub(crate) proposed_members: BTreeSet<NodeId>,
     /// Whether an earlier attempt to propose had an unknown outcome, and may therefore still be applied.
     pub(crate) outcome_unknown: bool,
-    /// See [`Replica::settled_start`](crate::Replica::settled_start).
+    /// The log start that every replica that can be elected has on disk. See [`crate::Replica::settled_start`].
     pub(crate) settled_start: Offset,
-    /// The candidate for the next tombstone horizon: an offset up to which all members of the maximal ISR are clean,
-    /// and the time since which they have been (R20).
+    /// The candidate for the next tombstone horizon: an offset up to which all members of the maximal ISR have
+    /// compacted their logs, and the time since which that has been true (R20).
     pub(crate) clean_since: Option<(Offset, Duration)>,
     /// The offset below which this log may lack tombstones. It is set after an unclean election, which resets the
     /// tombstone horizon in the registration (R20).
@@ -304,7 +313,7 @@ impl ReplicaLeader {
             self.outcome_unknown = false;
         }
 
-        // A new member may not have been clean for as long as the others.
+        // A new ISR member may have compacted its log later than the old members, so the wait starts over.
         let old_isr = &self.view.registration.isr;
         let new_isr = &view.registration.isr;
         if new_isr.iter().any(|member| !old_isr.contains(member)) {
@@ -420,7 +429,7 @@ impl ReplicaLeader {
             log.name()
         );
 
-        // The ELR relies on the high watermark standing still while the ISR is too small (R8).
+        // Replicas in the ELR must have every committed record, so nothing is committed while the ISR is too small (R8).
         let registration = &self.view.registration;
         if registration.isr.len() < registration.effective_min_isr(&self.view.settings) {
             return false;
@@ -441,8 +450,8 @@ impl ReplicaLeader {
             }
         }
 
-        // A follower that is about to be proposed also holds the high watermark back. Otherwise it might never catch up
-        // with it under load.
+        // A follower that is about to be proposed for the ISR also holds the high watermark back. Otherwise, under
+        // load, that follower might never reach the high watermark.
         for node in self.eligible_followers(cx, log, timing) {
             target = target.min(self.position(node).unwrap_or(target));
         }
@@ -488,8 +497,9 @@ impl ReplicaLeader {
         follower.subscription = None;
         let subscription = Subscription::new(stream, subscribe, log, cx.now);
 
-        // Even a log that agrees must be reset if it may have old records whose tombstones it would never receive, or
-        // if compaction has removed records whose replacements were lost (R20).
+        // Even if the follower's log agrees with this one, it must start over empty in two cases (R20): it may have old
+        // records whose tombstones it would never receive, or compaction has removed records in favor of newer ones
+        // that an unclean election then lost.
         let registration = &self.view.registration;
         let lacks_tombstones = subscription.lacks_tombstones(registration.tombstone_horizon);
         let lacks_replaced =
@@ -573,7 +583,8 @@ impl ReplicaLeader {
             subscription.flushing_since = Some(now);
         }
 
-        // Unlike the end offsets, these two can decrease: the first batch may make the follower reset its log.
+        // Unlike the end offsets, the log start and the clean end can decrease, because the first batch may make the
+        // follower discard its log and start over.
         subscription.acked_start = Some(ack.log_start);
         subscription.acked_clean_end = Some(ack.clean_end);
 

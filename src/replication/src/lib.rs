@@ -6,7 +6,7 @@
 //!
 //! The main types are:
 //! - [`Replica`], which owns the log of one partition and acts as its leader or as a follower. Start reading at
-//!   [`Replica::handle`] and [`Replica::settle`].
+//!   [`Replica::handle`], which applies an event, and [`Replica::settle`], which acts on the resulting state.
 //! - [`Hosting`], which decides from the metadata image which logs a node opens and deletes.
 //! - [`Beats`], the heartbeats that cover all partitions on a stream between two nodes.
 //! - [`ReadView`], which decides what a consumer may read.

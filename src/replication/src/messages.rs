@@ -118,7 +118,7 @@ pub struct Batches {
     pub bytes: Bytes,
     /// How far compaction has removed records from the leader's log (R20), or `None` if this range is unaffected.
     pub compacted: Option<Compacted>,
-    /// Bytes appended to the leader's log since it was opened (OPS-9).
+    /// Bytes appended to the leader's log since it was opened. The follower derives the produce rate from it (OPS-9).
     pub appended_bytes: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Which records readers may see, and when a node may give final answers.
+//! Which records readers may see, and when a node is sure enough of its role to send a final response.
 
 pub(crate) mod fetch;
 pub(crate) mod reads;

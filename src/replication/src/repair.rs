@@ -10,9 +10,9 @@ use quorate_types::Offset;
 pub(crate) struct IntactSegment {
     pub(crate) base: Offset,
     /// The number of consecutive repairs that found no damage.
-    pub(crate) times: u32,
+    pub(crate) intact_repairs: u32,
     /// Further reports about this segment are ignored until this time.
-    pub(crate) until: Duration,
+    pub(crate) ignored_until: Duration,
 }
 
 /// A repair that is waiting to start, or is running.

@@ -70,11 +70,12 @@ pub struct Replica<D: Dir> {
     pub(crate) flushing_since: Option<Duration>,
     /// Since when `acks=all` writes have been waiting only for this leader's disk, as of the last tick.
     pub(crate) own_disk_delay_since: Option<Duration>,
-    /// When the last flush started.
-    pub(crate) flushed_at: Duration,
+    /// When the last flush started. Unlike `flushing_since`, this stays set after the flush has ended.
+    pub(crate) last_flush_start: Duration,
     /// When the log's positions began to differ from its last checkpoint.
     pub(crate) checkpoint_lags_since: Option<Duration>,
-    /// When the current round of producer expiration began (R11), or `None` before the first round.
+    /// When the current round of producer expiration began, or `None` before the first round. A producer is forgotten
+    /// after [`SILENT_ROUNDS`] rounds without a batch (R11).
     pub(crate) producer_round_since: Option<Duration>,
     /// Delays the recovery of a log whose disk has failed repeatedly.
     pub(crate) disk_backoff: DiskBackoff,
@@ -82,8 +83,8 @@ pub struct Replica<D: Dir> {
     pub(crate) elected_damaged_at: Option<LeaderEpoch>,
     /// When this replica last resigned because of its disk.
     pub(crate) resigned_at: Option<Duration>,
-    /// The number of times that this replica has resigned because it was cut off from its followers, since the ISR last
-    /// met the effective minimum.
+    /// The number of times that this replica has resigned because it was cut off from its followers, since the ISR was
+    /// last large enough for `acks=all` writes.
     pub(crate) isolated_resignations: u32,
     /// The index of the image on which this replica based its last report of data loss (R7).
     pub(crate) loss_reported_at: Option<RaftIndex>,
@@ -105,7 +106,7 @@ pub struct Replica<D: Dir> {
     pub(crate) damaged_from: Option<Offset>,
     /// The segment in which the last repair found no damage.
     pub(crate) intact_segment: Option<IntactSegment>,
-    /// A checksum of the subscriptions that were last passed to the node's [`Beats`](crate::Beats).
+    /// A checksum of the subscriptions that were last passed to [`Beats`](crate::Beats), the node's stream heartbeats.
     pub(crate) subscriptions_checksum: u64,
 }
 
@@ -129,7 +130,7 @@ impl<D: Dir> Replica<D> {
             quorum_report: None,
             flushing_since: None,
             own_disk_delay_since: None,
-            flushed_at: Duration::ZERO,
+            last_flush_start: Duration::ZERO,
             checkpoint_lags_since: None,
             producer_round_since: None,
             disk_backoff: DiskBackoff::default(),
@@ -244,7 +245,7 @@ impl<D: Dir> Replica<D> {
                     follower.on_stream_closed(&timing, cx.now);
                 }
             }
-            // The flush belongs to an earlier log of this partition, which a move has removed from this node.
+            // The flush belongs to an earlier log of this partition, which a reassignment has removed from this node.
             Event::Flushed(flush) if flush.log != self.log.instance() => {}
             Event::Flushed(flush) => self.on_flush(cx, flush, out),
             Event::Read(read) => self.on_read(cx, read, out),
@@ -295,8 +296,8 @@ impl<D: Dir> Replica<D> {
         self.give_up_repair(cx, out);
         self.age_producers(cx.now);
 
-        // Retry the recovery of a failed log. The image may have arrived before the quorum's response to the report, or
-        // the disk may have free space again.
+        // Retry the recovery of a failed log, which otherwise waits for the next image. The last image may have arrived
+        // while the report of the failure was still pending, or the disk may have free space again.
         if matches!(self.role, Role::Failed(_))
             && self.quorum_report.is_none()
             && self.disk_backoff.is_over(cx.now)
@@ -329,8 +330,8 @@ impl<D: Dir> Replica<D> {
     ///
     /// A leader appends transaction markers, proposes ISR changes, advances the high watermark, responds to producers
     /// and pushes records. A follower subscribes or sends an ack. Both start the next flush and any cleanup that is
-    /// due. The result depends only on the state, so one call can follow several events and send one message for all of
-    /// them.
+    /// due. The result depends only on the state, so one call can follow several events, and then sends one message
+    /// instead of one per event.
     pub fn settle(&mut self, cx: &Context<'_>, out: &mut Vec<Action<D>>) {
         if let Role::Leader(leader) = &mut self.role
             && let Err(error) = leader.settle_transactions(cx, &mut self.log, &self.timing, out)

@@ -2,7 +2,8 @@
 //!
 //! A leader needs the outcome of a transaction until its marker is committed. In a busy log there is always an
 //! uncommitted marker, so the check has two steps. The node first records where the markers end as of one image. Once
-//! the high watermarks have passed those offsets, it reports that image's index to the quorum.
+//! the high watermarks have passed those offsets, it reports that image's index to the quorum as *settled*: the node no
+//! longer needs the outcomes that the image shows.
 
 use quorate_log::Dir;
 use quorate_metadata::{Command, MetadataImage, TransactionStatus};

@@ -24,11 +24,12 @@ pub struct PartitionView {
     pub serving: bool,
     /// The brokers of all replicas, with their epochs and states.
     pub brokers: Vec<(NodeId, BrokerEpoch, BrokerState)>,
-    /// `move-bytes`: the limit, in bytes per second, that all copies added to this broker by moves share.
+    /// `move-bytes`: the limit, in bytes per second, at which this broker fills the replicas that reassignments have
+    /// added to it. All of those replicas share the limit.
     pub move_bytes: u64,
-    /// Kafka's throttles for the partition's move.
+    /// Kafka's throttles for the partition's reassignment (move).
     pub throttles: MoveThrottles,
-    /// Whether twice the reserve of this broker's disk is free (R19).
+    /// Whether this broker's disk has at least twice as much free space as appends must leave unused (R19).
     pub has_disk_space: bool,
 }
 

@@ -1,4 +1,7 @@
 //! Decides when a log is due for compaction, and up to which offset (R20).
+//!
+//! A log's *clean end* is the offset up to which it is compacted. The *tombstone horizon* is the offset below which the
+//! partition's replicas may remove tombstones.
 
 use std::time::Duration;
 
@@ -28,7 +31,8 @@ pub(crate) struct CompactionCheck {
     pub(crate) next: Option<Duration>,
     /// The offset that the last pass was meant to reach.
     pub(crate) target: Offset,
-    /// The next pass while it waits for confirmation (R21), and the generation of the log that it was planned for.
+    /// The next pass while it waits for the controller to confirm the topic's settings (R21), and the generation of the
+    /// log that it was planned for. A truncation starts a new generation.
     pub(crate) pending: Option<(PendingCleanup, u64)>,
 }
 

@@ -2,7 +2,8 @@
 //! (R21).
 //!
 //! The replica's image may be old, and removal is final. So the replica first decides what to remove, then waits for an
-//! image that was current after the decision, and proceeds only if that image has the same settings.
+//! image that is known to have been up to date at some time after that decision. It proceeds only if that image has the
+//! same settings.
 
 use std::time::Duration;
 

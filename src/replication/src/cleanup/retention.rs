@@ -132,7 +132,7 @@ pub(crate) struct RetentionCheck {
     pub(crate) inputs: Option<RetentionInputs>,
     /// When to check the age of the records.
     pub(crate) next: Option<Duration>,
-    /// The deletion that the last check has decided on, while it waits for confirmation (R21).
+    /// The deletion that the last check has decided on, until the controller confirms the topic's settings (R21).
     pub(crate) pending: Option<PendingCleanup>,
 }
 

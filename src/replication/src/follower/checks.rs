@@ -35,7 +35,8 @@ pub(crate) fn starts_inside_batch<D: Dir>(log: &PartitionLog<D>, range: Range<Of
     range.start < end && end < range.end && log.last_record_epoch().is_none()
 }
 
-/// The source clean end that a log must record before it follows a leader, if the recorded one has to change (OPS-10).
+/// The new value of the log's `source_clean_end`, if it has to change before the log follows this leader (OPS-10). That
+/// is the offset up to which all the leaders that this log has copied from had compacted their logs.
 pub(crate) fn source_clean_end_to_record<D: Dir>(
     log: &PartitionLog<D>,
     leader_clean_end: Offset,
@@ -44,7 +45,7 @@ pub(crate) fn source_clean_end_to_record<D: Dir>(
     let records_end = log.last_record_epoch().map(|_| log.log_end());
     let new_clean_end = source_clean_end(old_clean_end, records_end, leader_clean_end);
 
-    // A source clean end has no effect once the log has reached it.
+    // The source clean end matters only while it is above this log's end.
     let has_effect = new_clean_end.max(old_clean_end) > log.log_end();
     (new_clean_end != old_clean_end && has_effect).then_some(new_clean_end)
 }

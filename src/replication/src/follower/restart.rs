@@ -1,5 +1,8 @@
 //! The cases in which a follower removes records: it truncates its log where that diverges from the leader's (R4), or
 //! resets it and starts over with an empty log (R15, R20, OPS-8).
+//!
+//! A replica that has started with an empty log is called a *copy* until it is in sync. Before a follower discards
+//! records in a reset, it proposes `BeginCopy`, so that the quorum knows that its log is incomplete.
 
 use quorate_log::{Dir, LogError, LogStart, PartitionLog};
 use quorate_metadata::ReportDataLoss;
@@ -54,8 +57,9 @@ impl ReplicaFollower {
         let partition = message.partition;
         let start = message.log_start.batch;
 
-        // A replica that can be elected is never this far behind, so its image is stale and it waits for a newer one. A
-        // log that was already reset waits until the leader has compacted up to the tombstone horizon.
+        // Back off instead of resetting in two cases. A replica that can be elected is never this far behind, so its
+        // image must be stale, and it waits for a newer one. A log that was already reset waits until the leader has
+        // compacted up to the tombstone horizon, the offset below which tombstones may have been removed.
         let is_empty = log.last_record_epoch().is_none() && log.log_end() == start;
         if is_empty || self.view.registration.is_electable(self.view.me) {
             self.back_off(timing, cx.now);

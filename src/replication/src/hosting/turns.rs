@@ -1,5 +1,6 @@
-//! Schedules the copies that moves add to a node (OPS-9). The node runs one copy at a time from each leader, and starts
-//! with the partitions that have the fewest in-sync replicas.
+//! Schedules the copies of a node: the new replicas that reassignments (moves) add to it, and that it must fill from
+//! their leaders (OPS-9). The node runs one copy at a time from each leader, and starts with the partitions that have
+//! the fewest in-sync replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,7 +8,7 @@ use std::time::Duration;
 use quorate_metadata::Registration;
 use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 
-/// How long a copy runs alone before the next one starts anyway, so that a huge partition does not block the others.
+/// A copy's turn: how long it runs alone before the next one starts anyway, so that a huge partition blocks no others.
 const TURN: Duration = Duration::from_secs(600);
 
 /// The waiting and running copies of one node.
@@ -49,7 +50,8 @@ impl CopyTurns {
         let since = self.running.get(&id).map(|(_, since)| *since);
         self.remove(&id);
 
-        if let Some(since) = since.or(has_log.then_some(now)) {
+        let running_since = since.or(has_log.then_some(now));
+        if let Some(since) = running_since {
             self.running.insert(id, (registration.leader, since));
         } else if let Some(leader) = registration.leader {
             let isr_size = registration.isr.len();

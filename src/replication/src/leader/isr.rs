@@ -1,5 +1,8 @@
 //! Decides which replicas are in sync, and proposes changes of the ISR (R5). It also detects slow and unreachable
 //! replicas, including the leader itself (R6).
+//!
+//! A *member* is a replica in the ISR. The *effective minimum* is `min.insync.replicas`, or the number of replicas if
+//! that is lower.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,9 +33,12 @@ impl ReplicaLeader {
 
     /// Whether this leader should resign because it is cut off from its followers (R6).
     ///
-    /// That is the case if fewer replicas reach it than writes need, while enough other brokers are alive to do without
-    /// it and one of them is in the ELR. A follower reaches the leader if it was heard from within `max_silence`, even
-    /// if it lags. Copies do not count, because they may take hours to catch up (OPS-8).
+    /// That is the case if all of these hold:
+    /// - Fewer replicas reach this leader than `acks=all` writes need. A follower reaches the leader if it was heard
+    ///   from within `max_silence`, even if it lags. Followers that are still filling an empty log are not counted,
+    ///   because they may take hours to catch up (OPS-8).
+    /// - Enough followers are on active brokers to accept such writes without this leader.
+    /// - One of those followers is in the ELR, so it can be elected.
     pub(crate) fn is_cut_off(&self, cx: &Context<'_>, max_silence: Duration) -> bool {
         let registration = &self.view.registration;
         let min_isr = registration.effective_min_isr(&self.view.settings);
@@ -73,7 +79,7 @@ impl ReplicaLeader {
     }
 
     /// Finds an in-sync replica that is not subscribed, or has not been heard from for longer than `max_silence`. While
-    /// there is one, no `acks=all` write can succeed.
+    /// there is such a replica, no `acks=all` write can succeed.
     pub(crate) fn silent_member(&self, cx: &Context<'_>, max_silence: Duration) -> Option<NodeId> {
         let mut members = self.view.registration.isr.iter().copied();
         members.find(|member| {
@@ -128,16 +134,17 @@ impl ReplicaLeader {
             return false;
         }
 
-        // Such a follower would soon leave the ISR again, and would delay all acknowledgments until then.
+        // A full, slow or unresponsive follower would soon leave the ISR again, and delay all acknowledgments until then.
         if self.needs_disk_space(node, log)
-            || self.was_slow(cx, node, timing)
+            || self.must_wait_to_rejoin(cx, node, timing)
             || self.is_silent(cx, node, log, timing)
         {
             return false;
         }
 
-        // If it became the leader, it must not expose records that were deleted (R15, R20).
-        self.has_deleted(node, log) && self.is_clean(node)
+        // If the follower became the leader, it must not expose records that retention or compaction has already
+        // removed here (R15, R20).
+        self.has_reached_log_start(node, log) && self.is_clean(node)
     }
 
     /// Proposes a new ISR if the current one is out of date, or resends the pending proposal if a retry is due. At most
@@ -179,7 +186,7 @@ impl ReplicaLeader {
         });
     }
 
-    /// Creates a proposal if the ISR, `fsync_established` or the tombstone horizon should change.
+    /// Creates a proposal if the ISR or `fsync_established` should change, or if more tombstones may be removed.
     fn prepare_proposal<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -193,8 +200,8 @@ impl ReplicaLeader {
         let is_isr_current = members.all(|node| self.stays_in_sync(cx, *node, log, timing))
             && self.eligible_followers(cx, log, timing).is_empty();
 
-        // If an earlier attempt may still be applied, propose even an unchanged ISR. Whichever of the two is applied
-        // first raises the partition epoch, which ends the uncertainty.
+        // If an earlier attempt may still be applied, propose even an unchanged ISR. Whichever proposal is applied first
+        // raises the partition epoch, so that the quorum rejects the other one and the ISR is known again.
         if is_isr_current && !establish && !self.outcome_unknown && horizon.is_none() {
             return;
         }
@@ -218,8 +225,8 @@ impl ReplicaLeader {
         });
     }
 
-    /// Whether a member stays in the ISR. It leaves if it is not caught up (R5), or if it delays acknowledgments and
-    /// the ISR can do without all members that do so (R6).
+    /// Whether a member stays in the ISR. It leaves if it is not caught up (R5). It also leaves if it delays
+    /// acknowledgments, provided that the ISR stays large enough without all the members that delay them (R6).
     fn stays_in_sync<D: Dir>(
         &self,
         cx: &Context<'_>,
@@ -323,13 +330,13 @@ impl ReplicaLeader {
 
     /// Whether a follower must wait before it rejoins the ISR: it was recently removed for a slow disk or repeated
     /// silence, and the ISR is large enough without it.
-    fn was_slow(&self, cx: &Context<'_>, node: NodeId, timing: &Timing) -> bool {
+    fn must_wait_to_rejoin(&self, cx: &Context<'_>, node: NodeId, timing: &Timing) -> bool {
         let slow_at = self
             .followers
             .get(&node)
             .and_then(|follower| follower.slow_at);
         slow_at.is_some_and(|at| cx.now.saturating_sub(at) < timing.replica_lag_time_max)
-            && self.can_spare(|_| false)
+            && self.can_spare(|_| false) // The ISR is large enough as it is, with no member leaving.
     }
 
     /// Records which members are missing from the new `isr` because their disks are slow or they do not respond.
@@ -355,7 +362,7 @@ impl ReplicaLeader {
                 follower.slow_at = Some(cx.now);
             } else if is_silent {
                 warn!(%node, "records are waiting for a replica that is not responding; removing it from the ISR");
-                follower.on_silence(cx.now);
+                follower.on_removed_for_silence(cx.now);
             }
         }
     }
@@ -426,8 +433,9 @@ impl ReplicaLeader {
         isr
     }
 
-    /// Whether to propose `fsync_established` (R17). It requires that only flushed records are acknowledged from now
-    /// on, and that every replica that can be elected has flushed all records below the high watermark.
+    /// Whether to propose `fsync_established`, the flag that every acknowledged record is on the disk of every member
+    /// (R17). It requires that only flushed records are acknowledged from now on, and that every replica that can be
+    /// elected has flushed all records below the high watermark.
     fn may_establish_fsync<D: Dir>(&self, log: &PartitionLog<D>) -> bool {
         let registration = &self.view.registration;
         if registration.fsync_established || self.view.settings.durability != Durability::Fsync {

@@ -1,17 +1,19 @@
 //! Assigns requests to transactions for clients that keep one producer epoch for all their transactions (TX-12).
 //!
-//! Such a request does not identify its transaction, so a delayed request must be kept out of the next one (TX-13). Two
-//! facts make that possible: a client abandons a request by closing its connection, and it has at most one request to a
-//! coordinator in flight. A request is therefore not delayed if its connection was known to be in use after every retry
-//! that could have replaced it. If in doubt, the node asks the client to retry, because a retry can only arrive on a
-//! connection that is still in use.
+//! Such a request does not identify its transaction, so a request that was delayed in the network must be kept out of
+//! the client's next transaction (TX-13). Two facts make that possible: a client abandons a request by closing its
+//! connection, and it has at most one request to a coordinator in flight. So if a connection was still in use after the
+//! last retry that the client sent elsewhere, a request on that connection cannot be an abandoned one. If in doubt, the
+//! node asks the client to retry, because a retry can only arrive on a connection that is still in use.
+//!
+//! A client *announces* a transaction when it tells its coordinator that the transaction has begun.
 
 use std::collections::BTreeMap;
 
 use quorate_metadata::{EndTransaction, MetadataImage, TransactionalProducer, group_shard};
 use quorate_types::{Bug, GroupId, NodeId, ProducerId, RaftIndex, TransactionKey, is_injected};
 
-/// When this many producers are tracked, the expired ones are dropped. It is twice the limit of the image.
+/// When this many producers are tracked, the expired ones are dropped. The image holds at most half as many.
 const MAX_PRODUCERS: usize = 200_000;
 
 /// A client's connection to this node.
@@ -167,8 +169,9 @@ impl KeptEpochs {
         if let Some(announcement) = producer.begun
             && !was_announced_here
         {
-            // A client whose coordinator has failed continues at another node, possibly on an old connection. No
-            // delayed commit or abort can be on that connection unless the client has retried one since it was in use.
+            // A client whose coordinator has failed continues at another node, possibly on an old connection. That
+            // connection can hold an abandoned commit or abort only if the client has retried such a request after the
+            // connection was last known to be in use.
             let is_failover =
                 announcement.coordinator.is_none() && live_at >= producer.end_retried_at;
             if live_at < announcement.at && !is_failover && !is_injected(Bug::AnyConnection) {

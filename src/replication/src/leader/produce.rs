@@ -212,7 +212,7 @@ impl ReplicaLeader {
         }
 
         let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence)?;
-        // A duplicate passed this check when it was appended, and must succeed even if the clock has changed since.
+        // A duplicate passed the timestamp check when it was appended. It must succeed even if the clock has changed.
         if sequence == SequenceCheck::Append {
             let now = cx.time().max(cx.wall);
             check_timestamp(&self.view.settings, now, header.max_timestamp)?;

@@ -47,7 +47,7 @@ impl ReplicaLeader {
                 continue;
             }
 
-            // The follower must reset its log (R15, R20).
+            // The follower must discard its log and start over at this log's start (R15, R20).
             let message = LeaderMessage::OutOfRange(OutOfRange {
                 partition,
                 subscription: subscription.id,
@@ -121,7 +121,8 @@ impl ReplicaLeader {
     }
 
     /// Sends a heartbeat to each follower whose high watermark or log start has been out of date for
-    /// [`POSITIONS_DELAY`], and in any case to the follower on `unconfirmed_stream`.
+    /// [`POSITIONS_DELAY`]. The follower on `unconfirmed_stream` gets one in any case, because the heartbeat that covers
+    /// its whole stream did not confirm its subscription.
     pub(crate) fn send_heartbeats<D: Dir>(
         &mut self,
         cx: &Context<'_>,
@@ -171,7 +172,8 @@ impl Subscription {
     }
 
     /// Pushes batches until the window or the stream is full. Sends nothing while the follower's disk is full, or while
-    /// older batches are being read from disk for it.
+    /// older batches are being read from disk for it. `is_paced` is set if a reassignment has added the follower and it
+    /// is still catching up.
     fn push<D: Dir>(
         &mut self,
         cx: &Context<'_>,

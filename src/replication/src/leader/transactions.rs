@@ -60,7 +60,7 @@ impl ReplicaLeader {
 
         let producers = log.producers();
         match producers.open_transaction(key.id) {
-            // The image does not know the earlier transaction's outcome, and its marker must come first (TX-5).
+            // The image does not know the earlier transaction's outcome, and its marker must precede this batch (TX-5).
             Some(earlier) if earlier.key != key => {
                 return Err(ProduceError::EarlierTransactionOpen(earlier.key));
             }

@@ -7,11 +7,12 @@ use std::time::Duration;
 use quorate_log::{Dir, PartitionLog};
 use quorate_types::{Bug, ProducerId, TransactionKey, is_injected};
 
-/// The open transactions of a leader's log. Producers are identified by [`ProducerId::first`].
+/// The open transactions of a leader's log. A transactional producer can have several IDs over time, so it is
+/// identified by its first one ([`ProducerId::first`]).
 #[derive(Default)]
 pub(crate) struct WatchedTransactions {
     pub(crate) times: BTreeMap<ProducerId, TransactionTimes>,
-    /// The producers to look up in the image when the replica settles.
+    /// The producers whose transaction status the next [`Replica::settle`](crate::Replica::settle) must look up.
     pub(crate) unchecked: BTreeSet<ProducerId>,
     /// A lower bound for all [`TransactionTimes::abort_at`].
     pub(crate) next_abort: Option<Duration>,
@@ -54,6 +55,7 @@ impl WatchedTransactions {
             since: now,
             abort_at: now + timeout,
         });
-        self.next_abort = self.next_abort.into_iter().chain([times.abort_at]).min();
+        let earliest = self.next_abort.unwrap_or(times.abort_at);
+        self.next_abort = Some(earliest.min(times.abort_at));
     }
 }

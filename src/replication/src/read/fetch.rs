@@ -29,8 +29,8 @@ pub enum OffsetPosition {
     Earliest,
     /// The offset at which reads end: the last stable offset or the high watermark.
     Latest,
-    /// Like [`Self::Latest`], but before the markers and aborted records with which the log ends. Lag counts up to it
-    /// (TX-7).
+    /// Like [`Self::Latest`], but moved back past any trailing transaction markers and aborted records. Consumer lag is
+    /// measured against this offset (TX-7).
     RecordsEnd,
     /// The offset of the first record with this timestamp or a later one.
     Timestamp(Timestamp),
@@ -91,8 +91,8 @@ pub enum FetchError {
         /// The offset after the last lost one, as far as it is known.
         to: Offset,
     },
-    /// There is nothing more to read here, and the controller has been silent for a session: a new leader
-    /// may have more records (R6).
+    /// There is nothing more to read here, and the controller has not responded for a session timeout. A new leader may
+    /// have more records (R6).
     #[error(
         "this node has lost contact with the controller, so another node may be the leader by now"
     )]
@@ -103,7 +103,7 @@ pub enum FetchError {
     /// Some in-sync replicas have not confirmed the deletion of records in time.
     #[error("not every in-sync replica has deleted the records yet; try again")]
     NotDeletedYet,
-    /// The memory for responses is used up by those that slow clients have not read yet.
+    /// The memory for responses is used up by responses that slow clients have not read yet.
     #[error("not enough memory for the response; try again later, or raise `memory`")]
     Throttled,
     /// The disk failed or returned damaged data.

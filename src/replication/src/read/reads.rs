@@ -16,7 +16,7 @@ use crate::divergence::diverges_at;
 use crate::read::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 use crate::replica::{Replica, Role};
 
-/// The state of a replica that readers need, as of its last step. It is cheap to copy to other threads.
+/// A snapshot of the replica state that readers need. It is cheap to copy to other threads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ReadView {
     /// The leader epoch and its first offset, if this replica leads.
@@ -24,7 +24,7 @@ pub struct ReadView {
     /// The newest leader epoch that this replica knows.
     pub leader_epoch: LeaderEpoch,
     pub log_start: Offset,
-    /// See [`Replica::settled_start`]. Zero unless this replica leads.
+    /// The log start that every replica that can be elected has on disk. Zero unless this replica leads.
     pub settled_start: Offset,
     pub log_end: Offset,
     pub high_watermark: Offset,
@@ -34,12 +34,12 @@ pub struct ReadView {
     pub records_end: Offset,
     /// Whether a read may encounter transaction markers.
     pub has_markers: bool,
-    /// The leader epoch of the last unclean election, and the newest loss that has been reported.
+    /// The leader epoch of the last unclean election, and the last range of records that was reported as lost.
     pub unclean: Option<(LeaderEpoch, Option<DataLoss>)>,
 }
 
-/// The leader epochs and data losses of a log. While the replica leads, this stays complete if it is taken anew at
-/// every [`Action::PublishHistory`].
+/// The leader epochs of a log, and the offset ranges that unclean elections have lost. To keep it up to date while the
+/// replica leads, call [`Replica::read_history`] again at every [`Action::PublishHistory`].
 ///
 /// [`Action::PublishHistory`]: crate::Action::PublishHistory
 #[derive(Debug, Clone, Default)]
@@ -128,12 +128,12 @@ impl ReadView {
         }
     }
 
-    /// The offset up to which lag is counted. It is where reads end, but excludes any markers and aborted records
-    /// directly before that point (TX-7).
+    /// The offset against which consumer lag is measured. It is where reads end, moved back past any trailing
+    /// transaction markers and aborted records (TX-7).
     pub fn lag_end(&self, isolation: Isolation) -> Offset {
         let end = self.end_for(isolation);
         if end > self.last_stable {
-            // The records of an open transaction count.
+            // The records of an open transaction count toward the lag.
             return end;
         }
         self.records_end.max(self.log_start).min(end)
@@ -236,8 +236,12 @@ impl ReadView {
             (_, Some((offset, _))) => Some(offset),
             (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
             (OffsetPosition::RecordsEnd, None) => Some(self.latest()?.min(self.lag_end(isolation))),
-            // No record was found, but a new leader may have committed records above its high watermark.
-            (_, None) => self.latest().map(|_| None)?,
+            // No record was found. That is final only if the leader knows its high watermark, because a new leader may
+            // have committed records above the one that it has now.
+            (_, None) => {
+                self.latest()?;
+                None
+            }
         };
 
         Ok(ListedOffset {
@@ -291,8 +295,8 @@ impl ReadHistory {
         let loss_end = new_losses.filter_map(|loss| loss.to).max();
 
         if let Some(divergence) = diverges_at {
-            // The reader has read lost records, which proves the loss even if no replica has reported it yet. Offsets
-            // that it has not read may also have new records by now.
+            // The reader has read lost records, which proves the loss even if no replica has reported it yet. The lost
+            // range starts at the lowest known bound, because those offsets may hold new records by now.
             let from = divergence.min(offset).min(loss_start.unwrap_or(divergence));
             let to = loss_end.unwrap_or_default().max(offset).max(from.plus(1));
             return Err(FetchError::DataLoss { epoch, from, to });

@@ -1,5 +1,6 @@
-//! Decides whether a node may send a response that clients treat as final (R18). A node with a stale image may have
-//! been replaced as a leader or coordinator without knowing it.
+//! Decides whether a node may send a response that clients treat as final and do not retry (R18). That requires that
+//! its *tenure* as the leader or coordinator has not ended. A node with a stale image may have been replaced without
+//! knowing it.
 
 use quorate_metadata::{MetadataImage, Shard};
 use quorate_types::{Bug, GroupId, LeaderEpoch, NodeId, TopicPartition, is_injected};

@@ -1,5 +1,7 @@
-//! Runs a replica's compaction passes, and lets the leader advance the tombstone horizon, below which tombstones may be
-//! removed (R20).
+//! Runs a replica's compaction passes, and lets the leader advance the tombstone horizon: the offset below which
+//! tombstones may be removed (R20).
+//!
+//! A log is *clean* up to an offset if it is compacted up to there. The highest such offset is its *clean end*.
 
 use std::time::Duration;
 
@@ -35,7 +37,8 @@ impl<D: Dir> Replica<D> {
         let horizon = view.registration.tombstone_horizon;
         let is_behind = self.log.clean_end() < horizon;
         let must_compact = view.settings.cleanup.compacts || is_behind;
-        // The horizon refers to the leader's history. A follower's log may belong to another one until it is accepted.
+        // The horizon is an offset in the leader's log. A follower's log may diverge from that log until the leader has
+        // accepted its subscription.
         let has_leaders_history = match &self.role {
             Role::Follower(follower) => follower.accepted().is_some(),
             role => matches!(role, Role::Leader(_)),
@@ -179,8 +182,8 @@ impl<D: Dir> Replica<D> {
 }
 
 impl ReplicaLeader {
-    /// Records below which offset this log may have removed tombstones before the last unclean election. This matters
-    /// only until another replica joins the ISR.
+    /// Sets `unclean_horizon` to the offset below which this log may have removed tombstones before the last unclean
+    /// election. This matters only until another replica joins the ISR.
     pub(crate) fn note_unclean_horizon<D: Dir>(&mut self, log: &PartitionLog<D>) {
         let registration = &self.view.registration;
         let is_alone = registration.isr == [self.view.me] && registration.elr.is_empty();
@@ -233,7 +236,8 @@ impl ReplicaLeader {
             }
         }
 
-        // Do not pass a live copy, which would then have to start over or compact everything again (OPS-10).
+        // The horizon must not pass a live replica that is still filling an empty log (a copy). That replica would then
+        // have to start over, or compact everything again (OPS-10).
         for &node in &registration.copies {
             let is_alive = self.view.eligible_epoch(node).is_some();
             if is_alive && !is_injected(Bug::HorizonPassesCopy) {

@@ -88,8 +88,8 @@ impl ReplicaLeader {
             return None;
         }
 
-        // A follower that has every record cannot lag while beats confirm it, and the replica gets a tick when they
-        // stop.
+        // A follower that has every record cannot lag while the heartbeats of its stream (beats) confirm its
+        // subscription. The replica gets a tick when they stop.
         let subscription = follower.subscription.as_ref();
         let is_confirmed = subscription.is_some_and(|subscription| {
             cx.is_confirmed(Peer::Follower(subscription.stream), timing)
@@ -174,7 +174,7 @@ impl<D: Dir> Replica<D> {
         let has_pending_flush = durability == Some(Durability::PageCache)
             && self.flushing_since.is_none()
             && self.log.must_flush();
-        let flush_at = has_pending_flush.then(|| self.flushed_at + PAGE_CACHE_FLUSH);
+        let flush_at = has_pending_flush.then(|| self.last_flush_start + PAGE_CACHE_FLUSH);
 
         let slow_flush_check_at = self.flushing_since.map(|since| {
             let limit = (timing.slow_flush / 2).min(timing.replica_lag_time_max);
@@ -197,13 +197,15 @@ impl<D: Dir> Replica<D> {
     pub(crate) fn take_changed_subscriptions(&mut self) -> Option<Vec<(Peer, SubscriptionId)>> {
         let mut checksum = 0_u64;
         self.visit_subscriptions(|peer, id| {
+            // The bitwise negation keeps node IDs apart from stream IDs.
             let number = match peer {
                 Peer::Follower(stream) => stream.0,
                 Peer::Leader(node) => !u64::from(node.get()),
             };
             checksum = checksum.wrapping_add(mix(mix(number) ^ id.get()));
         });
-        if std::mem::replace(&mut self.subscriptions_checksum, checksum) == checksum {
+        let old_checksum = std::mem::replace(&mut self.subscriptions_checksum, checksum);
+        if old_checksum == checksum {
             return None;
         }
 

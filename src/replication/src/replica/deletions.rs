@@ -84,7 +84,7 @@ impl<D: Dir> Replica<D> {
             let deletion = PendingCleanup::new(expired.before, cx.now);
             self.retention.pending = Some(match time_for_age {
                 Some(_) => deletion,
-                // Producers could fill the disk while a deletion by size waits for the next heartbeat.
+                // Producers could fill the disk while a deletion by size waits for the controller's next confirmation.
                 None => deletion.with_tolerance(self.timing.session_timeout),
             });
         }
@@ -144,7 +144,11 @@ impl<D: Dir> Replica<D> {
 
 impl ReplicaLeader {
     /// Whether a follower's durable log start has reached this leader's. Also true before the follower's first ack.
-    pub(crate) fn has_deleted<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
+    pub(crate) fn has_reached_log_start<D: Dir>(
+        &self,
+        node: NodeId,
+        log: &PartitionLog<D>,
+    ) -> bool {
         self.acked_start(node)
             .is_none_or(|start| start >= log.log_start())
             || is_injected(Bug::ForgetDeletions)
@@ -154,8 +158,8 @@ impl ReplicaLeader {
         self.subscription(node)?.acked_start
     }
 
-    /// Advances the settled start to the lowest durable log start in the maximal ISR. It stands still while the ISR is
-    /// below the effective minimum, because members of the ELR could then be elected too.
+    /// Advances [`Replica::settled_start`] to the lowest durable log start in the maximal ISR. It stands still while
+    /// the ISR is too small for `acks=all` writes, because members of the ELR could then be elected too.
     pub(crate) fn settle_start<D: Dir>(&mut self, log: &PartitionLog<D>) {
         let registration = &self.view.registration;
         if self.settled_start >= log.flushed_start()

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// An exponential backoff. It is needed because each return of a failed replica costs the other replicas a new leader
-/// epoch.
+/// An exponential backoff. It is needed because a replica that keeps returning and failing again forces a new leader
+/// epoch on the partition each time.
 #[derive(Debug, Default)]
 pub(crate) struct DiskBackoff {
     failures: u32,
@@ -24,7 +24,10 @@ impl DiskBackoff {
 
         let wait = match self.failures {
             0 => Duration::ZERO,
-            failures => (BACKOFF * (1 << (failures - 1).min(5))).min(MAX_BACKOFF),
+            failures => {
+                let doublings = (failures - 1).min(5);
+                (BACKOFF * (1 << doublings)).min(MAX_BACKOFF)
+            }
         };
 
         self.failures += 1;

@@ -25,13 +25,13 @@ impl<D: Dir> Replica<D> {
             Some(Durability::PageCache) => PAGE_CACHE_FLUSH,
             _ => Duration::ZERO,
         };
-        if now < self.flushed_at + interval {
+        if now < self.last_flush_start + interval {
             return;
         }
 
         let work = self.log.take_file_work(now).into_iter();
         out.extend(work.map(Action::FileWork));
-        // Only compaction reads a follower's log regularly, so other logs can leave the page cache (S71).
+        // A follower reads its own log regularly only to compact it. Any other follower log can leave the page cache (S71).
         let is_compacted = self
             .view
             .as_ref()
@@ -41,7 +41,7 @@ impl<D: Dir> Replica<D> {
         }
 
         if let Some(ticket) = self.log.start_flush() {
-            self.flushed_at = now;
+            self.last_flush_start = now;
             self.flushing_since = Some(now);
             out.push(Action::Flush(ticket));
         }
@@ -102,9 +102,9 @@ impl<D: Dir> Replica<D> {
         out.push(Action::PublishHistory);
     }
 
-    /// Decides whether a replica that has a damaged segment but can still be elected takes a role again. It does so
-    /// only if it is elected: then no other replica has everything, so it serves what it can read. Otherwise it repeats
-    /// its report.
+    /// Decides whether a replica takes a role again although it has a damaged segment and is still in the ISR or ELR. It
+    /// does so only if it was elected leader: then no other replica has all records, so it serves those that it can
+    /// read. Otherwise it reports the damage again.
     fn resume_if_elected(&mut self, now: Duration, is_elected: bool) -> bool {
         if is_elected {
             self.damaged_from = None;
@@ -144,8 +144,8 @@ impl<D: Dir> Replica<D> {
             }
 
             if is_elected && !registration.fsync_established {
-                // The truncation could lose acknowledged records. Another replica must lead, or this one after a
-                // restart.
+                // Without `fsync_established`, acknowledged records may be unflushed, and the truncation would lose
+                // them. Another replica must lead, or this one after a restart.
                 self.decline_leadership(cx.now, registration, "its disk failed");
                 return false;
             }

@@ -59,7 +59,7 @@ impl<D: Dir> Replica<D> {
         }
 
         let was_found_intact = |segment: &IntactSegment| {
-            Some(segment.base) == damage.segment && cx.now < segment.until
+            Some(segment.base) == damage.segment && cx.now < segment.ignored_until
         };
         if self.repair.is_none()
             && self.disk_backoff.is_over(cx.now)
@@ -163,14 +163,14 @@ impl<D: Dir> Replica<D> {
                 let previous = self
                     .intact_segment
                     .filter(|segment| Some(segment.base) == damage.segment);
-                let times = previous.map_or(1, |segment| segment.times + 1);
+                let intact_repairs = previous.map_or(1, |segment| segment.intact_repairs + 1);
                 self.intact_segment = damage.segment.map(|base| IntactSegment {
                     base,
-                    times,
-                    until: cx.now + REPAIR_WAIT,
+                    intact_repairs,
+                    ignored_until: cx.now + REPAIR_WAIT,
                 });
 
-                if times > MAX_INTACT_REPAIRS {
+                if intact_repairs > MAX_INTACT_REPAIRS {
                     self.intact_segment = None;
                     self.on_unrepairable(cx, damage, out);
                 }

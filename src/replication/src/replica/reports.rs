@@ -1,5 +1,5 @@
-//! A replica's reports to the quorum: that it resigns as the leader (R6), is damaged (R13), is becoming a copy (OPS-8),
-//! or has found records that an unclean election lost (R7).
+//! A replica's reports to the quorum: that it resigns as the leader (R6), is damaged (R13), is about to discard its log
+//! and copy the leader's (OPS-8), or has found records that an unclean election lost (R7).
 //!
 //! A replica has at most one pending report, which it resends until the quorum has decided on it.
 
@@ -24,8 +24,9 @@ const MAX_ISOLATION_DOUBLINGS: u32 = 5;
 impl<D: Dir> Replica<D> {
     /// Resigns if this leader's own flush is slow, because another replica may be able to acknowledge writes (R6).
     ///
-    /// If all other members have flushed more, it resigns after `slow_flush`, but only rarely, because the next
-    /// leader's disk may be no faster. After `replica-lag-time-max` it resigns in any case.
+    /// If all other ISR members have flushed more, it resigns after `slow_flush`. It does that at most once per
+    /// [`SLOW_RESIGNATION_FACTOR`] times `slow_flush`, because the next leader's disk may be no faster. After
+    /// `replica-lag-time-max` it resigns in any case.
     pub(crate) fn resign_if_flush_hangs(&mut self, now: Duration) {
         let Some(flushing_since) = self.flushing_since else {
             return;
@@ -36,7 +37,8 @@ impl<D: Dir> Replica<D> {
             _ => false,
         };
         let delay = if delays_writes {
-            now - *self.own_disk_delay_since.get_or_insert(now)
+            let delayed_since = *self.own_disk_delay_since.get_or_insert(now);
+            now - delayed_since
         } else {
             self.own_disk_delay_since = None;
             Duration::ZERO
@@ -44,8 +46,8 @@ impl<D: Dir> Replica<D> {
 
         let is_slow = delay >= self.timing.slow_flush
             && !self.has_resigned_within(self.timing.slow_flush * SLOW_RESIGNATION_FACTOR, now);
-        let hangs = now.saturating_sub(flushing_since) > self.timing.replica_lag_time_max;
-        if is_slow || hangs {
+        let is_flush_stuck = now.saturating_sub(flushing_since) > self.timing.replica_lag_time_max;
+        if is_slow || is_flush_stuck {
             self.resign_for_disk(now, "flushes take too long");
         }
     }
@@ -63,8 +65,9 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Resigns if the followers cannot reach this leader (R6). If they can reach each other, writes resume immediately.
-    /// Otherwise the leadership rotates, and stays twice as long with a replica each time.
+    /// Resigns if the followers cannot reach this leader (R6). If they can reach each other, writes resume immediately
+    /// under the next leader. Otherwise that leader resigns too, so the leadership rotates among the replicas. Each
+    /// replica waits twice as long as the last time before it resigns again.
     pub(crate) fn resign_if_cut_off(&mut self, cx: &Context<'_>) {
         let max_silence = self.timing.replica_lag_time_max
             * (1 << self.isolated_resignations.min(MAX_ISOLATION_DOUBLINGS));
@@ -166,8 +169,8 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    /// Tells the quorum that this follower is about to reset its log (OPS-8). This replaces a pending report of the
-    /// same kind, which may have been applied before the follower was last in sync.
+    /// Tells the quorum that this follower is about to discard its log and copy the leader's (OPS-8). This replaces a
+    /// pending `BeginCopy`, which may be outdated: the follower may have been in sync again since that one was applied.
     pub(crate) fn report_copy(&mut self, now: Duration) {
         let pending_command = self.quorum_report.as_ref().map(|report| &report.command);
         if let Role::Follower(follower) = &mut self.role

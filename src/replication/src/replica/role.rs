@@ -47,8 +47,9 @@ impl<D: Dir> Replica<D> {
                 if serving
                     && registration.leader == Some(self.me)
                     && self.quorum_report.is_none()
-                    && self.elected_damaged_at.replace(epoch) != Some(epoch)
+                    && self.elected_damaged_at != Some(epoch)
                 {
+                    self.elected_damaged_at = Some(epoch);
                     self.report_damaged(cx.now, "it is damaged but was elected leader");
                 }
                 return;
@@ -101,8 +102,8 @@ impl<D: Dir> Replica<D> {
         out.push(Action::PublishHistory);
     }
 
-    /// Deletes the data that recovery set aside, once this follower is back in the ISR (R13). After an unclean election
-    /// the data is kept, because it may be the only copy of lost records.
+    /// Deletes the data that the log's recovery truncated and kept as a backup, once this follower is back in
+    /// the ISR (R13). After an unclean election the data is kept, because it may be the only copy of lost records.
     fn discard_set_aside(&mut self) {
         let is_obsolete = self.log.has_set_aside()
             && self.view.as_ref().is_some_and(|view| {
@@ -126,15 +127,16 @@ impl<D: Dir> Replica<D> {
         self.role = Role::Idle;
     }
 
-    /// Whether this log is an unfinished copy of a compacted log: it ends before the clean end of its source, or before
-    /// tombstones that it has recorded as missing.
+    /// Whether this log was being copied from a compacted log and is not complete yet. That is the case if it ends
+    /// before the offset up to which its source was compacted, or before tombstones that it has recorded as missing.
     pub(crate) fn is_unfinished_copy(&self) -> bool {
         self.log.log_end() < self.log.compacted().source_clean_end
             || self.log.lacks_tombstones_above_end()
     }
 
-    /// Ends an unfinished copy because it becomes the leader. The records that it appends next have not been compacted
-    /// anywhere, so what it recorded about offsets above its end no longer applies (OPS-10).
+    /// Stops treating the log as an unfinished copy, because this replica becomes the leader. The records that it
+    /// appends next have not been compacted anywhere, so the log's compaction state no longer applies to the offsets
+    /// above its end (OPS-10).
     fn end_copy(&mut self) -> Result<(), LogError> {
         if self.log.log_end() < self.log.compacted().source_clean_end {
             self.log.note_source_clean_end(self.log.log_end())?;
