@@ -160,7 +160,8 @@ fn uniform(
     for (index, member) in members.values().enumerate() {
         for partition in &member.owned {
             let topic = partition.topic_id;
-            let exists = topics.get(&topic) > Some(&partition.partition.get());
+            let partition_count = topics.get(&topic);
+            let exists = partition_count.is_some_and(|count| partition.partition.get() < *count);
             if exists && member.topics.contains(&topic) && assigned.insert(*partition) {
                 if member.in_use.contains(partition) {
                     target.in_use[index].insert(*partition);

@@ -63,7 +63,8 @@ pub(crate) struct ClassicState {
 struct JoinPhase {
     /// When the rebalance continues without the members that have not joined.
     until: Duration,
-    /// Whether to wait until the deadline even if all known members have joined. The first members of a group do that.
+    /// Whether to wait until the deadline even if all known members have joined. This is set for the first generation of an
+    /// empty group, like Kafka's `group.initial.rebalance.delay.ms`.
     waits_for_more: bool,
 }
 
@@ -294,6 +295,7 @@ impl ClassicState {
             return;
         }
 
+        // A state with neither a version nor sessions is new, so this node has just taken the group over.
         let was_tracked = self.version.is_some() || !self.sessions.is_empty();
         self.version = version;
         self.assignments = None;
@@ -352,7 +354,8 @@ impl ClassicState {
             }
 
             session.expires_at = cx.now + session.session_timeout;
-            let joined = joined(cx, members, id, false);
+            let skips_assignment = false;
+            let joined = joined(cx, members, id, skips_assignment);
             answer(out, pending.request, Ok(ClassicAnswer::Joined(joined)));
             session.join = None;
         }
@@ -468,7 +471,7 @@ impl ClassicState {
         let is_expired = |session: &ClassicSession| {
             let has_timed_out =
                 session.join.is_none() && session.sync.is_none() && session.expires_at <= cx.now;
-            has_timed_out || is_sync_over && !session.has_synced && session.join.is_none()
+            has_timed_out || (is_sync_over && !session.has_synced && session.join.is_none())
         };
 
         let expired_members: Vec<MemberId> = self
@@ -554,7 +557,8 @@ impl ClassicState {
             }
         };
 
-        let mut joined = joined(cx, members, &member, true);
+        let skips_assignment = true;
+        let mut joined = joined(cx, members, &member, skips_assignment);
         if joined.leader == member && !join.can_skip_assignment {
             // An older client would compute a new assignment, unless it believes that another member is the leader.
             joined.leader = former;

@@ -1,5 +1,8 @@
 //! The group coordinator of one node (M21). It tracks the members' sessions, proposes changes to its groups to the metadata
 //! quorum, and responds to the members when the image shows a change.
+//!
+//! Groups are hashed to *shards*, each of which has one coordinator, like the partitions of Kafka's `__consumer_offsets`.
+//! A *tenant* is the user to whom a group is charged, so that one user cannot exhaust the limits that all users share.
 
 mod classic;
 mod commits;
@@ -30,7 +33,7 @@ use crate::timing::GroupTiming;
 /// How long to wait before proposing again after a proposal was refused or its outcome is unknown.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a group waits before it tries to grow again, after the quorum has rejected a change because of a limit.
-const FULL_DELAY: Duration = Duration::from_secs(1);
+const GROWTH_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A gap between two events that is longer than this means that the node was paused. Sessions are extended by such a gap.
 const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
@@ -52,12 +55,15 @@ pub struct Coordinator {
     image: Arc<MetadataImage>,
     /// The shards that this node coordinates, with the coordinator epoch of each.
     shards: BTreeMap<GroupShard, CoordinatorEpoch>,
+    /// The groups that use server-side assignment (KIP-848).
     groups: BTreeMap<GroupId, GroupSessions>,
     proposals: BTreeMap<ProposalId, GroupId>,
     /// Proposed deletions, with the request to answer.
     deletions: BTreeMap<ProposalId, RequestId>,
     last_proposal: ProposalId,
+    /// When each group in `groups` next needs attention.
     deadlines: ByTime,
+    /// The groups that use the classic protocol.
     classic: BTreeMap<GroupId, ClassicState>,
     classic_deadlines: ByTime,
     /// All groups of the cluster that have no members, ordered by the cluster's uptime at their last use. Classic groups
@@ -152,7 +158,7 @@ impl Coordinator {
             self.advance(cx, &id, out);
         }
 
-        // Retention is measured in the cluster's uptime, which advances in steps of ten minutes.
+        // Offset retention is measured in the time that the cluster has been running, which advances every ten minutes.
         if old_image.cluster_uptime() != self.image.cluster_uptime() {
             self.delete_expired_groups(cx, out);
         }
@@ -240,7 +246,8 @@ impl Coordinator {
         Ok(*epoch)
     }
 
-    /// Checks that a group has no members that use the other protocol or, if it does not exist, that it may be created.
+    /// Checks that a group has no members that use the other group protocol (classic or KIP-848). If the group does not
+    /// exist, checks that `tenant` may create it.
     fn check_joinable(
         &self,
         tenant: &Tenant,
@@ -254,6 +261,7 @@ impl Coordinator {
         }
     }
 
+    /// Whether this node lacks recent contact with the controller, and may therefore have been replaced as coordinator.
     fn is_cut_off(&self, cx: &Context<'_>) -> bool {
         let since_contact = cx.now.saturating_sub(cx.controller_contact);
         let is_cut_off = since_contact > self.timing.controller_timeout
@@ -384,7 +392,7 @@ impl Coordinator {
             if std::mem::take(&mut state.must_not_grow) {
                 change = change.and_then(without_growth);
                 state.dirty = true;
-                state.not_before = cx.now + FULL_DELAY;
+                state.not_before = cx.now + GROWTH_RETRY_DELAY;
             }
             if let Some(change) = change {
                 self.propose(change, out);
@@ -418,7 +426,8 @@ impl Coordinator {
     }
 
     fn propose(&mut self, mut change: AlterGroup, out: &mut Vec<Action>) {
-        // A claim can move the group to another tenant and fail at a limit, so changes that only remove members have none.
+        // A claim charges the group to the tenant that last used it, and fails if that tenant is at a limit. A change that
+        // does not grow the group must not fail that way, so it carries no claim.
         let grows = |member: &MemberChange| member.profile.is_some() || !member.assign.is_empty();
         if change.members.iter().any(grows) {
             change.claim = self.claim_for(&change.group);

@@ -14,7 +14,8 @@ pub struct Context<'a> {
     /// The time on this node's clock.
     pub now: Duration,
     /// When this node sent the last heartbeat to the controller that got a valid response. A response is valid once this
-    /// node's image has caught up with the controller's (M16). Until then, this is before the coordinator's start.
+    /// node's image has caught up with the controller's (M16). Before the first valid response, this time is earlier than
+    /// the coordinator's start.
     pub controller_contact: Duration,
     /// The newest metadata image.
     pub image: &'a Arc<MetadataImage>,
@@ -67,13 +68,13 @@ pub struct Heartbeat {
     /// The owned partitions that the member's application is still processing, and is not expected to finish soon.
     pub in_use: BTreeSet<TopicPartition>,
     /// The member's subscription and settings, which are required to join. Send them with every heartbeat, because a
-    /// coordinator may respond before a changed profile is committed, and loses the change if it then fails.
+    /// coordinator may respond before a changed profile is committed. If that coordinator then fails, the change is lost.
     pub profile: Option<MemberProfile>,
     /// Whether the member leaves.
     pub leave: Leave,
     /// How long the coordinator may delay its response while it waits for a new assignment.
     pub wait: Duration,
-    /// The tenant that sent the heartbeat.
+    /// The user that sent the heartbeat, and to whom the group is charged.
     pub tenant: Tenant,
 }
 

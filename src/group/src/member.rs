@@ -28,17 +28,18 @@ use crate::events::Answer;
 
 /// The heartbeat interval until the coordinator sets one.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(5);
-/// The member shortens its session by one part in this many, because its clock may be slower than the coordinator's. A new
-/// coordinator allows the same eighth for the clock of its predecessor.
+/// The member shortens its session by `1 / CLOCK_DRIFT`, because its clock may be slower than the coordinator's. A new
+/// coordinator allows the same margin for the clock of its predecessor.
 const CLOCK_DRIFT: u32 = 8;
-/// The minimum number of heartbeats per session. Each one may wait a whole interval at the coordinator, so the last one that
-/// got a response was sent up to two intervals ago. The session must also survive the loss of a heartbeat.
+/// The minimum number of heartbeats per session. The coordinator may hold each heartbeat for a whole interval, so the last
+/// one that got a response was sent up to two intervals ago. The session must also survive a lost heartbeat.
 pub const HEARTBEATS_PER_SESSION: u32 = 6;
 /// The coordinator may hold a heartbeat only while at least this many intervals of the session remain.
 const INTERVALS_TO_WAIT: u32 = 3;
 
 /// The time without activity after which an application is assumed to be stuck or busy with its records. The member then
-/// reports those partitions as in use, and releases revoked partitions without waiting for the application.
+/// reports the partitions with unprocessed records as in use, and releases revoked partitions without waiting for the
+/// application.
 pub const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// An offset, and the leader epoch of the record before it.
@@ -137,7 +138,7 @@ pub struct Member<P> {
     assigned: BTreeSet<P>,
     /// The partitions that it owns, including those that it has to release.
     partitions: BTreeMap<P, OwnedPartition>,
-    /// Lost partitions that the application has not been told about yet.
+    /// Partitions that were taken away without an orderly revocation, and that the application has not been told about yet.
     lost: BTreeMap<P, OwnedPartition>,
     /// Whether a partition with unprocessed records has been lost or released.
     has_dropped_records: bool,
@@ -215,8 +216,8 @@ impl<P: Ord + Clone> Member<P> {
             is_silent && owned.has_unprocessed() && owned.state != PartitionState::Finishing
         };
 
-        // A member whose session is missing or about to expire needs a response more urgently than it needs to wait for a
-        // new assignment. A delayed response would also take longer than `answer_timeout` allows at that point.
+        // If the session is missing or about to expire, the member needs an immediate response to renew it, so the
+        // coordinator must not hold the heartbeat. A held heartbeat would also exceed `answer_timeout` at that point.
         let can_wait = self
             .session_end
             .is_some_and(|end| now + self.interval * INTERVALS_TO_WAIT <= end);
@@ -235,8 +236,8 @@ impl<P: Ord + Clone> Member<P> {
     /// Returns how long to wait for the response to a heartbeat, or `None` without a session. If the response is lost, there
     /// must be time for another heartbeat within the session. A response may take one interval plus `grace`.
     pub fn answer_timeout(&self, now: Duration, grace: Duration) -> Option<Duration> {
-        let half = self.session_end?.saturating_sub(now) / 2;
-        Some(half.clamp(self.interval, self.interval + grace))
+        let half_remaining = self.session_end?.saturating_sub(now) / 2;
+        Some(half_remaining.clamp(self.interval, self.interval + grace))
     }
 
     /// Applies the response to a heartbeat that this incarnation of the member sent at `sent_at`, and returns the newly
@@ -596,8 +597,8 @@ impl<P: Ord + Clone> Member<P> {
             .collect()
     }
 
-    /// Whether the member has ever lost or released a partition before its returned records were committed. Results of those
-    /// records must not be committed in a transaction, because the next owner reads them again (I25).
+    /// Whether the member has ever lost or released a partition before its returned records were committed. The application
+    /// must not commit what it derived from those records in a transaction, because the next owner reads them again (I25).
     pub fn has_dropped_records(&self) -> bool {
         self.has_dropped_records || self.has_lost_records()
     }

@@ -123,12 +123,14 @@ pub(crate) fn without_growth(mut change: AlterGroup) -> Option<AlterGroup> {
 fn fit(mut change: MemberChange, budget: &mut usize) -> Option<MemberChange> {
     let mut member_bytes = MEMBER_BYTES;
     if let Some(profile) = &change.profile {
+        // In JSON, each name has two quotes and a comma.
         let names = profile.topics.iter().map(|name| name.as_str().len() + 3);
         member_bytes += names.sum::<usize>();
     }
 
-    // The first member always fits.
-    if member_bytes > *budget && *budget < CHANGE_BYTES {
+    // While the budget is untouched, the member is accepted whatever its size, so that every change makes progress.
+    let is_budget_untouched = *budget >= CHANGE_BYTES;
+    if member_bytes > *budget && !is_budget_untouched {
         change.profile = None;
         change.revoke.clear();
         change.assign.clear();

@@ -127,11 +127,12 @@ impl GroupSessions {
         let pending = &mut self.pending;
         pending.removed.retain(|id| group.members.contains_key(id));
         pending.profiles.retain(|id, profile| {
-            // A member that sent two join requests may have changed its profile in the second.
+            // Keep a profile that still differs from the image: a member that sent two join requests may have changed its
+            // profile in the second.
             group
                 .members
                 .get(id)
-                .is_none_or(|member| restore_fixed_fields(profile, member))
+                .is_none_or(|member| restore_fixed_fields_and_compare(profile, member))
         });
         pending.released.retain(|id, released| {
             let member = group.members.get(id);
@@ -174,7 +175,7 @@ impl GroupSessions {
     pub(crate) fn add_reported_changes(&mut self, member: &Member, mut heartbeat: Heartbeat) {
         let pending = &mut self.pending;
         if let Some(mut profile) = heartbeat.profile
-            && restore_fixed_fields(&mut profile, member)
+            && restore_fixed_fields_and_compare(&mut profile, member)
         {
             pending.profiles.insert(heartbeat.member.clone(), profile);
             self.dirty = true;
@@ -183,7 +184,8 @@ impl GroupSessions {
         heartbeat
             .in_use
             .retain(|partition| member.owned.contains_key(partition));
-        // If the member is still processing a partition that it must revoke, plan again, so that it can revoke another one.
+        // If the member is still processing a partition that it must revoke, plan again. The new plan may let it keep that
+        // partition and revoke another one instead.
         if member
             .revoking()
             .any(|partition| heartbeat.in_use.contains(&partition))
@@ -363,8 +365,11 @@ impl Session {
 /// Restores the fields of a profile that are fixed when a member joins, and returns whether any other field has changed.
 ///
 /// The host is fixed because different nodes may see the member at different addresses. The instance ID is the member's
-/// identity. The session timeout is fixed because a member that has missed the last response relies on the old one.
-pub(crate) fn restore_fixed_fields(profile: &mut MemberProfile, member: &Member) -> bool {
+/// identity. The session timeout is fixed because a member that has missed the last response relies on the old timeout.
+pub(crate) fn restore_fixed_fields_and_compare(
+    profile: &mut MemberProfile,
+    member: &Member,
+) -> bool {
     profile.client_host.clone_from(&member.profile.client_host);
     profile.instance.clone_from(&member.profile.instance);
     profile.session_timeout_ms = member.profile.session_timeout_ms;

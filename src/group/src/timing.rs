@@ -26,14 +26,14 @@ pub struct GroupTiming {
     /// The maximum number of members in a classic group.
     pub max_classic_members: usize,
     /// The maximum size in bytes of a classic group's members with their metadata. The same limit applies separately to
-    /// their assignments. Each of the two is stored in one entry of the metadata log (M23).
+    /// their assignments. The members and the assignments are each stored in one entry of the metadata log (M23).
     pub max_classic_bytes: usize,
     /// The maximum number of groups in the cluster.
     pub max_groups: usize,
     /// The maximum bytes that a coordinator holds outside the image, for joining members and for members of classic groups.
     pub max_memory: u64,
-    /// How long a group without members keeps its offsets. It may be deleted up to two steps of the cluster's uptime
-    /// later than that (M26).
+    /// How long a group without members keeps its offsets. It may be deleted up to 20 minutes later than that, because
+    /// the cluster's uptime is counted in steps of ten minutes (M26).
     pub offsets_retention: Duration,
     /// The time without contact to the controller after which a coordinator stops serving its groups, because it may
     /// have been replaced.
@@ -62,7 +62,7 @@ impl Default for GroupTiming {
 }
 
 impl GroupTiming {
-    /// Returns the claim with which a command charges a group to `tenant`.
+    /// Returns the claim to attach to a command, which tells the quorum to charge a group to this user (`tenant`).
     pub fn claim_of(&self, tenant: &Tenant) -> GroupClaim {
         GroupClaim {
             tenant: tenant.clone(),

@@ -40,7 +40,7 @@ impl ClassicProgram {
                 member: self.has_id.then(|| caller.member.clone()),
                 // The node that receives the request sets it.
                 new_id: caller.member,
-                joins_twice: caller.instance.is_none(),
+                requires_known_member_id: caller.instance.is_none(),
                 can_skip_assignment: true,
                 protocol_type: PROTOCOL.to_owned(),
                 protocols: vec![(PROTOCOL.to_owned(), Arc::from(*b"all topics"))],

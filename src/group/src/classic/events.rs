@@ -55,16 +55,16 @@ pub struct Join {
     /// The ID to give to a new member. It must never have been used before.
     pub new_id: MemberId,
     /// Whether a new dynamic member is first told its member ID, and must then join again with it (KIP-394).
-    pub joins_twice: bool,
+    pub requires_known_member_id: bool,
     /// Whether the client understands a response that tells the group leader to keep the current assignment (KIP-814).
     pub can_skip_assignment: bool,
     /// The kind of group, such as `consumer` or `connect`.
     pub protocol_type: String,
     /// The assignors that the member supports, in order of preference, each with the member's metadata for it.
     pub protocols: Vec<(String, Arc<[u8]>)>,
-    /// The member's settings. Metadata and assignment are empty.
+    /// The member's settings. Its `metadata` and `assignment` fields are not filled in yet.
     pub profile: ClassicMember,
-    /// The tenant that sent the request.
+    /// The user that sent the request, and to whom the group is charged.
     pub tenant: Tenant,
 }
 

@@ -141,7 +141,7 @@ impl ClassicState {
 
     /// Returns the most preferred assignor among those that all members support, or an empty string if there is none.
     fn common_protocol(&self, current: Option<&ClassicMembers>) -> String {
-        // An absent member supports only the current assignor, because its metadata for the others is unknown.
+        // An absent member supports only the current assignor, because its metadata for other assignors is unknown.
         let current_protocol = current.map(|generation| generation.protocol.as_str());
         let supports = |session: &ClassicSession, name: &str| match session.join {
             Some(_) => session.protocols.iter().any(|protocol| protocol == name),

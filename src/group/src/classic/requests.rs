@@ -42,7 +42,7 @@ impl ClassicState {
                 Some(former) => return self.replace(cx, request, former, join, out),
                 None => join.new_id.clone(),
             },
-            (None, None) if join.joins_twice => {
+            (None, None) if join.requires_known_member_id => {
                 if self.new_ids.len() + self.sessions.len() >= cx.timing.max_classic_members {
                     return Err(GroupError::GroupFull(self.sessions.len()));
                 }
@@ -80,7 +80,8 @@ impl ClassicState {
             && !(members.is_assigned && members.leader.as_ref() == Some(&member))
         {
             self.extend_session(&member, cx.now);
-            let joined = joined(cx, members, &member, false);
+            let skips_assignment = false;
+            let joined = joined(cx, members, &member, skips_assignment);
             answer(out, request, Ok(ClassicAnswer::Joined(joined)));
             return Ok(());
         }
@@ -318,7 +319,8 @@ impl ClassicState {
             return Err(GroupError::OtherProtocol);
         }
 
-        // Members that have not rejoined yet count too. Otherwise, a new member could displace the slowest one.
+        // Members that have not rejoined yet count toward the limit too. Otherwise, a new member could take the space of
+        // a member that is slow to rejoin.
         let bytes = others().map(|session| session.bytes).sum::<usize>() + join.size();
         let current_bytes: usize = self.sessions.values().map(|session| session.bytes).sum();
         let limit = cx.timing.max_classic_bytes;

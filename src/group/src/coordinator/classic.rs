@@ -36,7 +36,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns this coordinator's classic groups that are waiting for their members to join. The image does not show that.
+    /// Returns this coordinator's classic groups that are waiting for their members to join. Only the coordinator knows
+    /// this, because the image does not show the join phase.
     pub fn rebalancing_groups(&self, cx: &Context<'_>) -> BTreeSet<GroupId> {
         let rebalancing = self.classic.iter().filter(|(id, state)| {
             state.is_rebalancing(&ClassicContext {

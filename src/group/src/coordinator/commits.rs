@@ -9,7 +9,8 @@ use super::Coordinator;
 use crate::events::{Context, GroupError};
 
 impl Coordinator {
-    /// Rejects a commit that is certain to fail, and otherwise returns the coordinator epoch and the claim for its proposal.
+    /// Rejects a commit that is certain to fail. Otherwise returns what its proposal needs: the coordinator epoch and, if
+    /// necessary, a claim that charges the group to the committing user (`tenant`).
     ///
     /// Membership can be checked here because the image has every member whose join was acknowledged. All other checks are
     /// made when the commit is applied. As in Kafka, a commit also extends the session of a classic group's member.
@@ -46,7 +47,9 @@ impl Coordinator {
         }
 
         // A member's commit cannot create the group, so it needs a claim only if the group belongs to another tenant.
-        let is_claimed = committer.is_some() && group.is_some_and(|group| group.tenant == *tenant);
-        Ok((epoch, (!is_claimed).then(|| self.timing.claim_of(tenant))))
+        let needs_no_claim =
+            committer.is_some() && group.is_some_and(|group| group.tenant == *tenant);
+        let claim = (!needs_no_claim).then(|| self.timing.claim_of(tenant));
+        Ok((epoch, claim))
     }
 }

@@ -45,16 +45,17 @@ impl Coordinator {
     /// Updates a group's entry in the index of groups without members.
     pub(super) fn update_idle(&mut self, id: &GroupId, group: Option<&Arc<Group>>) {
         // Every Kafka consumer that reads a topic once without committing leaves a classic group without offsets behind.
+        // Such a leftover is indexed under `None`, so that it expires first.
         let is_leftover = group.is_some_and(|group| group.members.classic().is_some())
             && self.image.offsets(id).is_empty();
         let empty_since = group.and_then(|group| group.empty_since);
-        self.idle
-            .set(id, empty_since.map(|since| (!is_leftover).then_some(since)));
+        let idle_since = empty_since.map(|since| if is_leftover { None } else { Some(since) });
+        self.idle.set(id, idle_since);
     }
 
     /// Deletes the groups that have had no members for `offsets-retention`, together with their offsets, and the classic
-    /// groups that have neither members nor offsets. It runs at each step of the cluster's uptime, so a failed deletion is
-    /// retried at the next step.
+    /// groups that have neither members nor offsets. It runs whenever the cluster's uptime counter advances, which is every
+    /// ten minutes, so a failed deletion is retried then.
     pub(super) fn delete_expired_groups(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
         let retention = self.timing.offsets_retention;
         let image = Arc::clone(&self.image);

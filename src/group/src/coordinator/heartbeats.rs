@@ -153,9 +153,9 @@ impl Coordinator {
             .keys()
             .filter(|id| **id != heartbeat.member)
             .filter(|id| members.is_none_or(|consumer| !consumer.members.contains_key(*id)));
-        let count = members.map_or(0, |consumer| consumer.members.len()) + joining.count();
+        let member_count = members.map_or(0, |consumer| consumer.members.len()) + joining.count();
 
-        // A static member may replace its predecessor only if that one has announced that it is stopping.
+        // A static member may replace an earlier member with its instance ID only if that member has said that it stops.
         let is_instance_joining = |instance| state.is_instance_joining(instance, &heartbeat.member);
         if profile.instance.as_ref().is_some_and(is_instance_joining) {
             return Err(GroupError::UnreleasedInstance);
@@ -170,8 +170,8 @@ impl Coordinator {
                 return Err(GroupError::UnreleasedInstance);
             }
             state.pending.removed.insert(former.clone());
-        } else if count >= self.timing.max_members {
-            return Err(GroupError::GroupFull(count));
+        } else if member_count >= self.timing.max_members {
+            return Err(GroupError::GroupFull(member_count));
         }
 
         let until = cx.now + DECISION_TIMEOUT;

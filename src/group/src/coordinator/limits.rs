@@ -1,5 +1,5 @@
-//! The limits that tenants share (SEC-31): the coordinator's memory, and the number of groups. The quorum enforces the
-//! number of groups when it creates one (M26). The coordinator checks it only to fail early.
+//! The limits that tenants (users) share (SEC-31): the coordinator's memory, and the number of groups. The quorum enforces
+//! the number of groups when it creates a group (M26). The coordinator checks that number too, but only to fail early.
 
 use quorate_metadata::{GroupClaim, Tenant};
 use quorate_types::{ErrorCode, GroupId};
@@ -10,7 +10,8 @@ use crate::events::GroupError;
 use crate::sessions::GroupSessions;
 
 impl Coordinator {
-    /// Returns the claim that charges a change of a group's members to the tenant that last used the group.
+    /// Returns the claim to attach to a change of a group's members. It tells the quorum to charge the group to the tenant
+    /// that last used it.
     pub(super) fn claim_for(&self, id: &GroupId) -> Option<GroupClaim> {
         let client = self.clients.get(id)?;
         Some(self.timing.claim_of(&client.tenant))

@@ -23,7 +23,7 @@ pub(crate) fn join(name: &str, has_id: bool) -> Join {
         group: group(),
         member: has_id.then(|| member(name)),
         new_id: member(name),
-        joins_twice: false,
+        requires_known_member_id: false,
         can_skip_assignment: true,
         protocol_type: "consumer".to_owned(),
         protocols: vec![
@@ -396,7 +396,7 @@ fn a_static_member_that_returns_gets_its_place_and_the_old_one_is_fenced() {
 fn a_new_member_gets_its_id_first_if_it_can() {
     let mut world = World::new(4, GroupTiming::default());
     let mut new = join("a", false);
-    new.joins_twice = true;
+    new.requires_known_member_id = true;
     let first = world.joins(new);
     let told = world.classic_answers.remove(&first).unwrap().unwrap_err();
     assert_eq!(told, GroupError::MemberIdRequired(member("a")));

@@ -132,7 +132,7 @@ impl JoinRequest<'_> {
             new_id: member_id(&new_id)?.ok_or_else(|| {
                 RequestError::new(ErrorCode::UnknownMemberId, "an id is required")
             })?,
-            joins_twice: version >= 4,
+            requires_known_member_id: version >= 4,
             can_skip_assignment: version >= 9,
             tenant: session.caller.tenant(),
             protocol_type: self.protocol_type.to_owned(),
