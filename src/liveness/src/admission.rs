@@ -3,6 +3,8 @@
 //! The lock on a data directory does not stop a second process that has the same node ID and an empty disk or a copy of
 //! the directory. Every process therefore checks in with the other members of the quorum when it starts. Each member probes
 //! the node's known addresses, and [`Claims::decide`] evaluates the results.
+//!
+//! A member that admits a process remembers it as a *claim* on the node ID, until the metadata shows a new registration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -208,7 +210,7 @@ impl Claims {
     }
 }
 
-/// Applies the table of M32 to the results of the probes.
+/// Decides about a candidate from the results of the probes. The README of `quorate-metadata` has the same rules (M32).
 fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: bool) -> Admission {
     // A restart with the node's own address and directory takes precedence over other processes that are still checking in.
     let is_ordinary_restart = sightings.iter().any(|(location, _)| {
@@ -225,13 +227,12 @@ fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: b
         } = *sighting
             && incarnation != candidate.incarnation
         {
-            let is_expected = location
+            let has_expected_directory = location
                 .directory
                 .is_none_or(|expected| expected == directory);
-            if is_admitted
-                || location.address == candidate.address
-                || is_expected && !is_ordinary_restart
-            {
+            let is_at_same_address = location.address == candidate.address;
+            let other_has_precedence = has_expected_directory && !is_ordinary_restart;
+            if is_admitted || is_at_same_address || other_has_precedence {
                 let address = location.address.clone();
                 return Admission::Duplicate { address, directory };
             }
@@ -251,7 +252,8 @@ fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: b
             _ if is_ordinary_restart || location.directory.is_none() => false,
             // The node has moved to a new address together with its current directory.
             Sighting::Absent if is_same_directory && !candidate.is_older_copy => false,
-            // Two processes must never vote under the same directory ID, and only a leader can add a new ID.
+            // The candidate's directory is a copy of the frozen process's. Two processes must never vote under the same
+            // directory ID, so the candidate needs a new one, which only the quorum's leader can add.
             Sighting::Hangs if is_same_directory => {
                 let original = location.address.clone();
                 admission = Admission::GrantedAsCopy { original };

@@ -5,11 +5,17 @@
 //! probe. Every node runs [`Pulses`], and the active controller runs [`Liveness`]. The rules (M) are specified in the README
 //! of `quorate-metadata`.
 //!
+//! Terms:
+//! - A *pulse* is a small heartbeat that nodes send directly to each other. The nodes that monitor a broker's pulses are
+//!   its *observers*.
+//! - A broker has *vanished* if most of its observers miss its pulses.
+//! - A broker's *lease* is the time during which it knows that it cannot have been fenced as vanished.
+//!
 //! Invariants:
-//! - A silent broker is fenced before its session expires only if most of its observers also miss its pulses (I30). Its
-//!   lease has expired by then (I31).
-//! - Otherwise, a broker is fenced before its session expires only if its heartbeat stream is down and its address refuses
-//!   two connections. For the previous leader of the quorum, the quorum's own probes count as well.
+//! - A broker is fenced before its session expires in only two cases:
+//!   - It has vanished (I30). Its lease has expired by then (I31).
+//!   - Its heartbeat stream is down, and its address refuses two connections. For the previous leader of the quorum, the
+//!     connections that the quorum itself has attempted also count toward those two.
 //! - A new controller gives every broker that has not vanished one full session.
 
 mod admission;

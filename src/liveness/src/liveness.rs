@@ -1,4 +1,8 @@
 //! The active controller's state machine for broker sessions, probes and fencing (M14 to M17, M19 and M28).
+//!
+//! A broker is fenced if its session expires, if probes show that its process has died, or if it has *vanished*. A broker
+//! has vanished if most of the nodes that monitor it miss its *pulses*, the heartbeats that nodes send directly to each
+//! other.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +38,7 @@ pub struct Liveness {
     active_since: Duration,
     last_tick: Duration,
     rebalance: Rebalance,
-    /// When the current step of the cluster's uptime began.
+    /// When the cluster's uptime counter was last advanced. It advances once per [`ClusterUptime::STEP`].
     uptime_step_began: Duration,
 }
 
@@ -123,11 +127,8 @@ impl Liveness {
         let stalled_for = if is_injected(Bug::IgnoreStalls) {
             Duration::ZERO
         } else {
-            heartbeat.stalled_for.max(session.behind_for(
-                heartbeat.applied,
-                image.applied().index,
-                now,
-            ))
+            let behind_for = session.update_behind(heartbeat.applied, image.applied().index, now);
+            heartbeat.stalled_for.max(behind_for)
         };
         session.last_progress = session.last_progress.max(now.saturating_sub(stalled_for));
         session.last_heartbeat = Some(now);
@@ -140,7 +141,7 @@ impl Liveness {
         let mut stays_fenced = None;
         let is_withheld = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
         match broker.state {
-            // A stalled broker stays fenced. It reports the reason itself.
+            // A stalled broker stays fenced. The response gives no reason for that, because the broker itself knows it.
             BrokerState::Fenced
                 if heartbeat.ready
                     && has_caught_up
@@ -294,7 +295,7 @@ impl Liveness {
             return;
         }
 
-        // Otherwise it checked whether the broker's process has died (M17).
+        // Otherwise the probe checked whether the broker's process has died (M17).
         let Suspicion::Probing {
             refusals,
             in_flight: true,
@@ -378,7 +379,7 @@ impl Liveness {
                 && pulses.roster.is_active(node)
                 && session.fencing.is_none()
                 && let Some(silence) = pulses.vanished_for(node, last_heartbeat, now)
-                && self.stays_a_minority(pulses, node, now)
+                && self.vanished_stay_a_minority(pulses, node, now)
             {
                 let cause = format!("{VANISHED} (no heartbeat for {} ms)", silence.as_millis());
                 self.fence(broker, cause, now, out);
@@ -386,9 +387,9 @@ impl Liveness {
         }
     }
 
-    /// Whether the brokers that were fenced for silence within the last session would still be a minority after fencing
-    /// `candidate` (M30).
-    fn stays_a_minority(&self, pulses: &Pulses, candidate: NodeId, now: Duration) -> bool {
+    /// Whether the brokers that were fenced as vanished within the last session timeout would still be a minority after
+    /// fencing `candidate` (M30).
+    fn vanished_stay_a_minority(&self, pulses: &Pulses, candidate: NodeId, now: Duration) -> bool {
         let members = &pulses.roster.members;
         let vanished_members = members.iter().filter(|(node, member)| {
             let pending_cause = self
@@ -407,7 +408,8 @@ impl Liveness {
         vanished_members.count() * 2 < active_members.count() || is_injected(Bug::FenceWithoutBound)
     }
 
-    /// Proposes to fence a broker, unless it is already gone or another proposal about it is in flight.
+    /// Proposes to fence a broker, unless it is already fenced and not about to return, or another proposal about it is in
+    /// flight.
     fn fence(&mut self, broker: &Broker, cause: String, now: Duration, out: &mut Vec<Action>) {
         let Some(session) = self.sessions.get_mut(&broker.node) else {
             return;
@@ -541,8 +543,9 @@ fn expiry_cause(session: &Session, timeout: Duration, now: Duration) -> String {
         .behind
         .is_some_and(|(_, since)| since <= session.last_progress);
 
-    // Even a healthy broker's last heartbeat reports a few milliseconds without progress, so a broker that went silent
-    // can expire slightly less than `timeout` after that heartbeat.
+    // The session counts from the last progress, and even a healthy broker's heartbeat reports a few milliseconds without
+    // progress. A broker that stopped sending heartbeats can therefore expire slightly less than `timeout` after its last
+    // one, so compare with half the timeout.
     let (problem, duration) = if no_heartbeat_for > timeout / 2 {
         ("no heartbeat", no_heartbeat_for)
     } else if is_behind {

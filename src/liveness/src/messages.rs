@@ -24,7 +24,8 @@ pub struct LivenessTiming {
     pub rebalance_interval: Duration,
     /// The maximum number of partitions that are moved back at a time.
     pub rebalance_batch: usize,
-    /// The time for which no partition is moved back after a broker has vanished, unless that broker returns (M20).
+    /// The time for which no partition is moved back after a broker was fenced as unreachable (vanished), unless that
+    /// broker returns (M20).
     pub rebalance_pause: Duration,
 }
 
@@ -68,8 +69,8 @@ pub struct Heartbeat {
 pub struct HeartbeatAnswer {
     /// Whether the broker may stop, because it leads no partition and the other brokers know that.
     pub may_stop: bool,
-    /// Whether the response must not be sent. This is the case while the controller is fencing the broker, because a
-    /// response would renew the broker's lease (M16).
+    /// Whether the response must not be sent. This is the case while the controller is fencing the broker, because the
+    /// broker would take a response as proof that it is not fenced, and would keep accepting writes (M16).
     pub is_withheld: bool,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<StaysFenced>,
@@ -85,7 +86,7 @@ pub enum StaysFenced {
     Refused,
     /// Its internal address did not respond to the controller in time.
     Silent,
-    /// A different process, which has this node ID, responds at its internal address.
+    /// A different process responds at its internal address. Holds the node ID of that process.
     Other(NodeId),
     /// It was fenced several times recently.
     Often,

@@ -1,8 +1,16 @@
-//! Pulses let nodes detect a vanished machine long before its session expires (M27 to M29).
+//! Pulses are small heartbeats that nodes send directly to each other. They reveal a failed machine long before its
+//! session expires (M27 to M29).
+//!
+//! Terms:
+//! - A broker's *observers* are the nodes that monitor its pulses.
+//! - A node is *silent* to an observer that has received no pulse from it for some time, the *silence limit*.
+//! - A *witness* is an observer that reports a broker as silent.
+//! - A broker has *vanished* if a majority of its observers are witnesses. The controller then fences it.
 //!
 //! A node sends pulses to each node that it observes or that observes it. A pulse carries two things:
 //! - The nodes that are silent to its sender. From these reports, the controller learns that a broker has vanished.
-//! - An echo of the receiver's latest pulse. From the echoes, a broker learns that it cannot have been fenced as vanished.
+//! - An echo of the receiver's latest pulse, which is also a *promise* not to report the receiver as silent for some time.
+//!   From these promises, a broker computes its *lease*: the time until which it cannot have been fenced as vanished.
 
 #[cfg(test)]
 mod tests;
@@ -73,6 +81,7 @@ impl Pulses {
     }
 
     fn update_roster(&mut self, now: Duration) {
+        // The roster returns the brokers that were fenced as vanished but turned out to be running (false alarms).
         for node in self.roster.update(&self.image, now) {
             if let Some(sender) = self.senders.get_mut(&node) {
                 sender.on_false_alarm(now);
@@ -132,7 +141,8 @@ impl Pulses {
     }
 
     /// Handles a pulse. Returns whether the sender has started or resumed echoing this node's pulses. The caller should then
-    /// send a heartbeat immediately, because the echoes count toward the [lease](Self::leased_until) only after that.
+    /// send a heartbeat to the controller immediately, because the echoes count toward the [lease](Self::leased_until) only
+    /// once the controller has responded to a later heartbeat.
     ///
     /// # Errors
     /// [`UnknownSender`], in which case the pulse is ignored.
@@ -204,15 +214,16 @@ impl Pulses {
 
     /// Returns the brokers that have never sent a pulse, although they and this node have known each other for a session.
     pub(crate) fn never_heard(&self, now: Duration) -> impl Iterator<Item = NodeId> {
-        let has_listened = self.is_settled(self.me, now) && !self.is_recent(self.awake_since, now);
+        let has_listened =
+            self.has_stable_state(self.me, now) && !self.is_recent(self.awake_since, now);
         let unheard = self
             .receivers()
             .filter(|node| !self.senders.contains_key(node));
-        unheard.filter(move |node| has_listened && self.is_settled(*node, now))
+        unheard.filter(move |node| has_listened && self.has_stable_state(*node, now))
     }
 
     /// Whether a broker's state and observers have been unchanged for so long that all brokers know them.
-    pub(crate) fn is_settled(&self, node: NodeId, now: Duration) -> bool {
+    pub(crate) fn has_stable_state(&self, node: NodeId, now: Duration) -> bool {
         self.roster.members.get(&node).is_some_and(|member| {
             !self.is_recent(member.changed_at.max(self.roster.reshuffled_at), now)
         })
@@ -221,13 +232,13 @@ impl Pulses {
     /// Returns the last pulse from a node, unless it is out of date.
     pub(crate) fn fresh_pulse(&self, from: NodeId, now: Duration) -> Option<&Pulse> {
         let sender = self.senders.get(&from)?;
-        let stale_after = self.timing.with(sender.last.session).stale_after();
+        let stale_after = self.timing.for_peer(sender.last.session).stale_after();
         (now.saturating_sub(sender.heard_at) <= stale_after).then_some(&sender.last)
     }
 
     /// Whether `observer` reports `node` as silent, in a pulse that it sent after `since` and in the current Raft term.
-    /// An earlier report does not count, because this controller or a previous one may have responded to a heartbeat from
-    /// `node` after it (M29).
+    /// An earlier report is ignored, because this controller or a previous one may have responded to a heartbeat from
+    /// `node` after that report, which renewed the lease of `node` (M29).
     fn reports_silent(
         &self,
         observer: NodeId,
@@ -269,9 +280,9 @@ impl Pulses {
     ) -> Option<Duration> {
         self.silent_for(node, now)?;
         let sender = self.senders.get(&node)?;
-        let silence = self.timing.with(sender.last.session).silence;
+        let silence = self.timing.for_peer(sender.last.session).silence;
         // A broker that has just returned may be unfenced before the connections for its pulses are open again.
-        if now.saturating_sub(last_heartbeat) <= silence || !self.is_settled(node, now) {
+        if now.saturating_sub(last_heartbeat) <= silence || !self.has_stable_state(node, now) {
             return None;
         }
 
@@ -307,7 +318,9 @@ impl Pulses {
     pub fn leased_until(&self, contact: Duration) -> Duration {
         let session_ends = contact + self.timing.session;
 
-        // The controller's image may be older than this node's, but it includes the entry that unfenced this node.
+        // The controller's image may be older than this node's, but it includes the entry that unfenced this node. An
+        // observer is stable if the controller must know its current state: it has not changed since that entry, or not
+        // recently.
         let unfenced_at = self
             .roster
             .members
@@ -322,8 +335,8 @@ impl Pulses {
             .filter(|(_, member)| member.is_active || !is_stable(member))
             .map(|(id, member)| {
                 let support = self.senders.get(&id).and_then(|sender| sender.support);
-                // The observer may have reported this broker as silent before its support began. Only a later response
-                // from the controller shows that the broker was not fenced as a result.
+                // The observer may have reported this broker as silent before its current series of promises (its support)
+                // began. Only a later response from the controller shows that the broker was not fenced as a result.
                 let support = support.filter(|support| {
                     support.since <= contact || is_injected(Bug::LeaseWithoutController)
                 });
@@ -333,11 +346,13 @@ impl Pulses {
             .collect();
         promises.sort_unstable();
 
-        // Each expired promise adds a possible witness. The lease ends when there are enough of them to fence this broker.
-        let mut supporters = promises.iter().filter(|(_, is_stable)| *is_stable).count();
+        // Go through the promises in order of expiry. Each expired promise adds a possible witness, and the lease ends when
+        // there are enough witnesses to fence this broker. In the worst case, the controller counts only those witnesses
+        // and the remaining stable observers as the broker's observers.
+        let mut stable_supporters = promises.iter().filter(|(_, is_stable)| *is_stable).count();
         for (witnesses, (until, is_stable)) in (1..).zip(promises) {
-            supporters -= usize::from(is_stable);
-            if witnesses >= required_witnesses(witnesses + supporters) {
+            stable_supporters -= usize::from(is_stable);
+            if witnesses >= required_witnesses(witnesses + stable_supporters) {
                 return session_ends.min(until);
             }
         }

@@ -23,7 +23,7 @@ struct Transfer {
 impl Transfer {
     /// The maximum number of times that the backoff doubles.
     const MAX_DOUBLINGS: u32 = 7;
-    /// The minimum number of intervals for which a transfer is remembered if the partition has another leader. It must
+    /// The minimum number of intervals for which a transfer is remembered, unless the partition has no leader. It must
     /// cover the time that a leader with a slow disk takes to resign again, which it does at most once a minute.
     const MIN_MEMORY_INTERVALS: u32 = 40;
 
@@ -41,14 +41,13 @@ impl Transfer {
         now: Duration,
         has_leader: bool,
     ) -> u32 {
-        let min_memory = interval
-            * if has_leader {
-                Self::MIN_MEMORY_INTERVALS
-            } else {
-                0
-            };
-        let memory = (self.backoff(interval) * 4).max(min_memory);
-        let is_recent = now.saturating_sub(self.at) <= memory;
+        let min_intervals = if has_leader {
+            Self::MIN_MEMORY_INTERVALS
+        } else {
+            0
+        };
+        let remembered_for = (self.backoff(interval) * 4).max(interval * min_intervals);
+        let is_recent = now.saturating_sub(self.at) <= remembered_for;
         if self.to == to && is_recent {
             self.streak
         } else {
@@ -68,7 +67,7 @@ pub(crate) struct Rebalance {
     last_run: Duration,
     /// Whether a proposal is in flight.
     is_proposing: bool,
-    /// Whether elections are limited to partitions that have no leader, because a broker has recently vanished.
+    /// Whether elections are limited to partitions without a leader, because a broker was recently fenced as unreachable.
     pub(crate) is_paused: bool,
     /// The last transfer of each partition.
     transfers: BTreeMap<TopicPartition, Transfer>,

@@ -1,4 +1,7 @@
-//! Diagnostics for operators: how quickly a vanished machine would be detected, and which links between nodes are broken.
+//! Diagnostics for operators: how quickly a failed machine would be detected, and which links between nodes are broken.
+//!
+//! Both are derived from *pulses*, the heartbeats that nodes send directly to each other. A broker has *vanished* if enough
+//! other brokers, the *witnesses*, report that they miss its pulses.
 
 use std::time::Duration;
 
@@ -6,7 +9,7 @@ use quorate_types::NodeId;
 
 use crate::pulses::Pulses;
 
-/// With fewer active brokers, a broker cannot have two witnesses.
+/// It takes two witnesses to fence a broker as vanished, so at least this many brokers must be active.
 const MIN_BROKERS: usize = 3;
 
 /// One node's view of the pulses in the cluster.
@@ -40,7 +43,7 @@ pub struct PeerReport {
     pub session: Duration,
     /// Its silence limit: the time without a pulse after which it is silent.
     pub limit: Duration,
-    /// Whether the limit is raised because the node was fenced by a false alarm in the last ten minutes.
+    /// Whether the limit is raised because, in the last ten minutes, the node was fenced as vanished while it was running.
     pub had_false_alarm: bool,
     /// The longest gap between two of its pulses in the last five minutes, not counting gaps that exceeded the limit.
     pub longest_gap: Duration,
@@ -93,7 +96,8 @@ impl Pulses {
             links.extend(silent_nodes.map(|node| (*observer, *node)));
         }
 
-        // Wait a session before blaming a link of this node: the node may have vanished, and the others not noticed yet.
+        // Wait a session timeout before blaming the link between this node and a silent node. The silent node may have
+        // vanished, and the other nodes may not have noticed yet.
         let long_silent = self
             .silent(now)
             .filter(|(_, duration)| *duration > self.timing.session);
@@ -103,7 +107,7 @@ impl Pulses {
         {
             let is_heard = fresh_pulses.iter().any(|(observer, pulse)| {
                 self.roster.observes(*observer, node)
-                    && self.is_settled(*observer, now)
+                    && self.has_stable_state(*observer, now)
                     && !pulse.silent.contains(&node)
             });
             if is_heard {

@@ -1,4 +1,5 @@
-//! Tracks which brokers observe each other, and when each broker's state last changed (M27, M28).
+//! Tracks which brokers observe each other, and when each broker's state last changed (M27, M28). A broker's *observers*
+//! are the nodes that monitor its pulses, the heartbeats that nodes send directly to each other.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub(crate) struct Member {
     pub(crate) record: BrokerRecord,
     /// When this node last saw its state change.
     pub(crate) changed_at: Duration,
-    /// When this node last saw it fenced because it had vanished.
+    /// When this node last saw it fenced as vanished, that is, because its observers missed its pulses.
     pub(crate) vanished_at: Option<Duration>,
     /// Its observers, active or not.
     pub(crate) observers: Vec<NodeId>,
@@ -28,12 +29,14 @@ pub(crate) struct Member {
 pub(crate) struct Roster {
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) voters: Vec<NodeId>,
-    /// When an observer of any broker was last replaced or removed. Replacements need more than nine brokers.
+    /// When an observer of any broker was last replaced or removed. An observer can be replaced only if a broker has more
+    /// than [`MAX_OBSERVERS`] other brokers to choose from.
     pub(crate) reshuffled_at: Duration,
 }
 
 impl Roster {
-    /// Updates the brokers from a newer image. Returns those that have had a new false alarm (M30).
+    /// Updates the brokers from a newer image. Returns those with a new false alarm: they were fenced as vanished, but
+    /// turned out to be running (M30).
     pub(crate) fn update(&mut self, image: &MetadataImage, now: Duration) -> Vec<NodeId> {
         let ids: Vec<NodeId> = image.brokers().keys().copied().collect();
         let mut old_members = std::mem::take(&mut self.members);

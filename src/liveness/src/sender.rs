@@ -1,4 +1,8 @@
-//! The pulse message, and the state that a node keeps for each process that sends it pulses (M27).
+//! The pulse, a small heartbeat that nodes send directly to each other, and the state that a node keeps for each process
+//! that sends it pulses (M27).
+//!
+//! A node is *silent* once it has sent no pulse for its *silence limit*. A *false alarm* is a broker that was fenced for
+//! being silent but turned out to be running.
 
 use std::time::Duration;
 
@@ -36,7 +40,7 @@ impl PulseTiming {
     }
 
     /// Returns the timing that applies to a peer with the given session timeout. The longer of the two sessions applies.
-    pub(crate) fn with(self, session: Duration) -> Self {
+    pub(crate) fn for_peer(self, session: Duration) -> Self {
         if session > self.session {
             Self::new(session)
         } else {
@@ -101,7 +105,7 @@ impl Gaps {
     }
 }
 
-/// A period, on this node's clock, in which an observer has promised not to report this node as silent (M29).
+/// An unbroken period, on this node's clock, in which another node has promised not to report this node as silent (M29).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Support {
     pub(crate) since: Duration,
@@ -116,12 +120,13 @@ pub(crate) struct Sender {
     pub(crate) heard_at: Duration,
     /// Its silence limit: the time without a pulse after which it is silent.
     pub(crate) limit: Duration,
-    /// The time before which it must not be reported as silent, because an echo may have promised that.
+    /// The time before which this node must not report the sender as silent, because it may have promised that in an echo.
     promised_until: Duration,
     pub(crate) gaps: Gaps,
     pub(crate) round_trip: Option<Duration>,
     /// The number of recent false alarms, and the time of the last one.
     false_alarms: (u32, Duration),
+    /// The sender's promises not to report this node as silent.
     pub(crate) support: Option<Support>,
 }
 
@@ -146,7 +151,7 @@ impl Sender {
     }
 
     /// Records the sender's next pulse, and adapts its silence limit. A gap that exceeded the limit does not raise it,
-    /// because it indicates an outage rather than load. M30 handles such gaps.
+    /// because it indicates an outage rather than load. If such a gap causes a false alarm, that doubles the limit (M30).
     pub(crate) fn hear(
         &mut self,
         pulse: Pulse,
@@ -154,10 +159,11 @@ impl Sender {
         awake_since: Duration,
         now: Duration,
     ) {
-        let timing = own_timing.with(pulse.session);
+        let timing = own_timing.for_peer(pulse.session);
         let is_in_time = now <= self.silent_at(awake_since);
         let gap = now.saturating_sub(self.heard_at.max(awake_since));
-        self.gaps.add(gap * u32::from(is_in_time), now);
+        let counted_gap = if is_in_time { gap } else { Duration::ZERO };
+        self.gaps.add(counted_gap, now);
 
         if let Some(echo) = pulse.echo {
             // Let the estimate rise only slowly, because the measurement includes any pause of this node.
@@ -168,7 +174,8 @@ impl Sender {
             self.round_trip = Some(ceiling.map_or(sample, |ceiling| ceiling.min(sample)));
         }
 
-        // The echoes to a distant node must arrive before its lease ends.
+        // The limit is also the length of the promise in each echo. For a distant node, it must be long enough for the next
+        // echo to arrive before the previous promise expires.
         let limit_for_distance = self.round_trip.unwrap_or_default() * 2 + timing.stale_after();
         let adaptive_limit = (self.gaps.longest() * GAP_FACTOR).max(limit_for_distance);
         let limit = timing.silence.max(adaptive_limit) * (1 << self.doublings(now));

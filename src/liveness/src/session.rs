@@ -45,7 +45,7 @@ pub(crate) struct Session {
     pub(crate) last_progress: Duration,
     /// When the last heartbeat arrived. `None` until this controller has received one.
     pub(crate) last_heartbeat: Option<Duration>,
-    /// The broker's own `broker-session-timeout`, according to its pulses. Zero if it sends none.
+    /// The broker's own `broker-session-timeout`, from its pulses (node-to-node heartbeats). Zero if it sends none.
     pub(crate) timeout: Duration,
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) applied: RaftIndex,
@@ -69,7 +69,8 @@ pub(crate) struct Session {
     pub(crate) fenced_until: Duration,
     /// The entry of the metadata log that began the broker's shutdown.
     pub(crate) shutdown_at: Option<RaftIndex>,
-    /// The milliseconds by which the broker's wall clock is ahead of this controller's monotonic clock.
+    /// The broker's wall clock minus this controller's monotonic clock, in milliseconds. Adding the current monotonic time
+    /// gives the broker's current wall clock.
     pub(crate) clock_ahead: Option<i64>,
 }
 
@@ -96,8 +97,9 @@ impl Session {
         }
     }
 
-    /// Returns for how long the broker's heartbeats have shown that it lacks an entry that the controller has applied.
-    pub(crate) fn behind_for(
+    /// Records the position that a heartbeat reports in the metadata log. Returns for how long the broker's heartbeats have
+    /// shown that it lacks an entry that the controller has applied.
+    pub(crate) fn update_behind(
         &mut self,
         applied: RaftIndex,
         controller_applied: RaftIndex,
