@@ -1,5 +1,6 @@
-//! Plans the moves that are not repairs: spreading replicas over racks, relieving full disks, and balancing the load
-//! (OPS-15 to OPS-17). Each change moves one replica.
+//! Plans the moves that are optional: spreading replicas over racks, relieving full disks, and balancing the load (OPS-15
+//! to OPS-17). Each change moves one replica. A partition's *target* is the list of brokers that it will have once its move
+//! has finished, with the preferred leader at position 0.
 
 use std::collections::BTreeSet;
 
@@ -15,16 +16,16 @@ const MAX_CHANGES: usize = 256;
 const START_THRESHOLD: f64 = 0.2;
 /// Balancing stops when all brokers are within this fraction of the mean.
 const STOP_THRESHOLD: f64 = 0.1;
-/// With half of a change's load transferred, the source broker's deviation must still exceed the destination's by this
-/// much. The margin keeps noise in the measurements from moving a replica back.
+/// A move must leave a margin: even after half of its load has been transferred, the source broker's deviation from the
+/// mean must exceed the destination's by this much. That keeps noise in the measurements from moving the replica back.
 const MIN_GAP: f64 = 0.05;
 /// The number of most loaded brokers, and of least loaded brokers, that are examined for each step.
 const EXAMINED_BROKERS: usize = 8;
 /// The fixed cost of copying a replica, which is added to its size.
 const COPY_OVERHEAD_BYTES: f64 = 1e6;
 
-/// A candidate change. If `to` is not in the partition's target, it replaces the broker at `position`. Otherwise it swaps
-/// positions with the preferred leader.
+/// A candidate change. If the broker `to` is not in the partition's target, it replaces the broker at `position`. Otherwise
+/// `to` swaps positions with the preferred leader.
 #[derive(Clone, Copy)]
 struct Step {
     partition: usize,
@@ -60,8 +61,8 @@ impl Balancer<'_, '_> {
         self.layout.changes.len() >= MAX_CHANGES
     }
 
-    /// Moves the replica at `position` to the best broker. Does nothing if that broker has too many incoming moves, would
-    /// get too full, or is in the rack of another replica although `needs_own_rack` is set.
+    /// Moves the replica at `position` to the best broker. Does nothing if that broker has too many incoming moves or would
+    /// get too full. If `needs_own_rack` is set, it also does nothing if that broker shares a rack with another replica.
     fn move_away(
         &mut self,
         partition_index: usize,
@@ -88,7 +89,7 @@ impl Balancer<'_, '_> {
     /// Moves replicas that share a rack to a rack in which their partition has none.
     pub(crate) fn spread_over_racks(&mut self) {
         let layout = &*self.layout;
-        // A broker without a rack counts as a rack of its own.
+        // A broker without a rack counts as a rack of its own: it is identified by `Err(index)` instead of `Ok(name)`.
         let rack_of = |index: usize| layout.brokers[index].broker.rack.as_ref().ok_or(index);
         let racks: BTreeSet<_> = (0..layout.brokers.len())
             .filter(|index| layout.brokers[*index].is_eligible())
@@ -113,7 +114,8 @@ impl Balancer<'_, '_> {
             .collect();
 
         for (partition_index, position) in replicas {
-            self.move_away(partition_index, position, true, MoveReason::Racks);
+            let needs_own_rack = true;
+            self.move_away(partition_index, position, needs_own_rack, MoveReason::Racks);
         }
     }
 
@@ -164,8 +166,9 @@ impl Balancer<'_, '_> {
                 .filter(|index| layout.brokers[*index].broker.takes_replicas())
                 .map(|index| (index, layout.deviations(index)))
                 .collect();
-            let (most_loaded, max_above) = extremes(&deviations, 1.0);
-            let (least_loaded, max_below) = extremes(&deviations, -1.0);
+            let (above_mean, below_mean) = (1.0, -1.0);
+            let (most_loaded, max_above) = extremes(&deviations, above_mean);
+            let (least_loaded, max_below) = extremes(&deviations, below_mean);
             let threshold = if has_started {
                 STOP_THRESHOLD
             } else {

@@ -1,5 +1,7 @@
 //! Determines what keeps replicas on brokers that are dead or draining. This needs none of the planner's state, so any node
 //! can explain it to a user.
+//!
+//! A broker is *gone* if it is fenced and not about to come back, and *dead* if it has been gone for `replace-after`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +11,7 @@ use quorate_types::{NodeId, TopicPartition};
 
 use crate::loads::Loads;
 
-/// A loss of so many brokers that re-replicating their data would make things worse (OPS-13).
+/// A failure of so many brokers that re-replicating their data would make things worse (OPS-13).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // Fields are named after what they hold.
 pub enum Outage {
@@ -22,8 +24,8 @@ pub enum Outage {
 }
 
 impl Outage {
-    /// Returns the current outage, if any. Brokers that an operator has marked do not count, and neither do brokers that
-    /// are gone and have no replicas left.
+    /// Returns the current outage, if any. It ignores the brokers that an operator has marked to be drained or removed,
+    /// and the brokers that are gone and have no replicas left.
     pub fn of(image: &MetadataImage) -> Option<Self> {
         let unmarked = || {
             image

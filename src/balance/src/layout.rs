@@ -1,8 +1,9 @@
 //! The planner's model of the cluster: where the replicas will be once all moves have finished, and the resulting load on
 //! each broker. A run of the planner builds a [`Layout`] from the image and changes it one partition at a time.
 //!
-//! Brokers and partitions are identified by their indexes in [`Layout::brokers`] and [`Layout::partitions`]. A *position* is
-//! an index into a partition's target, where position 0 is the preferred leader.
+//! Brokers and partitions are identified by their indexes in [`Layout::brokers`] and [`Layout::partitions`]. A partition's
+//! *target* is the list of brokers that it will have once its move has finished. A *position* is an index into the target,
+//! where position 0 is the preferred leader. A *copy* is a new replica that a move has added and that is still catching up.
 
 use std::collections::BTreeMap;
 
@@ -332,10 +333,13 @@ impl<'a> Layout<'a> {
                     needs_copy,
                     planned.is_too_full(bytes),
                 );
-                Some((rank, dot(self.deviations(index), weights), index))
+                let load = dot(self.deviations(index), weights);
+                Some((rank, load, index))
             });
 
-        let best = candidates.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        let best = candidates.min_by(|(rank_a, load_a, _), (rank_b, load_b, _)| {
+            rank_a.cmp(rank_b).then(load_a.total_cmp(load_b))
+        });
         best.map(|(.., index)| index)
     }
 
@@ -382,6 +386,8 @@ impl<'a> Layout<'a> {
     }
 }
 
+/// The dot product. With a broker's deviations and a partition's relative load, it measures how loaded the broker is in the
+/// dimensions that matter for that partition.
 pub(crate) fn dot(left: Amounts, right: Amounts) -> f64 {
     left.iter().zip(right).map(|(a, b)| a * b).sum()
 }

@@ -16,7 +16,7 @@ pub struct DiskUse {
     pub size: u64,
     /// The free space, including the reserve.
     pub free: u64,
-    /// The space that appends must leave free (R19). Copies must leave twice as much.
+    /// The space that appends must leave free (R19). Replicas that moves add (copies) must leave twice as much.
     pub reserve: u64,
 }
 

@@ -1,4 +1,7 @@
 //! The planner's entry point, and the state that it keeps between runs (OPS-13, OPS-15, OPS-17).
+//!
+//! A broker is *gone* if it is fenced and not about to come back, and *dead* if it has been gone for `replace-after`. A
+//! *repair* is a move of a replica off a dead or draining broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,7 +26,7 @@ pub struct BalanceTiming {
     pub interval: Duration,
     /// Time between two load reports of a broker. A report is out of date after three intervals.
     pub load_interval: Duration,
-    /// Time for which a partition is not moved again, except by a repair. A repair does not start this time.
+    /// Time after a move for which the partition is not moved again. Repairs ignore the cooldown and do not start one.
     pub cooldown: Duration,
 }
 

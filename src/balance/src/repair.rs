@@ -1,5 +1,8 @@
 //! Plans repairs: moves replicas off brokers that are dead, draining or leaving (OPS-12, OPS-13), and redirects or cancels
 //! moves that cannot finish.
+//!
+//! A broker is *gone* if it is fenced and not about to come back, and *dead* if it has been gone for `replace-after`. A
+//! partition's *target* is the list of brokers that it will have once its move has finished.
 
 use std::collections::BTreeSet;
 
@@ -43,7 +46,7 @@ impl Layout<'_> {
     }
 
     /// Returns the reason why the broker at `position` in a partition's target must be replaced, if any. In a manual move,
-    /// only a broker that is dead, or both gone and marked, is replaced.
+    /// a broker is replaced only if it is dead, or if it is gone and an operator has marked it to be drained or removed.
     fn reason_to_leave(
         &self,
         partition_index: usize,
@@ -100,8 +103,8 @@ impl Layout<'_> {
         self.set_target(partition_index, original, MoveReason::Cancelled);
     }
 
-    /// Replaces those brokers of a partition that must leave it and for which there is a replacement. Returns whether any
-    /// replacement exists, even one that cannot accept another copy yet.
+    /// Replaces each broker that must leave a partition, if there is a replacement for it. Returns whether any replacement
+    /// exists, even one that has too many incoming replicas to accept another one yet.
     fn repair_partition(&mut self, partition_index: usize, dead: &BTreeSet<NodeId>) -> bool {
         let registration = self.partitions[partition_index].registration;
         let mut target = self.partitions[partition_index].target.clone();

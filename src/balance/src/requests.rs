@@ -102,8 +102,8 @@ pub fn check_room(
 }
 
 impl Layout<'_> {
-    /// Returns the position of the replica to remove. In order of importance, it prefers one that is draining or out of
-    /// sync, shares a rack, is not the preferred leader, and is on the most loaded broker.
+    /// Returns the index in `target` of the replica to remove. In order of importance, it prefers a replica that is draining
+    /// or out of sync, that shares a rack, that is not the preferred leader, and that is on the most loaded broker.
     fn least_needed(&self, partition_index: usize, target: &[usize]) -> usize {
         let partition = &self.partitions[partition_index];
         let weights = self.relative(partition.amounts);
@@ -113,10 +113,13 @@ impl Layout<'_> {
             let is_healthy =
                 broker.takes_replicas() && partition.registration.isr.contains(&broker.node);
             let rank = (!is_healthy, self.shares_rack(*member, target), position > 0);
-            (rank, dot(self.deviations(*member), weights), position)
+            let load = dot(self.deviations(*member), weights);
+            (rank, load, position)
         });
 
-        let worst = candidates.max_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        let worst = candidates.max_by(|(rank_a, load_a, _), (rank_b, load_b, _)| {
+            rank_a.cmp(rank_b).then(load_a.total_cmp(load_b))
+        });
         worst.map_or(0, |(.., position)| position)
     }
 }
