@@ -36,7 +36,8 @@ impl Caller {
             _ => return Err(error),
         }
 
-        // If nodes of a second cluster have been seen, the client may mean that cluster, where its topic still exists (M33).
+        // If nodes of a second cluster have been seen, the client may mean that cluster, where its topic still exists
+        // (M33).
         if let Some(conflict) = self.gateway.quorum().second_cluster() {
             let message = format!("{} ({})", conflict.headline(), error.message);
             return Err(RequestError::new(ErrorCode::LeaderNotAvailable, message));

@@ -231,7 +231,7 @@ impl Gauges {
         );
     }
 
-    /// Writes the lag of consumer groups. A node reports only the partitions that it leads, so that no series is duplicated.
+    /// Writes the lag of consumer groups. Each node reports only the partitions that it leads, to avoid duplicates.
     fn groups(&self, out: &mut Exposition, image: &MetadataImage) {
         out.gauge(
             "quorate_group_lag",

@@ -158,7 +158,8 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
     CommitOutcome { parts, outcome }
 }
 
-/// Refuses every offset of every part. In a [`RefusedItem`], `group` is the index of the part and `item` that of the offset.
+/// Refuses every offset of every part. In a [`RefusedItem`], `group` is the index of the part, and `item` is the index
+/// of the offset in that part.
 fn refuse_all(parts: &[ProposedPart], code: ErrorCode) -> Vec<RefusedItem> {
     let refusals = (0..).zip(parts).flat_map(|(group, part)| {
         let items = (0..).take(part.items);

@@ -162,7 +162,7 @@ impl Quotas<'_> {
             let debt = bucket.debt(now);
             if debt <= MAX_QUEUED {
                 bucket.charge(amount, now);
-                // A new connection also waits for the debt that it has just added, because no later request would (KIP-612).
+                // A new connection also waits for the debt that it adds, because no later request would (KIP-612).
                 if kind == QuotaKind::ConnectionCreationRate {
                     return bucket.debt(now).min(MAX_QUEUED);
                 }
