@@ -159,7 +159,7 @@ async fn admit(
         }
 
         caller
-            .on(peer)
+            .on_connection(peer)
             .arrive()
             .map_err(|error| error_response(None, &error))?;
         let authorization = caller

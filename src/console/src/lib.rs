@@ -141,7 +141,7 @@ pub fn router(
         {
             return login::error_response(Some(&caller), &error);
         }
-        if let Err(error) = caller.on(&peer).arrive() {
+        if let Err(error) = caller.on_connection(&peer).arrive() {
             return login::error_response(Some(&caller), &error);
         }
         // Scrapes are throttled as urgent requests, because a delayed one would time out and make the node look down.

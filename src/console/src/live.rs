@@ -100,7 +100,7 @@ pub(crate) async fn live(
     let address = PageAddress::parse(parameters.get("page").unwrap_or("/"));
 
     let (sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
-    let mut login = console.caller().on(&peer).watch_login();
+    let mut login = console.caller().on_connection(&peer).watch_login();
     tokio::spawn(async move {
         let _permit = permit;
         tokio::select! {

@@ -128,7 +128,11 @@ impl Session {
     /// Lifts the limits for unauthenticated clients, if the caller has any permission and is within its connection
     /// quota.
     pub(crate) fn claim_connection(&mut self) {
-        self.tenant = self.caller.on(&self.peer).claim().unwrap_or_default();
+        self.tenant = self
+            .caller
+            .on_connection(&self.peer)
+            .claim()
+            .unwrap_or_default();
     }
 
     /// Checks that the connection may send requests other than those for authentication.
@@ -146,7 +150,7 @@ impl Session {
                 .last_reported
                 .is_none_or(|at| at.elapsed() > REPORT_INTERVAL)
         {
-            self.tenant = self.caller.on(&self.peer).arrive()?;
+            self.tenant = self.caller.on_connection(&self.peer).arrive()?;
             self.last_reported = Some(Instant::now());
         }
         Ok(())

@@ -190,7 +190,7 @@ fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
     let caller = gateway.caller(login, may_forward);
     // Count the connection toward the principal's share of connections. If that share is used up, the error is ignored
     // here, because each call on the connection will fail with it, unless the call has other credentials.
-    caller.on(peer).claim().ok().flatten()
+    caller.on_connection(peer).claim().ok().flatten()
 }
 
 /// Chooses an HTTP/2 window size for each new connection, and passes the connection to the server that is configured

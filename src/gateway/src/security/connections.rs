@@ -23,7 +23,7 @@ pub struct CallerConnection<'a> {
 
 impl Caller {
     /// The connection on which the caller's request arrived.
-    pub fn on<'a>(&'a self, peer: &'a Peer) -> CallerConnection<'a> {
+    pub fn on_connection<'a>(&'a self, peer: &'a Peer) -> CallerConnection<'a> {
         CallerConnection { caller: self, peer }
     }
 }

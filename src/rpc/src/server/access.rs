@@ -140,7 +140,8 @@ async fn serve(
     let (permit, body) = admission.admit(tenant, method, body)?;
     // A stream ends when its login expires or is revoked. A forwarded stream needs no such watch, because the
     // forwarding node ends it together with the client's stream.
-    let login = (method.streams && !peer.is_internal).then(|| caller.on(peer).watch_login());
+    let login =
+        (method.streams && !peer.is_internal).then(|| caller.on_connection(peer).watch_login());
 
     apply_rule(&caller, rule).await.map_err(into_status)?;
 
@@ -188,7 +189,7 @@ async fn identify(
     let mut caller = gateway.caller(login, may_forward);
     if let Some(tenant) = header(FORWARDED_TENANT) {
         let charged_caller = caller
-            .on(peer)
+            .on_connection(peer)
             .charged_to(quorate_wire::parse_forwarded_tenant(tenant)?);
         let why = "only nodes may send the header `quorate-tenant-bin`";
         caller = charged_caller.ok_or_else(|| logins.refuse(None, why))?;
@@ -196,7 +197,7 @@ async fn identify(
 
     caller.check_login().await?;
     // Count the connection toward the caller's share of connections.
-    let tenant = caller.on(peer).arrive_confirmed().await?;
+    let tenant = caller.on_connection(peer).arrive_confirmed().await?;
     Ok((caller, tenant))
 }
 

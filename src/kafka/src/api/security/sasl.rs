@@ -162,7 +162,7 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
     }
 
     session.caller.check_login().await?;
-    session.tenant = session.caller.on(&session.peer).arrive()?;
+    session.tenant = session.caller.on_connection(&session.peer).arrive()?;
     session.open.on_request();
     Ok(())
 }
