@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
+use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -40,14 +40,25 @@ const MAX_DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// nothing, because the record's batch cannot be sent without the ID anyway.
 const ID_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How often the producer refreshes the metadata, to discover added partitions. Kafka's `metadata.max.age.ms` has the
+/// same default.
+const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
+
 struct TopicState {
     /// Indexed by partition. It may be longer than `partition_count` if the topic was recreated with fewer partitions.
     accumulators: Vec<Arc<Accumulator>>,
     partition_count: u32,
     id: TopicId,
-    /// The metadata that last confirmed `id`. It saves repeating the comparison until the metadata changes.
-    compared_with: Arc<Metadata>,
+    /// The metadata that last confirmed `id` and `partition_count`. It saves repeating the comparison until the metadata changes.
+    compared_with: Option<Arc<Metadata>>,
     sticky: StickyPartitioner,
+}
+
+impl TopicState {
+    /// Whether `info` describes the same topic, and has no partitions that were added since.
+    fn covers(&self, info: &TopicInfo) -> bool {
+        info.id == self.id && info.partitions.len() <= self.partition_count as usize
+    }
 }
 
 struct ProducerInner {
@@ -165,7 +176,7 @@ impl Producer {
         Ok(delivery)
     }
 
-    /// Whether the senders of a topic were started for its current topic ID and include `partition`. If the topic was
+    /// Whether the senders of a topic were started for all its known partitions and include `partition`. If the topic was
     /// recreated, records go to the new topic, which may have a different number of partitions.
     fn is_ready(&self, topic: &str, partition: Option<PartitionId>) -> bool {
         let metadata = self.inner.client.metadata();
@@ -177,14 +188,15 @@ impl Producer {
         if partition.is_some_and(|partition| partition.get() >= state.partition_count) {
             return false;
         }
-        if Arc::ptr_eq(&state.compared_with, &metadata) {
+        let compared_with = state.compared_with.as_ref();
+        if compared_with.is_some_and(|compared| Arc::ptr_eq(compared, &metadata)) {
             return true;
         }
 
-        let is_same = |info: &TopicInfo| info.id == state.id;
-        let is_current = metadata.topics.get(topic).is_none_or(is_same);
+        let info = metadata.topics.get(topic);
+        let is_current = info.is_none_or(|info| state.covers(info));
         if is_current {
-            state.compared_with = metadata;
+            state.compared_with = Some(metadata);
         }
         is_current
     }
@@ -206,7 +218,8 @@ impl Producer {
         }
 
         let mut accumulators = match inner.topics.lock().get(topic) {
-            Some(state) if state.id == info.id => return Ok(()),
+            Some(state) if state.covers(&info) => return Ok(()),
+            Some(state) if state.id == info.id => state.accumulators.clone(),
             Some(state) => {
                 warn!(
                     topic,
@@ -216,6 +229,14 @@ impl Producer {
             }
             None => Vec::new(),
         };
+
+        if senders.is_empty() {
+            let refresh = refresh_periodically(inner.client.clone());
+            let cancel = inner.cancel.clone();
+            senders.spawn(async move {
+                cancel.run_until_cancelled(refresh).await;
+            });
+        }
 
         let partition_count = u32::try_from(info.partitions.len()).unwrap_or(u32::MAX);
         let sender_count = u32::try_from(accumulators.len()).unwrap_or(u32::MAX);
@@ -241,7 +262,8 @@ impl Producer {
             accumulators,
             partition_count,
             id: info.id,
-            compared_with: inner.client.metadata(),
+            // The metadata may have changed since `info` was read, so the next record compares again.
+            compared_with: None,
             sticky: StickyPartitioner::new(self.partitioner_seed().await, partition_count),
         };
         inner.topics.lock().insert(topic.to_owned(), state);
@@ -291,5 +313,14 @@ impl Producer {
         self.inner.buffer.close();
         let mut senders = self.inner.senders.lock().await;
         while senders.join_next().await.is_some() {}
+    }
+}
+
+async fn refresh_periodically(client: Client) {
+    loop {
+        tokio::time::sleep(METADATA_MAX_AGE).await;
+        if let Err(error) = client.refresh().await {
+            debug!(%error, "cannot refresh the metadata");
+        }
     }
 }

@@ -146,3 +146,20 @@ async fn a_producer_goes_on_in_the_new_topic_and_in_its_partitions() {
     producer.close().await;
     stop(running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_running_producer_uses_added_partitions() {
+    let (_root, running, _, client) = cluster().await;
+    create(&client, 1).await;
+    let producer = client.producer(ProducerOptions::default());
+    write(&producer, "before", 1).await;
+
+    client.add_partitions("t", 2).await.unwrap();
+
+    let record = ProducerRecord {
+        partition: Some(PartitionId::new(1)),
+        ..ProducerRecord::default()
+    };
+    write_one(&producer, record).await;
+    stop(running).await;
+}
