@@ -199,8 +199,7 @@ impl TopicView<'_> {
         let hidden = self.topic.partitions as usize - self.rows.len();
         let all_in_sync = counts
             .partitions
-            .saturating_sub(counts.under_replicated)
-            .max(counts.offline);
+            .saturating_sub(counts.under_replicated.max(counts.offline));
         let in_sync = hidden.min(all_in_sync as usize);
 
         html! {
