@@ -40,7 +40,13 @@ async fn producer_ids_names_and_cookies_stay_with_their_principal() {
     only_its_owner_uses_a_producer_id(&cluster, bob, eve).await;
     a_producer_id_does_not_reveal_its_transactional_id(&cluster, bob, stranger).await;
     a_group_does_not_reveal_its_topics(&cluster, bob, observer).await;
+    hidden_quotas_are_marked_as_hidden(&cluster, observer).await;
     a_logout_ends_the_cookie_on_all_nodes(&cluster, observer).await;
+}
+
+async fn hidden_quotas_are_marked_as_hidden(cluster: &DevCluster, observer: &Actor) {
+    let security = client_of(cluster, observer).describe_security(false).await;
+    assert!(security.unwrap().quotas_hidden);
 }
 
 async fn only_its_owner_uses_a_producer_id(cluster: &DevCluster, bob: &Actor, eve: &Actor) {

@@ -211,6 +211,7 @@ impl Security for GrpcServices {
         let mut response = quorate_wire::security_to_proto(image.security());
         if !caller.may(Operation::DescribeConfigs, Resource::CLUSTER) {
             response.quotas.clear();
+            response.quotas_hidden = true;
         }
         response.caller = caller.login().principal.to_string();
         response.caller_is_super = image.security().is_super(caller.login());

@@ -211,7 +211,18 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
 }
 
 async fn list_quotas(global: &Global) -> Outcome {
-    let quotas = describe(&client(global)?).await?.quotas;
+    let security = describe(&client(global)?).await?;
+    if security.quotas_hidden {
+        let why = format!(
+            "{} lacks the DescribeConfigs permission on the cluster",
+            security.caller
+        );
+        let hint =
+            "ask an administrator to run `quorate acl allow` with `--describe-configs --cluster`";
+        return Err(Failure::new("cannot list the quotas", why).hint(hint));
+    }
+
+    let quotas = security.quotas;
     if global.output == OutputFormat::Json {
         let row = |quota: &v1::Quota| json!({ "user": quota.user, "client_id": quota.client_id, "ip": quota.ip, "name": quota.name, "value": quota.value });
         return output::json(&quotas.iter().map(row).collect::<Vec<_>>());
