@@ -60,7 +60,7 @@ impl RefreshPrompt {
         let mut absent_brokers = image.brokers().values().filter(|broker| broker.is_gone());
         if self.checked_index > previous_index
             && absent_brokers
-                .any(|broker| image.broker_record(broker.node).vanished > Some(previous_index))
+                .any(|broker| image.last_broker_events(broker.node).vanished > Some(previous_index))
         {
             self.rejected_batch = Some(RejectedBatch {
                 partition,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_metadata::{BrokerRecord, BrokerState, MetadataImage};
+use quorate_metadata::{BrokerState, LastBrokerEvents, MetadataImage};
 use quorate_types::{Incarnation, NodeId};
 
 /// The maximum number of nodes that observe one broker.
@@ -15,7 +15,7 @@ const MAX_OBSERVERS: usize = 8;
 pub(crate) struct Member {
     pub(crate) incarnation: Incarnation,
     pub(crate) is_active: bool,
-    pub(crate) record: BrokerRecord,
+    pub(crate) record: LastBrokerEvents,
     /// When this node last saw its state change.
     pub(crate) changed_at: Duration,
     /// When this node last saw it fenced as vanished, that is, because its observers missed its pulses.
@@ -44,7 +44,7 @@ impl Roster {
 
         for broker in image.brokers().values() {
             let node = broker.node;
-            let record = image.broker_record(node);
+            let record = image.last_broker_events(node);
             let mut member = Member {
                 incarnation: broker.incarnation,
                 is_active: broker.state == BrokerState::Active,

@@ -1,7 +1,8 @@
-//! Applies envelopes to the image (M5, M6).
+//! Applies envelopes to the image (M5, M6). An envelope is one entry of the metadata log: a list of commands, with
+//! the process that proposed them (the origin) and a sequence number. The image is the metadata built so far.
 //!
-//! An envelope changes nothing if it is a duplicate or was proposed for another term. Otherwise its commands are applied
-//! atomically. The `apply_*` modules implement the individual commands as methods of `PendingImage`.
+//! An envelope changes nothing if it is a duplicate or was proposed for another term. Otherwise its commands are
+//! applied atomically. The submodules implement the individual commands as methods of `PendingImage`.
 
 mod brokers;
 mod disks;
@@ -54,8 +55,8 @@ pub(crate) struct PendingImage<'a> {
     /// The cause of the last event. Its formatted text is reused, because fencing one broker may cause 10,000 elections.
     last_cause: Option<Cause>,
     /// The cause to record for changes that a client requested. [`Command::RequestedBy`] adds the client's name.
-    pub(crate) request: Reason,
-    /// The moving partitions that the current command has changed. Their moves may now be complete (OPS-6).
+    pub(crate) request_reason: Reason,
+    /// The partitions under reassignment that the current command has changed. Their moves may now be complete (OPS-6).
     pub(crate) touched_moves: BTreeSet<TopicPartition>,
 }
 
@@ -67,7 +68,7 @@ impl<'a> PendingImage<'a> {
             time,
             events: Vec::new(),
             last_cause: None,
-            request: Reason::Asked,
+            request_reason: Reason::Asked,
             touched_moves: BTreeSet::new(),
         }
     }
@@ -92,7 +93,7 @@ impl<'a> PendingImage<'a> {
         };
 
         self.last_cause = Some(entry.cause.clone());
-        self.events.push(entry.about(subject.clone(), text));
+        self.events.push(entry.to_event(subject.clone(), text));
         self.image.history.record(subject, entry);
     }
 
@@ -239,7 +240,7 @@ impl MetadataImage {
             return refuse(ErrorCode::NotController, message);
         }
 
-        let mut window = match self.window(envelope) {
+        let mut window = match self.origin_window(envelope) {
             Ok(window) => window,
             Err(message) => return refuse(ErrorCode::StaleProposal, message),
         };
@@ -269,8 +270,8 @@ impl MetadataImage {
     /// The recent proposals of the envelope's origin. A restarted process starts with an empty window.
     ///
     /// # Errors
-    /// A message if a newer process of the same directory has proposed since.
-    fn window(&self, envelope: &Envelope) -> Result<OriginWindow, String> {
+    /// A message if a newer process with the same data directory has already had a proposal applied.
+    fn origin_window(&self, envelope: &Envelope) -> Result<OriginWindow, String> {
         let origin = envelope.origin;
         let incarnation = origin.incarnation;
         match self.origins.get(&(origin.node, origin.directory)) {

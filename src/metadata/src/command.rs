@@ -32,8 +32,8 @@ pub struct LogId {
     pub index: RaftIndex,
 }
 
-/// The process that proposed an envelope. The incarnation's start counter is stored in the data directory, so two
-/// processes can be ordered only if they used the same directory.
+/// The process that proposed an envelope. An incarnation is one run of a node's process, numbered by a counter in the
+/// data directory. Two processes can therefore be ordered only if they used the same directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -92,7 +92,9 @@ pub struct RegisterBroker {
     pub boot: BootId,
     /// The broker epoch in the directory's clean-shutdown marker, if there is one.
     pub clean_epoch: Option<BrokerEpoch>,
-    /// The directory's seen index (M2). `None` if the operator has declared this copy of the directory to be the newest.
+    /// The highest metadata log index that the directory has recorded (M2). A value lower than the one reported earlier
+    /// reveals an older copy of the directory, such as a restored backup. `None` skips that check, because the operator
+    /// has declared this copy to be the newest.
     pub seen: Option<RaftIndex>,
     /// Whether the directory was rejected as an older copy and has been given a new ID. It has records, but may lack
     /// the most recent ones.
@@ -161,7 +163,7 @@ pub struct CreateTopic {
     /// An explicit list of replicas for each partition, preferred leader first. If empty, they are placed automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assignment: Vec<Vec<NodeId>>,
-    /// The tenant that sent the request (SEC-36).
+    /// The tenant that sent the request, which is the principal that is charged for what it creates (SEC-36).
     #[serde(default, skip_serializing_if = "is_privileged")]
     pub tenant: Tenant,
 }
@@ -274,7 +276,8 @@ pub enum Command {
         /// The broker's epoch.
         epoch: BrokerEpoch,
     },
-    /// Records the seen index that a broker has durably stored in its data directory (M2, R9).
+    /// Records the highest metadata log index that a broker has durably noted in its data directory. The cluster uses it to
+    /// detect a directory that was restored from a backup (M2, R9).
     NoteSeen {
         /// The broker.
         node: NodeId,
@@ -407,8 +410,8 @@ pub enum Command {
         /// The changes, in order.
         changes: Vec<TransactionChange>,
     },
-    /// Reports that all partitions that a broker leads have committed the markers of all transactions that were decided
-    /// up to a log index (TX-11). Refused if the leader epoch of any partition has changed since that index.
+    /// Reports that the transactions decided up to a log index are settled on a broker: every partition that it leads has
+    /// committed their markers (TX-11). Refused if the leader epoch of any partition has changed since that index.
     NoteSettled {
         /// The broker.
         node: NodeId,
@@ -420,7 +423,8 @@ pub enum Command {
         /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes, in order.
         changes: Vec<ReplicaChange>,
     },
-    /// Reports that a follower is about to discard its log and copy it again (OPS-8). Refused if it is electable.
+    /// Reports that a follower is about to discard its log and copy it again (OPS-8). Refused if the follower is in the
+    /// ISR or the ELR.
     BeginCopy {
         /// The partition's ID.
         partition: TopicPartition,
@@ -431,7 +435,7 @@ pub enum Command {
         /// The epoch of the leader that it follows.
         leader_epoch: LeaderEpoch,
     },
-    /// Elects a replica uncleanly at an operator's request, even if it is an incomplete copy (OPS-8).
+    /// Elects a replica uncleanly at an operator's request, even if it started empty and has never caught up (OPS-8).
     ElectCopy {
         /// A partition without a leader, whose topic allows unclean elections.
         partition: TopicPartition,
@@ -446,7 +450,8 @@ pub enum Command {
         /// The new mark.
         mark: BrokerMark,
     },
-    /// Removes a broker that is marked for removal and has no replicas (OPS-43). The proposer checks that it is no voter.
+    /// Removes a broker that is marked for removal and has no replicas (OPS-43). The proposer must check that the broker
+    /// is not a voter of the metadata quorum.
     ForgetBroker {
         /// The broker.
         node: NodeId,

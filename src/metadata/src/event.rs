@@ -101,10 +101,11 @@ event_kinds! { subject;
     /// A broker is ready and may lead, be in ISRs and coordinate groups.
     #[serde(rename = "unfenced")]
     BrokerUnfenced = "broker-unfenced", "{subject} unfenced";
-    /// A broker has lost its roles, because its session timed out or its process is gone.
+    /// A broker may no longer lead, be in ISRs or coordinate groups, because its session timed out or its process is gone.
     #[serde(rename = "fenced")]
     BrokerFenced = "broker-fenced", "{subject} fenced";
-    /// A broker that was fenced for missed pulses has returned within seconds, as the same process (M30).
+    /// A broker was fenced because most nodes stopped receiving its heartbeats, but the same process was back within
+    /// seconds (M30).
     FalseAlarm = "false-alarm", "{subject} is responding again; for the next ten minutes, it may be \
          unresponsive for twice as long before it is fenced";
     /// A broker has begun a controlled shutdown, and its roles are moved to other brokers.

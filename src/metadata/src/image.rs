@@ -30,8 +30,8 @@ use quorate_types::{
 
 use crate::command::LogId;
 use crate::event::ClusterEvent;
-use crate::event::history::BrokerRecord;
 use crate::event::history::History;
+use crate::event::history::LastBrokerEvents;
 use crate::features::FIRST_LEVEL;
 use crate::image::broker::{Broker, BrokerState, DiskState};
 use crate::image::cluster_uptime::ClusterUptime;
@@ -64,8 +64,8 @@ pub struct MetadataImage {
     pub(crate) groups: OrdMap<GroupId, Arc<Group>>,
     pub(crate) offsets: OrdMap<GroupId, Offsets>,
     pub(crate) group_accounts: GroupAccounts,
-    /// The highest epoch of any deleted group, ignoring groups that had used half of all epochs. The epochs of a new
-    /// group begin above it.
+    /// The highest epoch of any deleted group. The epochs of a new group begin above it. A group that had used at least
+    /// half of all epochs is ignored, because it would leave too few for new groups.
     pub(crate) highest_deleted_epoch: GroupEpoch,
     pub(crate) cluster_uptime: ClusterUptime,
     pub(crate) security: Arc<Security>,
@@ -168,7 +168,7 @@ impl MetadataImage {
         &self.moves
     }
 
-    /// The log index at which the broker with this directory was removed. The last 1,000 removals are known (OPS-43).
+    /// The log index at which the broker with this directory was removed. Only the last 1,000 removals are kept (OPS-43).
     pub fn removed_at(&self, directory: DirectoryId) -> Option<RaftIndex> {
         let mut removed = self.removed_directories.iter();
         removed.find_map(|(id, index)| (*id == directory).then_some(*index))
@@ -233,12 +233,12 @@ impl MetadataImage {
         self.history.of_broker(node)
     }
 
-    /// The log indexes of the broker's last state change, last fencing for missed pulses, and last false alarm.
-    pub fn broker_record(&self, node: NodeId) -> BrokerRecord {
-        self.history.broker_record(node)
+    /// The log indexes of the broker's last state change, and of the last times that it was fenced as unreachable.
+    pub fn last_broker_events(&self, node: NodeId) -> LastBrokerEvents {
+        self.history.last_broker_events(node)
     }
 
-    /// The time at which an inactive broker began a controlled shutdown. `None` if it lost its roles in another way. The
+    /// The time at which an inactive broker began a controlled shutdown. `None` if it became inactive in another way. The
     /// time is from the proposer's clock, so use it only for display.
     pub fn stopped_at(&self, node: NodeId) -> Option<Timestamp> {
         self.history.stopped_at(node)
@@ -253,7 +253,7 @@ impl MetadataImage {
         self.broker(node).is_some_and(Broker::avoids_leading)
     }
 
-    /// Whether the broker is registered and may have roles.
+    /// Whether the broker is registered, and is neither fenced nor shutting down.
     pub fn is_active(&self, node: NodeId) -> bool {
         self.broker(node)
             .is_some_and(|broker| broker.state == BrokerState::Active)
@@ -279,7 +279,7 @@ impl MetadataImage {
         self.offsets.get(id).cloned().unwrap_or_default()
     }
 
-    /// The coordinators of all shards that have had one.
+    /// The coordinators of all shards that have had one. Groups are hashed into a fixed number of shards.
     pub fn shards(&self) -> &OrdMap<GroupShard, Shard> {
         &self.shards
     }

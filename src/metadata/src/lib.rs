@@ -29,7 +29,7 @@ pub use command::{
     Envelope, LogId, Origin, Outcome, Refusal, RegisterBroker, ReportDataLoss,
 };
 pub use event::cause::{BrokerChange, PROCESS_GONE, VANISHED};
-pub use event::history::BrokerRecord;
+pub use event::history::LastBrokerEvents;
 pub use event::{ClusterEvent, EventKind, EventSubject};
 pub use features::{MAX_LEVEL, MIN_LEVEL, UnknownLevel, check_level};
 pub use image::MetadataImage;

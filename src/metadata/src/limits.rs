@@ -1,4 +1,5 @@
-//! Accounts of the limits that tenants share in the image (SEC-36, SEC-37).
+//! Tracks how much of the image's cluster-wide limits each tenant uses (SEC-36, SEC-37). A tenant is one principal, or
+//! all privileged clients together.
 
 pub(crate) mod group_accounts;
 pub(crate) mod id_families;

@@ -1,18 +1,24 @@
 //! Registers, unfences, fences and shuts down brokers (M14, M19, R8, R9).
+//!
+//! A broker's *seen index* is the highest metadata log index that it has durably recorded in its data directory. A
+//! directory that reports a lower index than it did before is an *older copy*, such as a restored backup.
 
 use std::sync::Arc;
 
 use quorate_types::{BrokerEpoch, Bug, ErrorCode, NodeId, RaftIndex, TopicPartition, is_injected};
 
 use crate::apply::PendingImage;
-use crate::apply::election::{Unclean, in_order, remove_from_isr, remove_from_isr_and_elr};
+use crate::apply::election::{
+    Unclean, in_assignment_order, remove_from_isr, remove_from_isr_and_elr,
+};
 use crate::command::{Outcome, RegisterBroker};
 use crate::event::EventKind;
 use crate::event::cause::{self, Cause, Reason, truncated};
 use crate::image::broker::{Broker, BrokerState, DiskState};
 use crate::image::partition::{AbsentReplica, Registration};
 
-/// A broker that is unfenced within this time after it was fenced for missed pulses was merely slow (M30).
+/// The controller also fences a broker whose heartbeats (pulses) most other nodes have stopped receiving. If the broker
+/// is unfenced within this time, it was merely slow, and the fencing is reported as a false alarm (M30).
 const FALSE_ALARM_MS: u64 = 10_000;
 
 /// Refuses an older copy of a data directory. It must not keep the directory's ID, because it lacks records that the
@@ -33,7 +39,8 @@ fn initial_disk_state(previous: Option<&Broker>, register: &RegisterBroker) -> D
     }
 }
 
-/// Remembers the directory that `broker` is about to replace, if it could bring an offline partition back (R9).
+/// Remembers the data directory with which `broker` was registered, before a different one replaces it. This is done
+/// only for an offline partition whose replica in that directory could have become the leader (R9).
 fn remember_directory(registration: &mut Registration, broker: &Broker) {
     let was_electable = registration.is_electable(broker.node);
     let led_last = registration.last_known_leader == Some(broker.node);
@@ -75,7 +82,7 @@ fn restore_directory(
         "a replaced directory may be restored only while no leader can have accepted records without it"
     );
 
-    // An older copy is used only if the partition has no other replica.
+    // An older copy of the directory is restored only if the partition has no other replica.
     let is_older_copy = register.seen.is_some_and(|seen| seen < replica.seen);
     if is_older_copy && registration.nodes_before().any(|other| other != node) {
         return;
@@ -91,7 +98,7 @@ fn restore_directory(
     let is_intact = !is_older_copy && !is_damaged && (kept_cache || registration.fsync_established);
     if replica.was_electable && is_intact && registration.isr.len() < min_isr {
         registration.elr.push(node);
-        registration.elr = in_order(registration, &registration.elr);
+        registration.elr = in_assignment_order(registration, &registration.elr);
     }
 }
 
@@ -191,7 +198,7 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// Removes replicas that may have lost records in this restart from the ISR and the ELR, even if they are the last
+    /// Removes each replica that may have lost records in this restart from the ISR and the ELR, even if it is the last
     /// member (R9).
     fn remove_lost_replicas(
         &mut self,
@@ -223,12 +230,12 @@ impl PendingImage<'_> {
             // Record the former log end, because after an unclean election no replica may know it anymore (R7).
             new.damaged_end = new.damaged_end.max(damaged.and_then(|replica| replica.had));
 
-            // A different directory counts as empty. The exception is an older copy of the partition's only replica,
-            // because old records are better than none.
-            let is_alone = old
+            // A replica in a different directory is treated as empty. The exception is an older copy of the directory
+            // that has the partition's only replica, because old records are better than none.
+            let is_only_replica = old
                 .nodes()
                 .all(|other| other == node || old.is_added_copy(other));
-            let is_replaced = other_directory && !(register.was_older_copy && is_alone);
+            let is_replaced = other_directory && !(register.was_older_copy && is_only_replica);
             let is_empty = is_replaced || damaged.is_some_and(|replica| replica.gone);
             if is_empty {
                 new.last_known_leader = new.last_known_leader.filter(|last| *last != node);
@@ -251,7 +258,7 @@ impl PendingImage<'_> {
 
             // A broker that has kept its directory is about to return, so the partition waits for it.
             let unclean = if other_directory {
-                Unclean::AsSet
+                Unclean::IfTopicAllows
             } else {
                 Unclean::Never
             };
@@ -300,7 +307,7 @@ impl PendingImage<'_> {
 
         for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);
-            self.elect_if_offline(id, &mut new, None, Unclean::AsSet);
+            self.elect_if_offline(id, &mut new, None, Unclean::IfTopicAllows);
             if new != *old {
                 let cause = if new.unclean_epoch == old.unclean_epoch {
                     Reason::Back { node }
@@ -317,7 +324,8 @@ impl PendingImage<'_> {
     pub(crate) fn fence(&mut self, node: NodeId, epoch: BrokerEpoch, cause: &str) -> Outcome {
         match self.check_broker_epoch(node, epoch) {
             Err(refusal) => return refusal,
-            // A starting broker is also in the fenced state, but partitions wait for it until it is fenced explicitly.
+            // A broker that has just registered is also in the fenced state. Its partitions still wait for it, so fencing
+            // it has an effect. Only a broker that was already fenced by the controller needs nothing more.
             Ok(BrokerState::Fenced) if self.image.broker(node).is_some_and(Broker::is_gone) => {
                 return Outcome::Done;
             }
@@ -329,7 +337,7 @@ impl PendingImage<'_> {
 
         let why = truncated(cause);
         let cause = Reason::Fenced { node, why }.into();
-        self.remove_roles(node, &cause, Unclean::AsSet);
+        self.remove_roles(node, &cause, Unclean::IfTopicAllows);
         self.release_transactions_of(node);
         Outcome::Done
     }
@@ -353,8 +361,8 @@ impl PendingImage<'_> {
         Outcome::Done
     }
 
-    /// Removes a broker from every ISR of which it is not the last member, and elects new leaders for its partitions (R8).
-    /// Their leader epochs increase even if no other replica can lead.
+    /// Removes a broker from every ISR of which it is not the last member, and elects new leaders for the partitions
+    /// that it leads (R8). The leader epoch of such a partition increases even if no other replica can lead.
     fn remove_roles(&mut self, node: NodeId, cause: &Cause, unclean: Unclean) {
         for (id, old) in self.partitions_of(node) {
             let mut new = Registration::clone(&old);

@@ -1,4 +1,4 @@
-//! Elects the leaders of partitions (R7) and maintains the ISR and the ELR (R8, KIP-966).
+//! Elects the leaders of partitions (R7), and maintains the ISR and the eligible leader replicas, or ELR (R8, KIP-966).
 
 use quorate_config::TopicSettings;
 use quorate_types::{Bug, NodeId, Offset, TopicPartition, is_injected};
@@ -16,17 +16,20 @@ pub(crate) enum Unclean {
     /// Not allowed, because a replica with all acknowledged records is still running or is expected to return.
     Never,
     /// Allowed if the topic has `unclean.leader.election.enable` set.
-    AsSet,
+    IfTopicAllows,
 }
 
 /// Elects the first replica in assignment order that may lead, from the ISR or else from the ELR (R7).
 ///
-/// If there is none, the election is unclean. It chooses the last known leader if the ISR and the ELR are both empty, or
-/// any replica if `unclean` is set. Otherwise the partition goes offline. The leader epoch increases in every case.
+/// If there is none, only an unclean election is possible. With `allow_unclean`, it chooses any replica that may lead,
+/// preferably the last known leader. Without it, it chooses only the last known leader, and only if the ISR and the ELR
+/// are both empty. If no replica is chosen, the partition goes offline. The leader epoch increases in every case.
+///
+/// Within the ISR or the ELR, a replica for which `avoids_leading` holds is chosen only if there is no alternative.
 fn elect_among(
     registration: &mut Registration,
     min_isr: usize,
-    unclean: bool,
+    allow_unclean: bool,
     may_lead: impl Fn(NodeId) -> bool,
     avoids_leading: impl Fn(NodeId) -> bool,
 ) {
@@ -54,18 +57,18 @@ fn elect_among(
         others.retain(|node| *node != leader);
         registration.isr = vec![leader];
         if registration.isr.len() < min_isr {
-            registration.elr = in_order(registration, &others);
+            registration.elr = in_assignment_order(registration, &others);
         }
         return set_leader(registration, Some(leader));
     }
 
-    let none_is_complete = registration.isr.is_empty() && registration.elr.is_empty();
+    let has_no_complete_replica = registration.isr.is_empty() && registration.elr.is_empty();
     let last_leader = registration
         .last_known_leader
         .filter(|node| registration.has_replica(*node) && may_lead(*node));
-    let leader = if unclean {
+    let leader = if allow_unclean {
         last_leader.or_else(|| registration.nodes().find(|node| may_lead(*node)))
-    } else if none_is_complete {
+    } else if has_no_complete_replica {
         last_leader
     } else {
         None
@@ -87,9 +90,10 @@ pub(crate) fn elect_unclean(registration: &mut Registration, leader: NodeId) {
     registration.isr = vec![leader];
     registration.elr.clear();
     registration.unclean_epoch = Some(registration.leader_epoch);
-    // The new leader may append different records below the old horizon.
+    // Compaction may remove tombstones below this offset. Reset it, because the new leader's log may end earlier, in
+    // which case it appends different records at those offsets.
     registration.tombstone_horizon = Offset::ZERO;
-    // The new leader may have records that are only in its page cache (R17).
+    // The new leader may have records that are only in its page cache, so they are no longer known to be on disk (R17).
     registration.fsync_established = false;
 }
 
@@ -99,7 +103,8 @@ pub(crate) fn set_leader(registration: &mut Registration, leader: Option<NodeId>
         registration.last_known_leader = registration.leader;
     }
     if leader.is_some() {
-        // The new leader will accept records that the replaced directories lack, so they can no longer be restored.
+        // `absent` lists data directories that brokers have replaced. The new leader will accept records that those
+        // directories lack, so their replicas can no longer regain their former status.
         registration.absent.clear();
     }
     registration.leader = leader;
@@ -117,8 +122,9 @@ pub(crate) fn remove_from_isr(registration: &mut Registration, node: NodeId, min
 
 /// Sets the ISR and updates the ELR (R8).
 ///
-/// If the new ISR is smaller than `min_isr`, the members that leave it move to the ELR. They keep every acknowledged
-/// record, because such an ISR acknowledges no more. Once the ISR is large enough, the ELR is cleared.
+/// If the new ISR is smaller than `min_isr`, the members that leave it move to the ELR. They still have every
+/// acknowledged record, because an ISR that small acknowledges no further records. Once the ISR is large enough, the
+/// ELR is cleared.
 pub(crate) fn set_isr(registration: &mut Registration, isr: Vec<NodeId>, min_isr: usize) {
     assert!(
         !isr.is_empty(),
@@ -130,7 +136,7 @@ pub(crate) fn set_isr(registration: &mut Registration, isr: Vec<NodeId>, min_isr
     if registration.isr.len() < min_isr {
         eligible.extend(old_isr);
         eligible.retain(|node| !registration.isr.contains(node));
-        registration.elr = in_order(registration, &eligible);
+        registration.elr = in_assignment_order(registration, &eligible);
     }
 }
 
@@ -141,7 +147,7 @@ pub(crate) fn remove_from_isr_and_elr(registration: &mut Registration, node: Nod
 }
 
 /// Returns the replicas that are in `nodes`, in assignment order and without duplicates.
-pub(crate) fn in_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
+pub(crate) fn in_assignment_order(registration: &Registration, nodes: &[NodeId]) -> Vec<NodeId> {
     let replicas = registration.nodes();
     replicas.filter(|node| nodes.contains(node)).collect()
 }
@@ -186,7 +192,8 @@ impl PendingImage<'_> {
         leaving: Option<NodeId>,
         unclean: Unclean,
     ) {
-        // A copy must not lead as long as any complete replica exists, even one that is down (OPS-8).
+        // `copies` lists the incomplete replicas, which started with an empty log and have not caught up yet. They must
+        // not lead as long as any complete replica exists, even one that is down (OPS-8).
         let has_complete = registration.copies.len() < registration.replicas.len()
             && !is_injected(Bug::ElectAnyCopy);
         let copies = registration.copies.clone();
@@ -198,16 +205,22 @@ impl PendingImage<'_> {
 
         let settings = self.settings(id);
         let min_isr = registration.effective_min_isr(settings);
-        let is_unclean = unclean == Unclean::AsSet
+        let allow_unclean = unclean == Unclean::IfTopicAllows
             && settings.unclean_leader_election
-            && self.are_electable_gone(registration, leaving);
+            && self.are_electable_replicas_gone(registration, leaving);
         let avoids_leading = |node| self.image.avoids_leading(node);
-        elect_among(registration, min_isr, is_unclean, may_lead, avoids_leading);
+        elect_among(
+            registration,
+            min_isr,
+            allow_unclean,
+            may_lead,
+            avoids_leading,
+        );
     }
 
-    /// Whether all members of the ISR and the ELR are gone, counting `leaving` as gone. As long as one of them is starting
-    /// or still shutting down, the partition waits for it instead of holding an unclean election.
-    pub(crate) fn are_electable_gone(
+    /// Whether every member of the ISR and the ELR is either `leaving`, or fenced and not about to return. While a member
+    /// is starting or still shutting down, the partition waits for it instead of holding an unclean election.
+    pub(crate) fn are_electable_replicas_gone(
         &self,
         registration: &Registration,
         leaving: Option<NodeId>,

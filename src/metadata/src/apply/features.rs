@@ -62,7 +62,7 @@ impl PendingImage<'_> {
         self.emit(
             EventSubject::Cluster,
             EventKind::FeatureLevelRaised(level),
-            self.request.clone(),
+            self.request_reason.clone(),
         );
         Outcome::Done
     }

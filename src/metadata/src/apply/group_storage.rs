@@ -1,6 +1,8 @@
 //! Stores and removes groups and their offsets (M26, SEC-36, SEC-37).
 //!
-//! Every change to a group or its offsets goes through this module, which enforces the limits and updates the accounts.
+//! Every change to a group or its offsets goes through this module, which enforces the limits on the number and size
+//! of groups. Each group is charged to a tenant (a principal, or all super users together), which may use only a
+//! share of each limit. A group's account records its tenant and its size.
 
 use std::sync::Arc;
 
@@ -33,7 +35,7 @@ impl OffsetsEdit {
         self.bytes + count as u64 * offset_bytes("") <= self.max_bytes
     }
 
-    /// Sets an offset. One that is no larger than the offset that it replaces is always accepted.
+    /// Sets an offset. It is always accepted if it takes no more bytes than the entry that it replaces.
     ///
     /// # Errors
     /// `GROUP_MAX_SIZE_REACHED`.
@@ -62,7 +64,7 @@ impl OffsetsEdit {
 }
 
 impl MetadataImage {
-    /// Whether `max-groups` allows a new group, if necessary by evicting an idle one.
+    /// Whether `max-groups` allows a new group, if necessary by evicting an idle group, which is one without members.
     pub fn has_room_for_group(&self, claim: &GroupClaim) -> bool {
         let accounts = &self.group_accounts;
         accounts.has_free_slot(claim) || accounts.eviction_candidate(claim).is_some()
@@ -109,7 +111,7 @@ impl MetadataImage {
 
         // Evict up to two groups, so that space is freed even if each new group is as large as an old one.
         for _ in 0..2 {
-            if self.group_accounts.lacks_bytes(tenant)
+            if self.group_accounts.must_evict_for_space(tenant)
                 && let Some(id) = self.group_accounts.first_idle_group(tenant)
             {
                 self.remove_group(&id);
@@ -128,7 +130,8 @@ impl MetadataImage {
         );
         let account = accounts.account_after(id, old, &group);
 
-        // If another tenant takes the group over, that tenant's name does not count as growth.
+        // A group's size includes the name of its tenant. Count the new name in the old size too, so that a change of
+        // tenant is not treated as growth.
         let old_account = accounts.accounts.get(id);
         let old_bytes =
             old_account.map_or(0, |old| old.bytes() - old.group_bytes + account.group_bytes);

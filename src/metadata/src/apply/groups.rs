@@ -27,17 +27,18 @@ use crate::image::staged_offsets::StagedOffsets;
 use crate::limits::ledger::{is_privileged, owner_after_use};
 
 impl PendingImage<'_> {
-    /// Assigns every shard to an active broker, and runs whenever a broker changes its state (M21). Draining brokers are
-    /// used only if there are no others.
+    /// Assigns every shard to an active broker. Groups are hashed into shards, and all groups of a shard have the same
+    /// coordinator. This runs whenever a broker changes its state (M21). Draining brokers are used only if no other
+    /// broker is active.
     ///
     /// A shard gets a new epoch when its coordinator changes. That includes a restart, because the broker is fenced in
     /// between.
     pub(crate) fn assign_shards(&mut self) {
         let brokers = || self.image.brokers.values();
-        let has_unmarked = brokers().any(|broker| broker.takes_replicas());
+        let has_non_draining = brokers().any(|broker| broker.takes_replicas());
         let active: Vec<_> = brokers()
             .filter(|broker| broker.state == BrokerState::Active)
-            .filter(|broker| broker.mark.stays() || !has_unmarked)
+            .filter(|broker| broker.mark.stays() || !has_non_draining)
             .map(|broker| broker.node)
             .collect();
 
@@ -112,7 +113,8 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// Stores a group that a client has just used, and transfers a super user's group to the claiming tenant.
+    /// Stores a group that a client has just used. `claim` names the client's tenant, which is the account that is
+    /// charged for its resources. If the group was charged to the super users, it passes to that tenant.
     fn store_used_group(
         &mut self,
         id: &GroupId,
@@ -177,7 +179,7 @@ impl PendingImage<'_> {
         epoch: GroupEpoch,
         change: &MemberChange,
     ) -> Result<(), ErrorCode> {
-        if let Some(member) = members.change(&change.member, epoch) {
+        if let Some(member) = members.edit_at_epoch(&change.member, epoch) {
             if let Some(profile) = &change.profile {
                 if profile.topics != member.profile.topics {
                     member.subscribed_at = self.at.index;
@@ -222,7 +224,7 @@ impl PendingImage<'_> {
             owners.insert(*partition, change.member.clone());
 
             let member = members
-                .change(&change.member, epoch)
+                .edit_at_epoch(&change.member, epoch)
                 .ok_or(ErrorCode::UnknownMemberId)?;
 
             let old_since = member.owned.get(partition).map(|owned| owned.since);
@@ -242,7 +244,7 @@ impl PendingImage<'_> {
         let mut refused = Vec::new();
         for (group, commit) in (0..).zip(commits) {
             let mut refuse = |item, code| refused.push(RefusedItem { group, item, code });
-            match self.committer(commit) {
+            match self.accept_committer(commit) {
                 Err(code) => {
                     let count = commit.offsets.len() as u32;
                     (0..count).for_each(|item| refuse(item, code));
@@ -255,7 +257,7 @@ impl PendingImage<'_> {
                         let arrived = commit
                             .arrival
                             .map(|number| (commit.coordinator_epoch, number));
-                        match self.commit(&mut offsets, by, arrived, offset) {
+                        match self.commit_offset(&mut offsets, by, arrived, offset) {
                             Ok(true) => partitions.push(offset.partition),
                             Ok(false) => {}
                             Err(code) => refuse(item, code),
@@ -271,10 +273,14 @@ impl PendingImage<'_> {
         Outcome::Judged { refused }
     }
 
-    /// Validates the sender of a commit. Returns its member if partition ownership must be checked, and otherwise `None`.
+    /// Validates the sender of a commit, and updates the group to record its use. Returns the sender's member if
+    /// partition ownership must be checked, and otherwise `None`.
     ///
     /// A non-member may commit only to a group without members, which is created if it does not exist.
-    fn committer(&mut self, commit: &OffsetCommit) -> Result<Option<Arc<Member>>, ErrorCode> {
+    fn accept_committer(
+        &mut self,
+        commit: &OffsetCommit,
+    ) -> Result<Option<Arc<Member>>, ErrorCode> {
         self.check_coordinator_epoch(&commit.group, commit.coordinator_epoch)?;
         let claim = commit.claim.as_ref();
         let Some(by) = &commit.by else {
@@ -318,7 +324,7 @@ impl PendingImage<'_> {
             .iter()
             .try_for_each(|commit| self.commit_in_transaction(commit));
 
-        // At `max-groups`, a group that the transaction creates may have evicted another group to which it commits.
+        // At `max-groups`, creating one of the transaction's groups may have evicted another of its groups.
         let is_evicted = |staged: &&StagedOffsets| self.image.group(&staged.commit.group).is_none();
         if result.is_ok() && commits.iter().any(is_evicted) {
             result = Err(ErrorCode::PolicyViolation);
@@ -353,7 +359,7 @@ impl PendingImage<'_> {
             if !staged.needs_ownership && staged.superseded.contains(&offset.partition) {
                 continue;
             }
-            match self.commit(
+            match self.commit_offset(
                 &mut offsets,
                 commit.by.as_ref().zip(member.as_deref()),
                 None,
@@ -369,8 +375,9 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// Commits or deletes one offset. Returns `false` if that has no effect, because it is a duplicate or was overtaken.
-    fn commit(
+    /// Commits or deletes one offset. Returns `false` if that has no effect, because the commit is a duplicate or a
+    /// newer one has already been applied.
+    fn commit_offset(
         &self,
         offsets: &mut OffsetsEdit,
         by: Option<(&Committer, &Member)>,
@@ -382,7 +389,7 @@ impl PendingImage<'_> {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
 
-        let mut order = None;
+        let mut ordering_key = None;
         if let Some((committer, member)) = by {
             // A member cannot delete an offset, because that would lose the ordering key that is stored with it.
             if commit.offset.is_none() {
@@ -397,18 +404,18 @@ impl PendingImage<'_> {
                 return Err(ErrorCode::StaleMemberEpoch);
             }
 
-            order = committer.seq.map(|seq| (owned.since, seq));
-            let last = offsets.get(&partition).and_then(|current| current.by);
+            ordering_key = committer.seq.map(|seq| (owned.since, seq));
+            let last_key = offsets.get(&partition).and_then(|current| current.by);
             // Ignore a duplicate, or a commit that a newer one has overtaken.
-            let is_old = order.is_some() && order <= last;
+            let is_old = ordering_key.is_some() && ordering_key <= last_key;
             if is_old && !is_injected(Bug::AnyCommitOrder) {
                 return Ok(false);
             }
         }
 
         // Ignore the commit if one that reached the coordinator later has already been applied.
-        let last = offsets.get(&partition).and_then(|current| current.arrived);
-        if arrived.is_some() && arrived < last {
+        let last_arrived = offsets.get(&partition).and_then(|current| current.arrived);
+        if arrived.is_some() && arrived < last_arrived {
             return Ok(false);
         }
 
@@ -421,7 +428,7 @@ impl PendingImage<'_> {
             leader_epoch: commit.leader_epoch,
             metadata: commit.metadata.clone(),
             time: self.time,
-            by: order,
+            by: ordering_key,
             arrived,
         };
         offsets.insert(partition, committed)?;
@@ -430,8 +437,8 @@ impl PendingImage<'_> {
 
     /// Commits offset 0 in the new partitions of a topic, for every group that has offsets for the topic (M10).
     ///
-    /// A group is skipped if its tenant lacks the storage for all of them. Refusing the partitions instead would let a
-    /// consumer block the topic's owner.
+    /// A group is skipped if its tenant lacks the storage for all of these offsets. Refusing to add the partitions
+    /// instead would let a consumer block the topic's owner.
     pub(crate) fn commit_first_offsets(&mut self, topic: TopicId, partitions: Range<u32>) {
         let initial_offset = CommittedOffset {
             offset: Offset::ZERO.into(),
@@ -555,9 +562,11 @@ impl MetadataImage {
                 let owner = members.members.get(members.owners.get(&partition)?)?;
                 Some(owner.owned.get(&partition)?.since)
             });
-            // A member that has since left the group can still be detected by its last commit.
+            // A member that has since left the group can still be detected by its last commit, whose ordering key starts
+            // with the epoch at which that member received the partition.
             let last_commit = offsets.get(&partition).and_then(|offset| offset.by);
-            assigned_at.max(last_commit.map(|(since, _)| since)) > Some(staged.group_epoch)
+            let committer_assigned_at = last_commit.map(|(since, _)| since);
+            assigned_at.max(committer_assigned_at) > Some(staged.group_epoch)
         })
     }
 
@@ -633,7 +642,7 @@ fn release(
 
         members.owners.remove(partition);
         let owned = members
-            .change(&change.member, epoch)
+            .edit_at_epoch(&change.member, epoch)
             .and_then(|member| member.owned.remove(partition));
         assert!(
             owned.is_some(),
@@ -651,7 +660,7 @@ fn revoke(
     let partitions: BTreeSet<&TopicPartition> = change.revoke.iter().collect();
     for partition in partitions {
         let owned = members
-            .change(&change.member, epoch)
+            .edit_at_epoch(&change.member, epoch)
             .and_then(|member| member.owned.get_mut(partition));
         owned.ok_or(ErrorCode::PartitionNotOwned)?.revoking = true;
     }

@@ -19,6 +19,8 @@ use crate::image::partition::Registration;
 const MAX_REMOVED_DIRECTORIES: usize = 1_000;
 
 impl PendingImage<'_> {
+    /// Marks a broker to be drained or removed, or clears that mark. A marked broker hands over the leadership of every
+    /// partition for which another in-sync replica can lead.
     pub(crate) fn mark_broker(&mut self, node: NodeId, mark: BrokerMark) -> Outcome {
         let Some(broker) = self.image.brokers.get_mut(&node) else {
             let message = format!("node {node} does not exist");
@@ -28,7 +30,11 @@ impl PendingImage<'_> {
             return Outcome::Done;
         }
 
-        self.emit(node, EventKind::BrokerMarked(mark), self.request.clone());
+        self.emit(
+            node,
+            EventKind::BrokerMarked(mark),
+            self.request_reason.clone(),
+        );
         self.assign_shards();
 
         let cause = Cause::from(Reason::Move(MoveReason::Drain(node)));
@@ -113,7 +119,7 @@ impl PendingImage<'_> {
         if config != *self.image.config {
             self.image.config = config.into();
             let kind = EventKind::ClusterAltered(describe_settings(set, unset).into());
-            self.emit(EventSubject::Cluster, kind, self.request.clone());
+            self.emit(EventSubject::Cluster, kind, self.request_reason.clone());
         }
         Outcome::Done
     }

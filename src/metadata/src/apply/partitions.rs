@@ -44,7 +44,8 @@ impl PendingImage<'_> {
         let isr = old.nodes().filter(|node| members.contains(node)).collect();
         set_isr(&mut new, isr, self.min_isr(alter.partition, &old));
 
-        // With `durability = page-cache`, acknowledged records may not be on disk (R17).
+        // `fsync_established` says that every acknowledged record is on the disks of the whole ISR. That cannot hold
+        // with `durability = page-cache` (R17).
         let uses_fsync = self
             .image
             .topic(alter.partition.topic_id)
@@ -160,14 +161,14 @@ impl PendingImage<'_> {
         );
 
         if old.leader == Some(node) {
-            self.elect(id, &mut new, Some(node), Unclean::AsSet);
-            // An election from the ELR moves the other ISR members there, including this one.
+            self.elect(id, &mut new, Some(node), Unclean::IfTopicAllows);
+            // An election from the ELR moves the former ISR members into the ELR, including the damaged replica.
             new.elr.retain(|member| *member != node);
             self.update_partition(id, new, cause);
         } else if new != *old || old.leader.is_some() && old.has_replica(node) {
             match new.leader {
                 // This may have been the last replica that was known to have every acknowledged record.
-                None => self.elect_if_offline(id, &mut new, Some(node), Unclean::AsSet),
+                None => self.elect_if_offline(id, &mut new, Some(node), Unclean::IfTopicAllows),
                 // A new leader epoch invalidates the replica's earlier acks, even if it was about to join the ISR, because
                 // the leader ignores acks from subscriptions of older epochs (R13).
                 leader => set_leader(&mut new, leader),

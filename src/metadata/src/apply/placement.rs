@@ -109,7 +109,12 @@ fn choose_replicas(
     factor: usize,
 ) -> Vec<NodeId> {
     let count = order.len();
-    let others = (0..count - 1).map(|i| (first + 1 + (gap - 1 + i) % (count - 1).max(1)) % count);
+    // All brokers except the leader, starting `gap` positions after it and wrapping around.
+    let other_count = count - 1;
+    let others = (0..other_count).map(|i| {
+        let distance = 1 + (gap - 1 + i) % other_count.max(1);
+        (first + distance) % count
+    });
     let ring: Vec<usize> = std::iter::once(first).chain(others).collect();
 
     let mut replicas: Vec<usize> = Vec::with_capacity(factor);

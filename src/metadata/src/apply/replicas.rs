@@ -1,11 +1,14 @@
-//! Starts and completes replica moves (OPS-5, OPS-6), and tracks incomplete replicas, called copies (OPS-8).
+//! Starts and completes replica moves, which Kafka calls reassignments (OPS-5, OPS-6). A move is requested either by an
+//! operator or by the planner, which is the controller's automatic balancer. Its *target* is the new list of replicas.
+//!
+//! This module also tracks *copies*: replicas that started with an empty log and have not caught up yet (OPS-8).
 
 use quorate_types::{
     BrokerEpoch, Bug, ErrorCode, LeaderEpoch, NodeId, TopicPartition, is_injected,
 };
 
 use crate::apply::PendingImage;
-use crate::apply::election::{Unclean, elect_unclean, in_order, set_leader};
+use crate::apply::election::{Unclean, elect_unclean, in_assignment_order, set_leader};
 use crate::command::group::RefusedItem;
 use crate::command::{Outcome, Refusal};
 use crate::event::EventKind;
@@ -97,8 +100,9 @@ impl PendingImage<'_> {
         Outcome::Judged { refused }
     }
 
-    /// Starts a move or changes its target (OPS-5). Replicas outside the target are kept until the move ends, except for
-    /// those that the move itself has added and that are not needed for an election.
+    /// Starts a move or changes its target (OPS-5). Replicas outside the target are kept until the move ends. The
+    /// exception is a replica that an earlier target of this move added: it is dropped at once, unless it is needed for
+    /// an election.
     fn set_target(&mut self, change: &ReplicaChange, target: &[NodeId]) {
         let id = change.partition;
         let reason = change.reason;
@@ -107,20 +111,20 @@ impl PendingImage<'_> {
         };
 
         // If an operator takes over one of the planner's moves, the planner must leave it alone from then on.
-        let takes_over =
+        let operator_takes_over =
             reason == MoveReason::Asked && old.moving.is_some() && !old.has_asked_move();
-        if old.target().eq(target.iter().copied()) && !takes_over {
+        if old.target().eq(target.iter().copied()) && !operator_takes_over {
             return;
         }
 
         let mut before: Vec<NodeId> = old.nodes_before().collect();
-        let drops_all = match change.target {
+        let drops_electable = match change.target {
             Some(_) => is_injected(Bug::DropInSyncReplica),
             None => is_injected(Bug::CancelAtOnce),
         };
         let is_needed = |node: &NodeId| {
             let led_last = old.leader.is_none() && old.last_known_leader == Some(*node);
-            before.contains(node) || (old.is_electable(*node) || led_last) && !drops_all
+            before.contains(node) || (old.is_electable(*node) || led_last) && !drops_electable
         };
 
         let mut new = Registration::clone(&old);
@@ -141,7 +145,7 @@ impl PendingImage<'_> {
             before.clone_from(&nodes);
         }
 
-        // An operator's move remains the operator's, even if the planner repairs its target.
+        // A move that an operator requested keeps that reason, even if the planner later changes its target.
         new.moving = Some(Move {
             before,
             reason: if old.has_asked_move() {
@@ -153,18 +157,18 @@ impl PendingImage<'_> {
         self.set_replicas(&mut new, &nodes);
 
         // If the move completes immediately, `finish_move` bumps the leader epoch instead.
-        let has_dropped = old.nodes().any(|node| !new.has_replica(node));
-        if has_dropped && !self.can_finish(id, &new) {
+        let has_dropped_replica = old.nodes().any(|node| !new.has_replica(node));
+        if has_dropped_replica && !self.can_finish(id, &new) {
             self.invalidate_acks(&mut new);
         }
 
         let cause = match reason {
-            MoveReason::Asked => self.request.clone(),
+            MoveReason::Asked => self.request_reason.clone(),
             reason => Reason::Move(reason),
         };
         self.emit(self.subject(id), kind, cause.clone());
         if self.can_finish(id, &new) {
-            self.finish_move(id, new, has_dropped);
+            self.finish_move(id, new, has_dropped_replica);
         } else {
             self.update_partition(id, new, cause);
         }
@@ -173,9 +177,9 @@ impl PendingImage<'_> {
     /// Sets the replicas, removes all references to other brokers, and sorts the ISR, ELR and copies in replica order.
     fn set_replicas(&self, registration: &mut Registration, nodes: &[NodeId]) {
         registration.replicas = self.assignments(nodes);
-        registration.isr = in_order(registration, &registration.isr);
-        registration.elr = in_order(registration, &registration.elr);
-        registration.copies = in_order(registration, &registration.copies);
+        registration.isr = in_assignment_order(registration, &registration.isr);
+        registration.elr = in_assignment_order(registration, &registration.elr);
+        registration.copies = in_assignment_order(registration, &registration.copies);
         registration
             .absent
             .retain(|replica| nodes.contains(&replica.node));
@@ -201,8 +205,8 @@ impl PendingImage<'_> {
         assignments
     }
 
-    /// Bumps the leader epoch after a replica was removed. That replica deletes its log, so its earlier acks must not
-    /// count if it is added again.
+    /// Bumps the leader epoch after a replica was removed. That replica deletes its log, so if it is added again, the
+    /// leader must not rely on the acks that it sent in the old epoch.
     fn invalidate_acks(&self, registration: &mut Registration) {
         if !is_injected(Bug::KeepEpochAtRemoval) {
             set_leader(registration, registration.leader);
@@ -219,7 +223,7 @@ impl PendingImage<'_> {
         }
 
         let is_in_sync = |node: &NodeId| registration.isr.contains(node);
-        let has_copied =
+        let are_added_in_sync =
             registration.adding.iter().all(is_in_sync) || is_injected(Bug::EndMoveEarly);
 
         let target_in_sync = registration.target().filter(is_in_sync).count();
@@ -228,11 +232,11 @@ impl PendingImage<'_> {
         let required = before_in_sync
             .max(min_isr)
             .min(registration.replication_factor());
-        let has_enough = target_in_sync >= required && registration.leader.is_some()
+        let has_enough_in_sync = target_in_sync >= required && registration.leader.is_some()
             || is_injected(Bug::EndMoveBelowMinimum);
 
         let mut members = registration.target().filter(is_in_sync);
-        has_copied && has_enough && members.any(|node| self.image.is_active(node))
+        are_added_in_sync && has_enough_in_sync && members.any(|node| self.image.is_active(node))
     }
 
     /// Completes the moves that the last command has made ready. This runs after the whole command, because a command
@@ -242,16 +246,22 @@ impl PendingImage<'_> {
             if let Ok(old) = self.registration(id)
                 && self.can_finish(id, &old)
             {
-                self.finish_move(id, Registration::clone(&old), false);
+                let has_dropped_replica = false;
+                self.finish_move(id, Registration::clone(&old), has_dropped_replica);
             }
         }
     }
 
-    /// Reduces the replicas to the target, and elects its first member that can lead. `has_dropped` is set if the same
-    /// command has already removed a replica.
-    fn finish_move(&mut self, id: TopicPartition, mut new: Registration, has_dropped: bool) {
+    /// Reduces the replicas to the target, and elects its first member that can lead. `has_dropped_replica` is set if
+    /// the same command has already removed a replica.
+    fn finish_move(
+        &mut self,
+        id: TopicPartition,
+        mut new: Registration,
+        has_dropped_replica: bool,
+    ) {
         let target: Vec<NodeId> = new.target().collect();
-        let removes_replica = has_dropped || !new.removing.is_empty();
+        let removes_replica = has_dropped_replica || !new.removing.is_empty();
         let reason = new
             .moving
             .take()
@@ -325,14 +335,14 @@ impl PendingImage<'_> {
 
         let message = if !self.settings(id).unclean_leader_election {
             "the topic does not have unclean.leader.election.enable=true".to_owned()
-        } else if !self.are_electable_gone(&old, None) {
+        } else if !self.are_electable_replicas_gone(&old, None) {
             "a replica with all acknowledged records is about to return".to_owned()
         } else if !old.has_replica(node) || !self.image.is_active(node) {
             format!("node {node} has no replica that can lead")
         } else {
             let mut new = Registration::clone(&old);
             elect_unclean(&mut new, node);
-            self.update_partition(id, new, self.request.clone());
+            self.update_partition(id, new, self.request_reason.clone());
             return Outcome::Done;
         };
         Outcome::refused(ErrorCode::EligibleLeadersNotAvailable, message)

@@ -10,7 +10,7 @@ use crate::event::{EventKind, EventSubject};
 
 impl PendingImage<'_> {
     pub(crate) fn note_requester(&mut self, client: &str) -> Outcome {
-        self.request = Reason::AskedBy(truncated(client));
+        self.request_reason = Reason::AskedBy(truncated(client));
         Outcome::Done
     }
 
@@ -28,11 +28,12 @@ impl PendingImage<'_> {
                     code: error.code,
                 }),
                 Ok(()) if is_bootstrap || matches!(change, SecurityChange::InitKey(_)) => {}
-                // Logouts are not reported, because any user could use them to push other events out.
+                // Logouts are not reported, because any user could repeat them until the bounded list of recent events
+                // holds nothing else.
                 Ok(()) if matches!(change, SecurityChange::LogOut(_)) => {}
                 Ok(()) => {
                     let kind = EventKind::SecurityChanged(change.to_string().into());
-                    self.emit(EventSubject::Cluster, kind, self.request.clone());
+                    self.emit(EventSubject::Cluster, kind, self.request_reason.clone());
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Checks topics against their tenant's limits, and stores them (SEC-36).
+//! Checks topics against the limits of their tenant, and stores them (SEC-36). A tenant is the principal that is charged
+//! for a topic. It may use only a share of each cluster-wide limit.
 
 use quorate_auth::Tenant;
 use quorate_types::ErrorCode;

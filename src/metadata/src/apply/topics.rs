@@ -18,7 +18,7 @@ use crate::event::cause::Reason;
 use crate::event::{EventKind, EventSubject};
 use crate::image::broker::BrokerState;
 use crate::image::partition::Registration;
-use crate::image::producers::CLOSED;
+use crate::image::producers::EXHAUSTED_EPOCH;
 use crate::image::topic::Topic;
 use crate::limits::ledger::owner_after_use;
 
@@ -99,7 +99,7 @@ impl PendingImage<'_> {
 
         let subject = EventSubject::Topic(create.topic_id, create.name.clone());
         let kind = EventKind::TopicCreated(create.partitions);
-        self.emit(subject, kind, self.request.clone());
+        self.emit(subject, kind, self.request_reason.clone());
         self.create_partitions(create.topic_id, 0, &assignment, &settings);
         Outcome::Created {
             topic_id: create.topic_id,
@@ -153,7 +153,8 @@ impl PendingImage<'_> {
             .filter(|broker| broker.mark.stays());
         let (active, mut down): (Vec<_>, Vec<_>) =
             brokers.partition(|broker| broker.state == BrokerState::Active);
-        // Prefer the brokers that were active most recently, which have seen more of the metadata log.
+        // Prefer brokers that are starting. Then prefer those that were active most recently, which are the ones that
+        // have seen the most of the metadata log.
         down.sort_by_key(|broker| Reverse((broker.starting, broker.seen)));
         Candidates {
             active: active
@@ -240,14 +241,14 @@ impl PendingImage<'_> {
 
         let kind = EventKind::TopicAltered(format!("partitions={}", add.partitions).into());
         let subject = EventSubject::Topic(add.topic_id, name);
-        self.emit(subject, kind, self.request.clone());
+        self.emit(subject, kind, self.request_reason.clone());
         self.create_partitions(add.topic_id, first, &assignment, &settings);
         self.commit_first_offsets(add.topic_id, first..add.partitions);
         Outcome::Done
     }
 
     fn first_registration(&self, nodes: &[NodeId], settings: &TopicSettings) -> Registration {
-        // Replicas on inactive brokers start outside the ISR, as copies.
+        // Replicas on inactive brokers start outside the ISR, and are listed as incomplete (`copies`).
         let (isr, copies): (Vec<_>, Vec<_>) =
             nodes.iter().partition(|node| self.image.is_active(**node));
         Registration {
@@ -263,7 +264,7 @@ impl PendingImage<'_> {
             unclean_epoch: None,
             losses: Vec::new(),
             damaged_end: None,
-            // No record has been acknowledged yet.
+            // No record has been acknowledged yet, so it is true that all acknowledged records are on disk.
             fsync_established: settings.durability == Durability::Fsync,
             tombstone_horizon: Offset::ZERO,
             moving: None,
@@ -316,7 +317,8 @@ impl PendingImage<'_> {
 
         let description = describe_settings(&alter.set, &alter.unset);
         let new_settings = topic.settings.clone();
-        // A leader's proposals for `fsync_established` (R17) and the tombstone horizon (R20) depend on these settings.
+        // A leader may propose that all acknowledged records are on disk (R17), or that tombstones below an offset may
+        // be removed (R20). A proposal that was based on the old values of these two settings may no longer be true.
         let invalidates_proposals = new_settings.durability != old.settings.durability
             || new_settings.delete_retention_ms > old.settings.delete_retention_ms;
         let kind = EventKind::TopicAltered(description.into());
@@ -325,7 +327,7 @@ impl PendingImage<'_> {
         let ids = partitions.map(|number| TopicPartition::new(alter.topic_id, number));
 
         self.image.store_topic(topic);
-        self.emit(subject, kind, self.request.clone());
+        self.emit(subject, kind, self.request_reason.clone());
 
         for id in ids {
             let Some(old) = self.image.partitions.get(&id).cloned() else {
@@ -346,7 +348,7 @@ impl PendingImage<'_> {
                 new.elr.clear();
             }
 
-            self.elect_if_offline(id, &mut new, None, Unclean::AsSet);
+            self.elect_if_offline(id, &mut new, None, Unclean::IfTopicAllows);
             // The new partition epoch causes any proposal that the leader made before this change to be refused.
             if invalidates_proposals || new != *old {
                 self.update_partition(id, new, Reason::Altered);
@@ -373,7 +375,11 @@ impl PendingImage<'_> {
         self.remove_topic_from_groups(topic_id);
 
         let subject = EventSubject::Topic(topic_id, topic.name);
-        self.emit(subject, EventKind::TopicDeleted, self.request.clone());
+        self.emit(
+            subject,
+            EventKind::TopicDeleted,
+            self.request_reason.clone(),
+        );
         // This must come last, because the event was added to the topic's history too.
         self.image.history.remove_topic(topic_id);
         Outcome::Done
@@ -397,7 +403,7 @@ impl PendingImage<'_> {
 
     /// Allocates the next epoch of a producer ID to a client that presents the current one (M9).
     ///
-    /// The client gets a new ID instead if the old one has been evicted, or has run out of epochs and is now retired.
+    /// The client gets a new ID instead if the image no longer tracks the old ID, or if that ID has run out of epochs.
     pub(crate) fn bump_producer_epoch(&mut self, id: ProducerId, epoch: ProducerEpoch) -> Outcome {
         let owner = match id.owner() {
             Some(owner) if id.serial() < self.image.next_producer_id => owner,
@@ -410,7 +416,7 @@ impl PendingImage<'_> {
         let epochs = &mut self.image.producer_epochs;
         if !epochs.is_forgotten(id) {
             let newest = epochs.of(id);
-            if newest == CLOSED {
+            if newest == EXHAUSTED_EPOCH {
                 let message = format!(
                     "producer id {id} has exhausted its epochs and was replaced by a new id"
                 );
@@ -423,7 +429,7 @@ impl PendingImage<'_> {
 
             let next = newest.next();
             epochs.set(id, next);
-            if next != CLOSED {
+            if next != EXHAUSTED_EPOCH {
                 return Outcome::ProducerEpoch { id, epoch: next };
             }
         }

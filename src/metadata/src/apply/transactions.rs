@@ -1,5 +1,9 @@
 //! Initializes transactional producers, decides their transactions (TX-1 to TX-3, TX-9), and forgets outcomes that are no
 //! longer needed (TX-11). Each item of a command is validated separately.
+//!
+//! Each transaction is identified by a *key*, which is a producer ID and epoch. `producer.open` is the key of the
+//! current transaction, and `producer.named` is the ID and epoch that the client sends. The two differ only for older
+//! Kafka clients, which keep one epoch for all their transactions (TX-12).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -94,11 +98,17 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Ends a producer's open transaction and opens the one after `last`. An abort covers all keys up to `last`.
-    fn decide(&mut self, producer: &mut TransactionalProducer, last: TransactionKey, by: EndedBy) {
+    /// Ends a producer's open transaction, and opens the one after `last_key`. An abort covers all keys from the open one
+    /// up to `last_key`.
+    fn decide_transaction(
+        &mut self,
+        producer: &mut TransactionalProducer,
+        last_key: TransactionKey,
+        by: EndedBy,
+    ) {
         assert!(
-            last >= producer.open,
-            "the transaction of {last} has already been decided"
+            last_key >= producer.open,
+            "the transaction of {last_key} has already been decided"
         );
 
         if by != EndedBy::Commit {
@@ -108,7 +118,7 @@ impl PendingImage<'_> {
             };
             self.image
                 .transactions
-                .insert_abort(last, range, &producer.tenant);
+                .insert_abort(last_key, range, &producer.tenant);
         }
 
         producer.last = Some(LastEnd {
@@ -116,7 +126,7 @@ impl PendingImage<'_> {
             named: producer.named,
             by,
         });
-        producer.open = last.next();
+        producer.open = last_key.next();
         producer.named = producer.open;
         producer.offsets.clear();
         producer.begun = None;
@@ -124,7 +134,7 @@ impl PendingImage<'_> {
 
     /// Aborts a producer's open transaction, and causes all further requests of its current instance to be refused.
     fn fence_producer(&mut self, producer: &mut TransactionalProducer) {
-        self.decide(producer, producer.open, EndedBy::Cluster);
+        self.decide_transaction(producer, producer.open, EndedBy::Cluster);
         producer.last = None;
         producer.node = None;
     }
@@ -146,7 +156,7 @@ impl PendingImage<'_> {
                     (Some(from), by) if from == producer.named || by.is_some() => {
                         producer.named = from;
                         let open = producer.open;
-                        self.decide(&mut producer, open, EndedBy::Init);
+                        self.decide_transaction(&mut producer, open, EndedBy::Init);
                     }
                     _ => return Err(ErrorCode::ProducerFenced),
                 }
@@ -165,14 +175,14 @@ impl PendingImage<'_> {
         producer.client = init.client.clone();
         producer.timeout_ms = init.timeout_ms;
         producer.node = init.node;
-        // The new epoch fences delayed requests of the old one, so this state is no longer needed (TX-13).
+        // These fields help to detect delayed requests. The new epoch fences those of the old epoch anyway (TX-13).
         producer.end_retried_at = RaftIndex::ZERO;
         producer.offset_routes.clear();
-        Ok(TransactionResult::Done(self.store_used(producer)))
+        Ok(TransactionResult::Done(self.store_used_producer(producer)))
     }
 
     /// Stores a producer that a client has just used. Returns the ID and epoch that the client must use next.
-    fn store_used(&mut self, mut producer: TransactionalProducer) -> TransactionKey {
+    fn store_used_producer(&mut self, mut producer: TransactionalProducer) -> TransactionKey {
         producer.used = self.image.cluster_uptime;
         producer.used_at = self.at.index;
         let named = producer.named;
@@ -186,8 +196,8 @@ impl PendingImage<'_> {
             return Err(ErrorCode::ProducerFenced);
         }
 
-        // The client could not find a fenced coordinator again. Also, a node that wakes up from a pause may still propose
-        // an announcement that its client has long since retried elsewhere.
+        // Refuse a fenced coordinator, because the client could not look it up again. A fenced node may also have woken
+        // from a pause, and be proposing a request that its client has long since retried on another node.
         let broker = self.image.broker(coordinator);
         if broker.is_none_or(|broker| broker.state == BrokerState::Fenced) {
             return Err(ErrorCode::NotCoordinator);
@@ -201,11 +211,11 @@ impl PendingImage<'_> {
         begun.coordinator.get_or_insert(coordinator);
 
         let open = producer.open;
-        self.store_used(producer);
+        self.store_used_producer(producer);
         Ok(TransactionResult::Done(open))
     }
 
-    /// Validates the member that sends offsets, and returns them together with the current state of its group.
+    /// Validates the member that sends offsets. Returns the offsets together with the current epoch of their group.
     fn accept_offsets(&self, commit: &TransactionOffsets) -> Result<StagedOffsets, ErrorCode> {
         let member = self.image.transaction_committer(commit)?;
         let group = self.image.group(&commit.group);
@@ -284,11 +294,11 @@ impl PendingImage<'_> {
             return Err(ErrorCode::PolicyViolation);
         }
 
-        Ok(TransactionResult::Done(self.store_used(producer)))
+        Ok(TransactionResult::Done(self.store_used_producer(producer)))
     }
 
-    /// Records that offsets of a group were committed or deleted, so that they are not overwritten by offsets that open
-    /// transactions staged before the log index `before` (TX-2).
+    /// Records that offsets of a group were committed or deleted. If an open transaction staged offsets for the same
+    /// partitions before the log index `before`, they are marked so that they do not overwrite this newer change (TX-2).
     pub(crate) fn supersede_staged_offsets(
         &mut self,
         group: &GroupId,
@@ -304,7 +314,7 @@ impl PendingImage<'_> {
                     && staged.contains(partition)
                     && !staged.superseded.contains(&partition)
             };
-            for producer in transactions.staging(group, partition) {
+            for producer in transactions.with_staged_offset(group, partition) {
                 if let Some(index) = producer.offsets.iter().position(is_superseded) {
                     let copy = updated_producers
                         .entry(producer.open)
@@ -349,13 +359,14 @@ impl PendingImage<'_> {
             return respond_to_retry(&producer, end);
         }
 
+        // A gRPC client may number its transactions, so that a repeated one is aborted instead of committed twice.
         let is_duplicate = end.number.is_some_and(|number| number <= producer.written)
             && !is_injected(Bug::AnyNumber);
-        let commits = end.commits && !is_duplicate;
-        if !commits {
+        let should_commit = end.commits && !is_duplicate;
+        if !should_commit {
             self.check_room_for_abort(&producer.tenant)?;
         }
-        let refusal = if commits || is_injected(Bug::StagedOffsetsCount) {
+        let refusal = if should_commit || is_injected(Bug::StagedOffsetsCount) {
             self.commit_transaction_offsets(&producer, end).err()
         } else {
             None
@@ -365,10 +376,10 @@ impl PendingImage<'_> {
         let named = producer.named;
         let by = match refusal {
             Some(_) => EndedBy::Cluster,
-            None if commits => EndedBy::Commit,
+            None if should_commit => EndedBy::Commit,
             None => EndedBy::Abort,
         };
-        self.decide(&mut producer, open, by);
+        self.decide_transaction(&mut producer, open, by);
 
         if end.keeps_epoch && refusal.is_none() {
             producer.named = named;
@@ -377,7 +388,7 @@ impl PendingImage<'_> {
             producer.written = end.number.unwrap_or(producer.written);
         }
 
-        let next = self.store_used(producer);
+        let next = self.store_used_producer(producer);
         Ok(match refusal {
             Some(code) => TransactionResult::OffsetsRefused(code),
             None if end.commits && is_duplicate => TransactionResult::Repeated(next),
@@ -409,7 +420,7 @@ impl PendingImage<'_> {
         );
 
         if key >= producer.open {
-            self.decide(&mut producer, key, EndedBy::Cluster);
+            self.decide_transaction(&mut producer, key, EndedBy::Cluster);
             self.image.transactions.insert(producer);
         } else {
             let range = AbortedRange {
@@ -455,8 +466,9 @@ impl PendingImage<'_> {
 
     /// Checks that a tenant may have another transactional ID, and expires one early if that is allowed (TX-1).
     ///
-    /// A principal's IDs never expire early. A writer would lose the number that protects it from duplicates, and the
-    /// image does not show every open transaction.
+    /// Only the IDs of privileged clients expire early. Expiring the ID of an ordinary principal would be unsafe: it would
+    /// lose the last transaction number, which protects the client from duplicates, and it might abort an open
+    /// transaction, because the image does not show all of them.
     fn make_room_for_producer(&mut self, tenant: &Tenant) -> Result<(), ErrorCode> {
         let transactions = &self.image.transactions;
         if transactions
@@ -479,7 +491,7 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Advances the cluster's uptime by one step, and expires the transactional IDs that have been unused for too long.
+    /// Advances the cluster's uptime by ten minutes, and expires the transactional IDs that have been unused for too long.
     pub(crate) fn count_uptime(&mut self) -> Outcome {
         self.image.cluster_uptime = self.image.cluster_uptime.next();
 
@@ -491,7 +503,8 @@ impl PendingImage<'_> {
         Outcome::Done
     }
 
-    /// Discards the leaders' reports after an election, because they say nothing about the new leader's log (TX-11).
+    /// Discards the reports that [`Self::note_settled`] has recorded. This is needed after an election, because they say
+    /// nothing about the new leader's log (TX-11).
     pub(crate) fn invalidate_settlements(&mut self) {
         let transactions = &mut self.image.transactions;
         if transactions.are_used() && transactions.last_election != self.at.index {
@@ -500,7 +513,9 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Records a broker's report, and forgets the aborts that the leaders of all partitions have settled (TX-11).
+    /// Records a broker's report that the partitions that it leads have committed the markers of all transactions that
+    /// were decided up to the log index `settled`. Then forgets the aborts that all leaders have reported in this way,
+    /// because no log needs them anymore (TX-11).
     pub(crate) fn note_settled(&mut self, node: NodeId, settled: RaftIndex) -> Outcome {
         let transactions = &mut self.image.transactions;
         if !transactions.are_used()
@@ -513,7 +528,8 @@ impl PendingImage<'_> {
         }
         transactions.settled.insert(node, settled);
 
-        // An offline partition, or one whose leader has not reported, counts as `None`, which is the minimum.
+        // An offline partition, or one whose leader has not reported, yields `None`. That is lower than any report, so
+        // no abort is forgotten.
         let leaders = self
             .image
             .partitions
@@ -542,7 +558,8 @@ impl MetadataImage {
     }
 }
 
-/// Responds to a commit or abort of a transaction that is no longer open. A retry of the last one gets the same response.
+/// Responds to a commit or abort of a transaction that is no longer open. A retry of the request that ended the previous
+/// transaction gets the same response as the original.
 fn respond_to_retry(producer: &TransactionalProducer, end: &EndTransaction) -> ChangeResult {
     let last = producer.last.filter(|last| last.key == end.key);
     match (last.map(|last| last.by), end.commits) {

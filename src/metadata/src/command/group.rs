@@ -16,6 +16,7 @@ use crate::image::group::{GroupVersion, MemberProfile};
 use crate::limits::ledger::is_privileged;
 
 /// The tenant on whose behalf a command uses a group, and the limit that applies if the command creates the group (M26).
+/// A tenant is the principal whose share of the cluster's limits is charged for the group.
 /// A command without a claim does not change the group's tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -42,7 +43,8 @@ pub struct MemberChange {
     /// Partitions that the member must revoke.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoke: Vec<TopicPartition>,
-    /// Partitions that are assigned to the member: free ones, or its own whose revocation is canceled.
+    /// Partitions that are assigned to the member. Each must be free, or already owned by this member, in which case its
+    /// pending revocation is canceled.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub assign: Vec<TopicPartition>,
 }

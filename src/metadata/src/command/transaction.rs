@@ -1,4 +1,8 @@
-//! The items of the command that changes transactions. A node batches many into one command, and each has its own result.
+//! The items of the command that changes transactions. A node batches many items into one command, and each item has
+//! its own result.
+//!
+//! A transaction is identified by its key, which is a producer ID and epoch. Most clients get a new epoch for each
+//! transaction. Older Kafka clients *keep their epoch*: they send the same ID and epoch for all transactions (TX-12).
 
 use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
@@ -66,7 +70,8 @@ pub struct EndTransaction {
     /// Offsets to commit in addition to the staged ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offsets: Option<TransactionOffsets>,
-    /// A writer's number for the transaction, which commits only if this is above all committed numbers (TX-14).
+    /// The sequence number that a gRPC client has given the transaction, so that retries are deduplicated. The transaction
+    /// commits only if this number is higher than all that the producer has committed (TX-14).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
 }
@@ -113,8 +118,8 @@ pub enum TransactionChange {
 pub enum TransactionResult {
     /// The change has taken effect, now or in an earlier attempt. The client continues with this ID and epoch.
     Done(TransactionKey),
-    /// The transaction was aborted as a duplicate, because its writer has already committed that number (TX-14). The
-    /// client continues with this ID and epoch.
+    /// The transaction was aborted as a duplicate, because its [`EndTransaction::number`] is not higher than the last
+    /// committed one (TX-14). The client continues with this ID and epoch.
     Repeated(TransactionKey),
     /// The transaction was aborted, because its group has refused one of its offsets with this code (TX-2).
     OffsetsRefused(#[serde(with = "code_by_name")] ErrorCode),

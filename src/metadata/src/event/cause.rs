@@ -18,8 +18,8 @@ const MAX_TEXT_BYTES: usize = 240;
 /// The prefix of the cause when a broker is fenced because its process has exited (M17). With any other cause, the
 /// process may still exist and be frozen or stuck.
 pub const PROCESS_GONE: &str = "its process is gone";
-/// The prefix of the cause when a broker is fenced because most of its observers missed its pulses (M28). Applying
-/// commands depends on this text, so it must never change.
+/// The prefix of the cause when a broker is fenced because it has *vanished*: most of the nodes that monitor it have
+/// stopped receiving its heartbeats (M28). Applying commands depends on this text, so it must never change.
 pub const VANISHED: &str = "most nodes do not hear it";
 
 /// The cause of an event. It is cheap to clone, because fencing one broker may cause 10,000 elections.
@@ -77,7 +77,7 @@ pub(crate) enum Reason {
         left: Vec<NodeId>,
     },
     /// A leader resigned because its disk is full or slow, or because too few replicas reach it (R6).
-    /// The command does not say which.
+    /// The command does not carry the specific reason.
     Resigned { node: NodeId },
     /// The leader's disk is full.
     FullDisk { node: NodeId },
@@ -96,7 +96,7 @@ pub(crate) enum Reason {
 /// The change in a broker's condition that led to an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerChange {
-    /// The broker gave up roles, because it stopped, its process died, or its disk is full or has failed.
+    /// The broker gave up leaderships or left ISRs, because it stopped, its process died, or its disk is full or failed.
     Left(NodeId),
     /// The broker came back, or its replicas caught up.
     Returned(NodeId),
@@ -107,7 +107,7 @@ pub enum BrokerChange {
 }
 
 impl Cause {
-    /// Whether the cause says that a broker was fenced for missed pulses (M28).
+    /// Whether the cause says that a broker was fenced because it had vanished (see [`VANISHED`]).
     pub(crate) fn is_vanished(&self) -> bool {
         matches!(&*self.0, Reason::Words(text) if text.starts_with(VANISHED))
     }

@@ -29,7 +29,7 @@ pub(crate) struct HistoryEntry {
 
 impl HistoryEntry {
     /// Converts the entry to an event about `subject`. `cause` is the entry's cause, already formatted.
-    pub(crate) fn about(&self, subject: EventSubject, cause: String) -> ClusterEvent {
+    pub(crate) fn to_event(&self, subject: EventSubject, cause: String) -> ClusterEvent {
         ClusterEvent {
             index: self.index,
             time: self.time,
@@ -43,12 +43,13 @@ impl HistoryEntry {
 
 /// The log indexes of a broker's latest state changes. `None` if its history has no such event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct BrokerRecord {
+pub struct LastBrokerEvents {
     /// The last change of any kind.
     pub changed: Option<RaftIndex>,
-    /// The last time that the broker was fenced for missed pulses (M28).
+    /// The last time that the broker was fenced because it had *vanished*, which means that most of the nodes that monitor
+    /// it had stopped receiving its heartbeats (M28).
     pub vanished: Option<RaftIndex>,
-    /// The last false alarm (M30).
+    /// The last time that the broker was fenced as vanished, but was only slow and returned within seconds (M30).
     pub false_alarm: Option<RaftIndex>,
 }
 
@@ -61,7 +62,7 @@ impl HistoryEntry {
         )
     }
 
-    fn is_fencing_for_silence(&self) -> bool {
+    fn is_fencing_as_vanished(&self) -> bool {
         self.kind == EventKind::BrokerFenced && self.cause.is_vanished()
     }
 }
@@ -83,7 +84,7 @@ fn push<K: Ord + Clone>(histories: &mut OrdMap<K, Entries>, key: K, entry: Histo
 fn events(history: Option<&Entries>, subject: &EventSubject) -> Vec<ClusterEvent> {
     let entries = history.into_iter().flat_map(|entries| entries.iter());
     entries
-        .map(|entry| entry.about(subject.clone(), entry.cause.to_string()))
+        .map(|entry| entry.to_event(subject.clone(), entry.cause.to_string()))
         .collect()
 }
 
@@ -138,22 +139,22 @@ impl History {
             .rfind(|entry| predicate(entry))
     }
 
-    pub(crate) fn broker_record(&self, node: NodeId) -> BrokerRecord {
+    pub(crate) fn last_broker_events(&self, node: NodeId) -> LastBrokerEvents {
         let last = |predicate| {
             self.last_of_broker(node, predicate)
                 .map(|entry| entry.index)
         };
-        BrokerRecord {
+        LastBrokerEvents {
             changed: last(HistoryEntry::changes_broker_state),
-            vanished: last(HistoryEntry::is_fencing_for_silence),
+            vanished: last(HistoryEntry::is_fencing_as_vanished),
             false_alarm: last(|entry| entry.kind == EventKind::FalseAlarm),
         }
     }
 
-    /// The time at which the broker was fenced for missed pulses. `None` if its state has changed since.
+    /// The time at which the broker was fenced because it had vanished. `None` if its state has changed since.
     pub(crate) fn vanished_at(&self, node: NodeId) -> Option<Timestamp> {
         let last = self.last_of_broker(node, HistoryEntry::changes_broker_state)?;
-        last.is_fencing_for_silence().then_some(last.time)
+        last.is_fencing_as_vanished().then_some(last.time)
     }
 
     /// The time at which the broker began a controlled shutdown. `None` if it has been unfenced since.

@@ -111,8 +111,8 @@ fn name_size(name: &str) -> usize {
 }
 
 impl ClassicMember {
-    /// The bytes that count against `group-max-bytes` for this member, given its ID and the size of its metadata. Because
-    /// of base64, the member takes up to a third more in the metadata log.
+    /// The bytes that this member uses of `group-max-bytes`, given its ID and the size of its metadata. Because of base64,
+    /// the member takes up to a third more in the metadata log.
     pub fn size(&self, id: &MemberId, metadata_bytes: usize) -> usize {
         let instance = self.instance.as_ref().map_or("", InstanceId::as_str);
         let names = [id.as_str(), instance, &self.client_id, &self.client_host];

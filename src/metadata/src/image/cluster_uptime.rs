@@ -20,7 +20,8 @@ impl ClusterUptime {
         Self(self.0 + 1)
     }
 
-    /// A lower bound on the time since `earlier`. One step is subtracted, because `earlier` may have been almost over.
+    /// A lower bound on the time since `earlier`. One step is subtracted, because `earlier` may have been read just before
+    /// the counter advanced.
     pub fn since(self, earlier: Self) -> Duration {
         let steps = self.0.saturating_sub(earlier.0).saturating_sub(1);
         Self::STEP.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX))

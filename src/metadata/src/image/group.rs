@@ -23,7 +23,8 @@ use crate::image::committed_position::CommittedPosition;
 use crate::image::topic::Topic;
 use crate::limits::ledger::is_privileged;
 
-/// The number of shards. It must never change, because every node derives a group's shard from it.
+/// The number of shards into which groups are hashed. Like a partition of Kafka's `__consumer_offsets`, a shard has one
+/// coordinator. The number must never change, because every node derives a group's shard from it.
 pub const GROUP_SHARDS: u32 = 64;
 
 /// The shard of a group, by the hash of its ID.
@@ -119,8 +120,8 @@ impl Member {
     }
 }
 
-/// The version of a group, against which changes are compared and set. `born` distinguishes a group from a deleted one
-/// with the same ID.
+/// The version of a group. A change is applied only if it carries the current version (compare-and-set). `born`
+/// distinguishes a group from a deleted one with the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupVersion {
@@ -143,7 +144,7 @@ pub struct Group {
     pub empty_since: Option<ClusterUptime>,
     /// The log index of the last change to the group, or of the last commit by a non-member.
     pub used_at: RaftIndex,
-    /// The tenant that is charged for the group (SEC-36).
+    /// The principal whose share of the cluster's limits is charged for the group (SEC-36).
     pub tenant: Tenant,
     /// The members.
     pub members: GroupMembers,
@@ -296,7 +297,7 @@ impl Group {
         self.epoch = self.epoch.checked_next().unwrap_or(self.epoch);
         for (partition, owner) in owned {
             members.owners.remove(&partition);
-            if let Some(member) = members.change(&owner, self.epoch) {
+            if let Some(member) = members.edit_at_epoch(&owner, self.epoch) {
                 member.owned.remove(&partition);
             }
         }
@@ -305,7 +306,11 @@ impl Group {
 
 impl ConsumerMembers {
     /// Sets a member's epoch and returns the member for modification. Returns `None` if there is no such member.
-    pub(crate) fn change(&mut self, id: &MemberId, epoch: GroupEpoch) -> Option<&mut Member> {
+    pub(crate) fn edit_at_epoch(
+        &mut self,
+        id: &MemberId,
+        epoch: GroupEpoch,
+    ) -> Option<&mut Member> {
         let member = Arc::make_mut(self.members.get_mut(id)?);
         member.epoch = epoch;
         Some(member)

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub struct Move {
     /// The replicas when the move began. All of them are kept until it ends.
     pub before: Vec<NodeId>,
-    /// The reason for the current target.
+    /// The reason for the current target, which is the list of replicas that the partition will have after the move.
     pub reason: MoveReason,
 }
 
@@ -19,7 +19,7 @@ pub struct Move {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MoveReason {
-    /// An operator requested the move. All other reasons come from the planner.
+    /// An operator requested the move. All other reasons come from the planner, the controller's automatic balancer.
     Asked,
     /// This broker is being drained or removed.
     Drain(NodeId),

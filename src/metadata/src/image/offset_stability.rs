@@ -34,7 +34,7 @@ impl MetadataImage {
         };
 
         self.transactions
-            .staging(id, partition)
+            .with_staged_offset(id, partition)
             .flat_map(|producer| &producer.offsets)
             .filter(|staged| staged.commit.group == *id && staged.contains(partition))
             .map(stability)

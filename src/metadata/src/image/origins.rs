@@ -1,5 +1,5 @@
-//! Deduplicates proposals (M5). The image keeps the outcomes of each origin's most recent proposals, so that a duplicate
-//! gets the original outcomes and is not applied again.
+//! Deduplicates proposals (M5). An *origin* is a process that proposes changes. The image keeps the outcomes of each
+//! origin's most recent proposals, its *window*, so that a duplicate gets the original outcomes and is not applied again.
 
 use imbl::{OrdMap, OrdSet};
 use quorate_types::{DirectoryId, Incarnation, NodeId, RaftIndex};
@@ -9,10 +9,10 @@ use crate::command::{Origin, Outcome};
 
 /// The number of proposals that are kept for each origin.
 const WINDOW: usize = 1_024;
-/// A proposal whose outcomes have more items than this counts as large.
+/// The outcomes of a proposal are *large* if they have more items than this.
 const LARGE_ITEMS: usize = 32;
-/// The number of large outcomes that are kept for each origin. Clients decide how many items a proposal has, and a whole
-/// window of them would take 200 MiB in a snapshot.
+/// The number of proposals with large outcomes that are kept for each origin. Clients decide how many items a proposal
+/// has, and a whole window of large outcomes would take 200 MiB in a snapshot.
 const LARGE_WINDOW: usize = 64;
 /// The number of data directories per node for which proposals are kept.
 const DIRECTORIES: usize = 4;

@@ -1,4 +1,6 @@
-//! A partition's registration in the image: its replicas, ISR, ELR and leader.
+//! A partition's registration in the image: its replicas, ISR, eligible leader replicas (ELR) and leader.
+//!
+//! A *move* is what Kafka calls a reassignment. Its *target* is the list of replicas that the partition will have.
 
 use quorate_config::TopicSettings;
 use quorate_types::{
@@ -21,8 +23,9 @@ pub struct ReplicaAssignment {
 
 /// A replaced data directory that can still bring an offline partition back (R9).
 ///
-/// The directory had the partition's best log when its broker registered with a different directory, for example because
-/// a volume was not mounted. If it returns while the partition is still offline, its replica regains its former status.
+/// The broker registered with a different directory, for example because a volume was not mounted, while this one held a
+/// replica that could have become the leader. If the directory returns while the partition is still offline, that replica
+/// regains its former status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AbsentReplica {
@@ -34,7 +37,7 @@ pub struct AbsentReplica {
     pub broker_epoch: BrokerEpoch,
     /// The machine's boot ID at that registration.
     pub boot: BootId,
-    /// The directory's seen index (M2).
+    /// The highest metadata log index that the directory had recorded. A lower one reveals a restored backup (M2).
     pub seen: RaftIndex,
     /// Whether the replica was in the ISR or the ELR.
     pub was_electable: bool,
@@ -68,8 +71,8 @@ pub struct Registration {
     pub unclean_epoch: Option<LeaderEpoch>,
     /// The offset ranges that replicas have reported as lost in the last 16 unclean elections, oldest first (R7).
     pub losses: Vec<DataLoss>,
-    /// The highest known log end offset of any damaged replica. Records below it that the leader lacks after an unclean
-    /// election count as lost.
+    /// The highest log end offset that any replica had before it was damaged. If the leader's log ends below it after an
+    /// unclean election, the offsets in between are reported as lost.
     pub damaged_end: Option<Offset>,
     /// Whether every record that the ISR has acknowledged is on the disks of all its members (R9, R17).
     pub fsync_established: bool,
@@ -80,8 +83,9 @@ pub struct Registration {
     /// The move that is in progress (OPS-5).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<Move>,
-    /// The time on the proposer's clock at which a move last began, changed or ended. `None` after a move away from a
-    /// draining or dead broker, so that the planner can refill that broker immediately (OPS-17).
+    /// The time on the proposer's clock at which a move last began, changed or ended. The automatic balancer leaves a
+    /// recently moved partition alone. This is `None` after a move away from a draining or dead broker, so that the
+    /// balancer can move the partition back as soon as that broker is available again (OPS-17).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_at: Option<Timestamp>,
     /// Incomplete replicas, which started with an empty log and have not been in sync since (OPS-8).
@@ -150,6 +154,7 @@ impl Registration {
             .as_ref()
             .map(|moving| moving.before.iter().copied());
         let current = before.is_none().then(|| self.nodes());
+        // Exactly one of the two is `Some`. Chaining them gives both cases the same iterator type.
         before
             .into_iter()
             .flatten()
@@ -166,7 +171,7 @@ impl Registration {
         self.replicas.len() - self.removing.len()
     }
 
-    /// Whether a move has added this replica and it is still catching up. It does not count as out of sync (OPS-8).
+    /// Whether a move has added this replica and it is still catching up. It is not reported as out of sync (OPS-8).
     pub fn is_added_copy(&self, node: NodeId) -> bool {
         self.adding.contains(&node) && self.copies.contains(&node)
     }

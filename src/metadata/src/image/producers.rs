@@ -1,7 +1,8 @@
 //! The newest epoch of each producer ID (KIP-360). The quorum allocates each epoch to one client
 //! only, so that no two clients write with the same ID and epoch.
 //!
-//! An ID is tracked only once its epoch has been bumped. All other IDs are at epoch 0, unless they were evicted (M9).
+//! An ID is tracked only once its epoch has been bumped. An untracked ID is at epoch 0, unless it was evicted to bound
+//! the memory use, in which case its epoch is unknown (M9). Each ID also encodes its *owner*, the user that obtained it.
 
 use imbl::OrdMap;
 use quorate_types::{ProducerEpoch, ProducerId, ProducerOwner};
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 const MAX_TRACKED_IDS: usize = 100_000;
 
 /// The epoch of an ID that has run out of epochs. No batch can carry it, so every batch with that ID is fenced.
-pub(crate) const CLOSED: ProducerEpoch = ProducerEpoch::new(ProducerEpoch::LAST.get() + 1);
+pub(crate) const EXHAUSTED_EPOCH: ProducerEpoch = ProducerEpoch::new(ProducerEpoch::LAST.get() + 1);
 
 /// The newest epoch of each ID for which an epoch above 0 was allocated.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,7 +20,8 @@ pub(crate) struct ProducerEpochs {
     by_id: OrdMap<ProducerId, ProducerEpoch>,
     /// The number of IDs in `by_id`, for each owner that has any.
     counts: OrdMap<ProducerOwner, usize>,
-    /// For each owner, the ID below which IDs that are not in `by_id` may have been evicted, so their epoch is unknown.
+    /// For each owner, the ID just above its highest evicted one. A lower ID that is not in `by_id` may have been
+    /// evicted, so its epoch is unknown.
     forgotten_below: OrdMap<ProducerOwner, ProducerId>,
 }
 

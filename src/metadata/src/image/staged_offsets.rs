@@ -16,7 +16,8 @@ pub struct StagedOffsets {
     pub(crate) at: RaftIndex,
     /// The group epoch when the offsets were staged.
     pub(crate) group_epoch: GroupEpoch,
-    /// Whether the coordinator assigns the sender's partitions (M22). If so, it must still own them at the commit.
+    /// Whether the sender's group uses coordinator-side assignment (M22). If so, the sender must still own the partitions
+    /// when the transaction commits.
     pub(crate) needs_ownership: bool,
     /// The partitions whose offset a later request has committed or deleted. As in Kafka, the later request wins.
     pub(crate) superseded: BTreeSet<TopicPartition>,

@@ -18,7 +18,7 @@ pub struct Topic {
     pub partitions: u32,
     /// The log index of the entry that created the topic.
     pub created: RaftIndex,
-    /// The tenant that is charged for the topic (SEC-36).
+    /// The principal whose share of the cluster's limits is charged for the topic (SEC-36).
     pub tenant: Tenant,
     /// The total number of replicas with which the topic's partitions were created.
     pub(crate) replicas: u64,

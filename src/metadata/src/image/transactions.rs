@@ -1,7 +1,11 @@
 //! Transactional producers and the outcomes of their transactions (TX-1).
 //!
-//! A producer's transactions are identified by increasing keys. Those from its `open` key onward are undecided. Earlier
-//! ones were committed unless they are listed as aborted, so a commit uses no memory.
+//! A producer's transactions are identified by increasing keys. A key is a producer ID and epoch, and a producer moves on
+//! to another ID when it runs out of epochs. Transactions from its `open` key onward are undecided. Earlier ones were
+//! committed unless they are listed as aborted, so a commit uses no memory.
+//!
+//! Most clients get a new epoch for each transaction. Older Kafka clients *keep their epoch* for all transactions, and
+//! *announce* each one with their first AddPartitionsToTxn or AddOffsetsToTxn request (TX-12).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +37,7 @@ pub struct TransactionalProducer {
     pub name: Option<TransactionalId>,
     /// The key of the transaction that is open, or that will be opened next.
     pub open: TransactionKey,
-    /// The ID and epoch that the client uses for `open`. They differ only for a client that keeps its epoch (TX-12).
+    /// The ID and epoch that the client sends. This differs from `open` only for a client that keeps its epoch (TX-12).
     pub named: TransactionKey,
     /// How long a transaction may stay open in a partition, in milliseconds (TX-9).
     pub timeout_ms: u32,
@@ -44,7 +48,8 @@ pub struct TransactionalProducer {
     /// The tenant that last initialized the producer, and is charged for it (SEC-36).
     #[serde(default, skip_serializing_if = "is_privileged")]
     pub tenant: Tenant,
-    /// The highest transaction number that this producer has committed as a writer (TX-14).
+    /// The highest transaction number that this producer has committed. A gRPC client may number its transactions, so that
+    /// retries are deduplicated (TX-14).
     pub written: u64,
     /// The offsets that take effect if the open transaction commits (TX-2).
     pub offsets: Vec<StagedOffsets>,
@@ -90,8 +95,8 @@ pub struct OffsetRoute {
 }
 
 impl TransactionalProducer {
-    /// Whether the image shows that the open transaction is in use. If a client gets a new epoch for each transaction and
-    /// has only written records, this is false: only the leaders of those partitions know of the transaction.
+    /// Whether the image shows that the open transaction is in use. This is false for a client that gets a new epoch for
+    /// each transaction and has only written records, because only the partitions' leaders then know of the transaction.
     pub fn is_ongoing(&self) -> bool {
         self.begun.is_some() || !self.offsets.is_empty()
     }
@@ -183,13 +188,15 @@ pub struct Transactions {
     pub(crate) next_number: u64,
     /// The log index of the last change to any partition's leader epoch.
     pub(crate) last_election: RaftIndex,
-    /// For each broker, the log index up to which the partitions that it leads no longer need outcomes (TX-11).
+    /// For each broker, the log index up to which the partitions that it leads have committed all transaction markers, and
+    /// so no longer need the outcomes (TX-11).
     pub(crate) settled: OrdMap<NodeId, RaftIndex>,
     // The remaining fields are indexes and sums that are derived from `producers` and `aborted`.
     by_name: OrdMap<TransactionalId, ProducerId>,
     by_use: OrdSet<(ClusterUptime, ProducerId)>,
     by_node: OrdSet<(NodeId, ProducerId)>,
-    /// The families of the IDs of [`Tenant::Privileged`]. The IDs of other tenants never expire early.
+    /// The transactional IDs of [`Tenant::Privileged`], grouped by name pattern in order to choose one that expires early
+    /// when there are too many. The IDs of other tenants never expire early.
     families: IdFamilies,
     ongoing: OrdSet<ProducerId>,
     staged: OrdSet<(TopicPartition, GroupId, ProducerId)>,
@@ -204,7 +211,7 @@ impl Transactions {
     /// The time after which an unused transactional ID expires (Kafka's `transactional.id.expiration.ms`).
     pub const EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-    /// The producer with this ID, which may be any of its IDs.
+    /// The producer with this ID, which may be its current ID or an earlier one.
     pub fn producer(&self, id: ProducerId) -> Option<&Arc<TransactionalProducer>> {
         self.producers.get(&id.first())
     }
@@ -226,8 +233,8 @@ impl Transactions {
             return TransactionStatus::Unknown;
         };
 
-        let next = self.aborted.get_next(&key);
-        if next.is_some_and(|(_, (range, _))| range.first <= key) {
+        let next_range = self.aborted.get_next(&key);
+        if next_range.is_some_and(|(_, (range, _))| range.first <= key) {
             TransactionStatus::Aborted
         } else if key == producer.open && producer.name.is_some() {
             TransactionStatus::Open
@@ -249,7 +256,7 @@ impl Transactions {
     }
 
     /// Whether a producer must wait until some of its tenant's aborts are forgotten (TX-11). The cluster cannot refuse to
-    /// abort a transaction that has timed out, so it enforces the limit by not serving the next one.
+    /// abort a transaction that has timed out, so it enforces the limit on aborts by delaying the next transaction.
     pub fn must_wait(&self, producer: &TransactionalProducer) -> bool {
         let was_aborted = producer
             .last
@@ -311,7 +318,7 @@ impl Transactions {
     }
 
     /// The producers whose open transactions have staged an offset for this group and partition.
-    pub(crate) fn staging(
+    pub(crate) fn with_staged_offset(
         &self,
         group: &GroupId,
         partition: TopicPartition,

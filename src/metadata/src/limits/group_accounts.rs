@@ -1,4 +1,5 @@
-//! Charges groups to their tenants, and chooses the group to evict for a new one (M26, SEC-36, SEC-37).
+//! Charges groups to their tenants, and chooses the group to evict for a new one (M26, SEC-36, SEC-37). A tenant is one
+//! principal, or all privileged clients together: super users, and every client while ACLs are not enforced.
 //!
 //! The accounts are derived from the groups, so snapshots do not store them. `group_storage` keeps them up to date.
 
@@ -34,7 +35,7 @@ pub(crate) struct Account {
 /// The eviction key of a group without members. The group with the lowest key is evicted first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct IdleGroup {
-    /// False for a classic group without offsets, such as every program leaves behind that reads a topic only once.
+    /// False for a classic group without offsets. A program that reads a topic only once leaves such a group behind.
     is_worth_keeping: bool,
     since: RaftIndex,
     id: GroupId,
@@ -152,8 +153,9 @@ impl GroupAccounts {
 
     /// Chooses the group to evict for a new one (SEC-37).
     ///
-    /// This is normally one of the creator's own groups. If the cluster is so full that a tenant without groups would get
-    /// no share, it is taken from the tenant with the most groups, provided that this tenant has at least two more.
+    /// This is normally one of the creator's own groups. If the cluster is so full that the creator would get no share of
+    /// the limit, the group is taken from the tenant with the most groups instead, provided that this tenant has at
+    /// least two more groups than the creator.
     pub(crate) fn eviction_candidate(&self, claim: &GroupClaim) -> Option<GroupId> {
         let tenant = &claim.tenant;
         let is_full = tenant.share(claim.max_groups, self.counts.total()) == 0;
@@ -174,7 +176,7 @@ impl GroupAccounts {
 
     /// Whether `tenant` is the principal that uses the most bytes, and has too few left for another group. Privileged
     /// clients never lose groups for this reason, because in an open cluster they are unrelated applications.
-    pub(crate) fn lacks_bytes(&self, tenant: &Tenant) -> bool {
+    pub(crate) fn must_evict_for_space(&self, tenant: &Tenant) -> bool {
         !is_privileged(tenant)
             && self.bytes.headroom(tenant, MAX_GROUP_BYTES) < NEW_GROUP_BYTES
             && self

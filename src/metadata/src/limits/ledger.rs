@@ -1,4 +1,4 @@
-//! Tracks how much of a shared limit each tenant uses (SEC-31).
+//! Tracks how much of a shared limit each tenant uses (SEC-31). A tenant is one principal, or all privileged clients.
 
 use imbl::{OrdMap, OrdSet};
 use quorate_auth::Tenant;
@@ -71,8 +71,9 @@ pub(crate) fn is_privileged(tenant: &Tenant) -> bool {
     *tenant == Tenant::Privileged
 }
 
-/// The owner of a group or topic after `client` has used it. A super user's group or topic passes to the first principal
-/// that uses it, who could otherwise grow it at the expense of the super users' reserve.
+/// The owner of a group or topic after `client` has used it. A super user's group or topic passes to the first ordinary
+/// principal that uses it. Otherwise that principal could grow it with the part of each limit that is reserved for
+/// super users.
 pub(crate) fn owner_after_use(owner: &Tenant, client: &Tenant) -> Tenant {
     if is_privileged(owner) {
         client.clone()

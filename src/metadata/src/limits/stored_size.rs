@@ -83,7 +83,7 @@ pub fn offset_bytes(metadata: &str) -> u64 {
     }
 }
 
-/// The size of a group without its members and offsets. The ID counts twice, because it is also stored with the offsets.
+/// The size of a group without its members and offsets. The ID is added twice, because the offsets also store it.
 pub(crate) fn group_bytes(id: &GroupId, tenant: &Tenant) -> u64 {
     GROUP_BYTES + 2 * string_bytes(id.as_str()) + tenant_bytes(tenant)
 }
