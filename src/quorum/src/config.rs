@@ -15,8 +15,9 @@ pub struct QuorumConfig {
     pub node: NodeId,
     /// The id of this data directory.
     pub directory: DirectoryId,
-    /// The highest metadata log index that this directory has recorded (file `seen-index`). `None` if
-    /// the operator removed the file: the directory then counts as the newest copy of itself.
+    /// The highest metadata log index that this directory has recorded (file `seen-index`). A value lower than the one
+    /// that the cluster remembers reveals a restored backup. `None` if the operator has removed the file, which declares
+    /// the directory to be up to date.
     pub seen: Option<RaftIndex>,
     /// Identifies this run of the process.
     pub incarnation: Incarnation,
@@ -37,7 +38,7 @@ pub struct QuorumConfig {
     pub election_min: Duration,
     /// The maximum election timeout. Must exceed `election_min`.
     pub election_max: Duration,
-    /// `broker-session-timeout`, from which the pulse timing is derived.
+    /// `broker-session-timeout`, from which the timing of the direct heartbeats between nodes (pulses) is derived.
     pub session_timeout: Duration,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,

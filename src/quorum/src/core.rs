@@ -1,5 +1,9 @@
 //! The state that all tasks of a running member share, and the two basic Raft operations: writing an entry and
 //! confirming a read index.
+//!
+//! Besides Raft's heartbeats, nodes exchange *pulses*: direct heartbeats that detect a failed node sooner. A node has
+//! *vanished* when most of the nodes that monitor it miss its pulses. A directory is an *older copy* if it has fallen
+//! behind what its node had already recorded, for example because it was restored from a backup.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -68,11 +72,11 @@ pub(crate) struct LastReadIndex(pub(crate) tokio::sync::Mutex<Option<(Instant, b
 pub struct Outage {
     /// The reason, and what to do.
     pub why: String,
-    /// The voters that do not respond to this node, or cannot participate for one of the reasons below. Sorted.
+    /// The voters that do not respond to this node, together with those in `foreign` and `wrong_directory`. Sorted.
     pub silent: Vec<NodeId>,
-    /// Whether calls to a silent voter time out instead of being refused, which suggests that it is frozen or cut
-    /// off.
-    pub hangs: bool,
+    /// Whether calls to any voter in `silent` time out instead of being refused, which suggests that the voter is frozen
+    /// or cut off.
+    pub may_be_frozen: bool,
     /// The silent voters at whose address a node of another cluster responds (M33).
     pub foreign: Vec<NodeId>,
     /// The silent voters that run on a different data directory or on an older copy (M1, M2).
@@ -109,7 +113,7 @@ pub(crate) struct Core {
     pub(crate) new_directory_id: watch::Sender<Option<DirectoryId>>,
     /// Held while this node, as the leader, changes the membership. Raft allows only one change at a time.
     pub(crate) membership_change: tokio::sync::Mutex<()>,
-    /// The processes that this member has admitted (M32).
+    /// The process that this member has accepted for each node id, so that it can reject a second one (M32).
     pub(crate) claims: Mutex<Claims>,
     /// The last leader whose process this node found dead.
     pub(crate) dead_leader: watch::Sender<Option<DeadLeader>>,
@@ -121,7 +125,7 @@ pub(crate) struct Core {
     /// The origin of the monotonic clock that pulses use.
     pub(crate) started: Instant,
     pulses: Mutex<Pulses>,
-    /// Notified when an observer starts or resumes echoing this node's pulses.
+    /// Notified when a node that monitors this one starts or resumes acknowledging (echoing) this node's pulses.
     pub(crate) new_echoes: watch::Sender<()>,
 }
 
@@ -248,7 +252,8 @@ impl Core {
                 envelope.len()
             ));
         }
-        // A copy of the only voter elects itself, and its writes would fork the log (M2, M32).
+        // If the only voter's directory is copied, the process on the copy elects itself too. Its writes would fork the
+        // log, so only a process that has been admitted may write (M2, M32).
         if let Err(refusal) = self.peers.check_can_participate().await {
             return WriteResult::NotWritten(refusal.message().to_owned());
         }
@@ -337,7 +342,7 @@ impl Core {
         let is_self = metrics.state == ServerState::Leader
             && metrics.current_leader == Some(self.me())
             && own_entry_applied
-            && self.peers.age.refuse_older().is_ok();
+            && !self.peers.age.is_older_copy();
         let leadership = Leadership {
             term: Term::new(metrics.current_term),
             leader: metrics.current_leader.map(|id| id.node),
@@ -356,7 +361,7 @@ impl Core {
     }
 }
 
-/// Stores `value`, and notifies the receivers only if it differs from the current one. Returns whether it did.
+/// Stores `value`, and notifies the receivers only if it differs from the current one. Returns whether it differed.
 pub(crate) fn set_if_changed<T: PartialEq>(watch: &watch::Sender<T>, value: T) -> bool {
     watch.send_if_modified(|current| {
         let changed = *current != value;

@@ -3,11 +3,11 @@
 //!
 //! 1. Every voter keeps a `Hold` call open to the leader, which a live process never ends. When the call ends, or
 //!    when another voter starts an election, the voter probes the leader's address. The process is gone if two
-//!    connections 10 ms apart are refused. A silent leader is also replaced if a majority of the voters miss its
-//!    pulses (M27).
+//!    connections 10 ms apart are refused. A leader is also replaced if it has *vanished*, which means that a
+//!    majority of the voters miss its pulses, the direct heartbeats between nodes (M27).
 //! 2. The voter asks all voters where their logs end, and ranks those that could win, longest log first. Each round
-//!    tries the next candidate in that ranking: the voter tells all others to drop the dead leader's lease, and tells
-//!    the candidate to start an election.
+//!    tries the next candidate in that ranking: the voter tells the other voters to drop the dead leader's lease,
+//!    during which they would refuse to vote, and tells the candidate to start an election.
 //! 3. If two voters campaign in the same term, both may lose. They then retry, the one with the longer log first.
 //!
 //! This module only ends a lease and starts elections early. Raft still decides the votes and checks the logs.
@@ -48,7 +48,7 @@ pub(crate) async fn watch_leader(core: Arc<Core>) {
             // election may fail, so probe it in this case too.
             _ = leaders.changed() => leaders.borrow().is_some(),
             () = wait_for_disconnect(&core, remote_leader.as_ref()) => false,
-            () = wait_for_silence(&core, remote_leader.as_ref()) => false,
+            () = wait_until_vanished(&core, remote_leader.as_ref()) => false,
         };
 
         if !has_leader && let Some(leader) = remote_leader {
@@ -56,7 +56,7 @@ pub(crate) async fn watch_leader(core: Arc<Core>) {
                 tokio::select! {
                     () = core.cancel.cancelled() => return,
                     () = replace_if_gone(&core, &leader) => {}
-                    () = wait_for_silence(&core, Some(&leader)) => {
+                    () = wait_until_vanished(&core, Some(&leader)) => {
                         let replacement = replace_vanished(&core, &leader);
                         core.cancel.run_until_cancelled(replacement).await;
                     }
@@ -92,7 +92,7 @@ async fn wait_for_disconnect(core: &Core, leader: Option<&Leader>) {
 }
 
 /// Returns when the leader has vanished.
-async fn wait_for_silence(core: &Core, leader: Option<&Leader>) {
+async fn wait_until_vanished(core: &Core, leader: Option<&Leader>) {
     let mut vanished = core.vanished_leader.subscribe();
     let is_leader = |id: &Option<RaftId>| id.is_some() && *id == leader.map(|leader| leader.id);
     if vanished.wait_for(is_leader).await.is_err() {
@@ -143,8 +143,8 @@ async fn replace(core: &Core, leader: &Leader) {
         let ranking = rank_candidates(core, leader.id, vote, interval).await;
         let next_round = Instant::now() + interval;
         let result = if vote.is_committed() {
-            // The transfer drops the lease and starts an election at the target. If no voter can win, the dead leader
-            // is the target, so that no election starts.
+            // A leadership transfer makes each voter drop the lease, and starts an election at the target. If no voter
+            // can win, the dead leader is made the target, so that no election starts.
             let target = ranking.candidate(round).unwrap_or(leader.id);
             let request = TransferLeaderRequest::new(vote, target, None);
             let transfers = other_voters(core, leader.id).map(|(id, node)| {
@@ -157,11 +157,9 @@ async fn replace(core: &Core, leader: &Leader) {
                 }
             });
             let local_transfer = core.raft.handle_transfer_leader(request.clone());
-            join(local_transfer, join_all(transfers))
-                .await
-                .0
-                .map(|_| ())
-        } else if stalled.should_campaign(vote, Instant::now(), ranking.rank(core.me())) {
+            let (local_result, _) = join(local_transfer, join_all(transfers)).await;
+            local_result.map(|_| ())
+        } else if stalled.try_begin_attempt(vote, Instant::now(), ranking.rank(core.me())) {
             tracing::info!(%vote, "no candidate won the election; starting another one");
             core.raft.trigger().elect(true).await
         } else {
@@ -207,9 +205,11 @@ impl StalledElection {
     }
 
     /// Whether a voter with this rank should start another election, because `vote` has not changed for long enough.
-    /// Voters further down the ranking wait longer, so that two of them do not collide again. Each attempt doubles
-    /// the wait, up to a factor of 16, because the disks may be slow.
-    fn should_campaign(&mut self, vote: Vote, now: Instant, rank: Option<usize>) -> bool {
+    /// If so, the attempt is recorded and the wait starts again.
+    ///
+    /// Voters further down the ranking wait longer, so that two voters do not campaign at the same time again. Each
+    /// attempt doubles the wait, up to a factor of 16, because the disks may be slow.
+    fn try_begin_attempt(&mut self, vote: Vote, now: Instant, rank: Option<usize>) -> bool {
         if self.vote != vote {
             self.vote = vote;
             self.since = now;
@@ -235,19 +235,26 @@ type LogEnd = Option<Option<RaftLogId>>;
 struct CandidateRanking(Vec<RaftId>);
 
 impl CandidateRanking {
-    /// Assumes that a voter that did not respond would vote for any candidate. If it does not, only one round is
-    /// lost.
+    /// Ranks the voters that `majority` of them could vote for. A voter that did not respond is assumed to vote for any
+    /// candidate. If that assumption is wrong, only one round is lost.
     fn new(majority: usize, voters: Vec<(LogEnd, RaftId)>) -> Self {
-        let can_vote_for =
-            |end: &LogEnd, last: &Option<RaftLogId>| end.is_none_or(|end| end <= *last);
-        let can_win = |last: &Option<RaftLogId>| {
-            let votes = voters.iter().filter(|(end, _)| can_vote_for(end, last));
+        let can_vote_for = |voter_end: &LogEnd, candidate_last: &Option<RaftLogId>| {
+            voter_end.is_none_or(|voter_end| voter_end <= *candidate_last)
+        };
+        let can_win = |candidate_last: &Option<RaftLogId>| {
+            let votes = voters
+                .iter()
+                .filter(|(voter_end, _)| can_vote_for(voter_end, candidate_last));
             votes.count() >= majority
         };
 
         let mut candidates: Vec<_> = voters
             .iter()
-            .filter_map(|(end, id)| end.filter(&can_win).map(|last| (Reverse(last), *id)))
+            .filter_map(|(voter_end, id)| {
+                voter_end
+                    .filter(&can_win)
+                    .map(|candidate_last| (Reverse(candidate_last), *id))
+            })
             .collect();
         candidates.sort();
         Self(candidates.into_iter().map(|(_, id)| id).collect())
@@ -351,7 +358,7 @@ mod tests {
             let mut stalled = StalledElection::new(Vote::new(6, voter(3)), ROUND_INTERVAL);
             let rounds = (0..100).map(|round| begun + ROUND_INTERVAL * round);
             let vote = Vote::new(7, voter(1));
-            let stands = rounds.filter(|now| stalled.should_campaign(vote, *now, rank));
+            let stands = rounds.filter(|now| stalled.try_begin_attempt(vote, *now, rank));
             stands.take(3).map(|now| now - begun).collect::<Vec<_>>()
         };
         assert_eq!(

@@ -24,8 +24,9 @@ impl QuorumHandle {
         let called_at = Instant::now();
         let mut last_read = self.core.last_read_index.0.lock().await;
 
-        let shared = last_read.filter(|(started_at, _)| *started_at > called_at);
-        let is_current = match shared {
+        // The result of another caller's request can be reused if that request started after this call.
+        let reusable_read = last_read.filter(|(started_at, _)| *started_at > called_at);
+        let is_current = match reusable_read {
             Some((_, is_current)) => is_current,
             None => {
                 let started_at = Instant::now();

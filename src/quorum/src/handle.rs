@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::core::{Core, DeadLeader, Leadership, Outage};
 use crate::ids::RaftId;
-use crate::membership::controller_lists::lists_differ;
+use crate::membership::controller_lists::describe_list_mismatch;
 use crate::propose::{ProposeError, ReadIndexError};
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
@@ -147,13 +147,14 @@ impl QuorumHandle {
         self.core.removal.subscribe()
     }
 
-    /// Call this after the data directory has durably recorded that it has seen the metadata log up to `index` (R9).
+    /// Call this after the data directory has durably recorded that it has seen the metadata log up to `index`. Members
+    /// compare this index with the one that they remember, in order to detect a restored backup (R9).
     pub fn note_seen(&self, index: RaftIndex) {
         self.core.peers.age.note_seen(index);
     }
 
-    /// Call this when this node's data directory turns out to be an older copy of itself. The node
-    /// then stops voting and joins again under a [`Self::new_directory_id`].
+    /// Call this when this node's data directory turns out to be an older copy of itself, such as a restored backup. The
+    /// node then stops voting and joins again under a [`Self::new_directory_id`].
     pub fn mark_older_copy(&self, why: String) {
         self.core.peers.age.mark_older(why);
     }
@@ -170,14 +171,14 @@ impl QuorumHandle {
         self.core.write_stall.duration()
     }
 
-    /// Calls `call` with this node's pulse state (M27) and the time since [`Self::started`]. It blocks the processing
-    /// of pulses, so it must be quick.
+    /// Calls `call` with the state of this node's pulses, which are the direct heartbeats between nodes (M27), and with
+    /// the time since [`Self::started`]. The call blocks the processing of pulses, so it must be quick.
     pub fn with_pulses<T>(&self, call: impl FnOnce(&Pulses, Duration) -> T) -> T {
         self.core.with_pulses(|pulses, now| call(pulses, now))
     }
 
-    /// The number of times that this process has seen a vanished broker fenced, and how many of those were false
-    /// alarms (M30).
+    /// The number of times that this process has seen a broker fenced because most nodes missed its pulses, and the
+    /// number of those times in which the broker was only slow and returned within seconds (M30).
     pub fn silence_counts(&self) -> (u64, u64) {
         let view = &self.core.view;
         (view.vanished.load(Relaxed), view.false_alarms.load(Relaxed))
@@ -188,8 +189,9 @@ impl QuorumHandle {
         self.core.started.into_std()
     }
 
-    /// Notifies when an observer starts or resumes echoing this node's pulses. Its echoes count toward this broker's
-    /// lease once the controller has responded to a later heartbeat (M29).
+    /// Notifies when a node that monitors this one starts or resumes acknowledging (echoing) its pulses. Such echoes extend
+    /// this broker's lease, the time during which it cannot be fenced for missed pulses. They do so only once the
+    /// controller has responded to a later heartbeat (M29).
     pub fn new_echoes(&self) -> watch::Receiver<()> {
         self.core.new_echoes.subscribe()
     }
@@ -313,7 +315,7 @@ impl QuorumHandle {
             snapshot: metrics.snapshot.map(|id| RaftIndex::new(id.index)),
             purged: metrics.purged.map(|id| RaftIndex::new(id.index)),
             outage: self.outage().map(|outage| outage.why),
-            lists_differ: lists_differ(membership.membership()),
+            lists_differ: describe_list_mismatch(membership.membership()),
         }
     }
 }

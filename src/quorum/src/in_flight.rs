@@ -1,16 +1,16 @@
 //! Allocates the sequence numbers of this node's proposals (M5).
 //!
 //! A retry reuses its number and gets the first attempt's outcome from the image, which keeps the last 1,024 outcomes
-//! of each origin. Invariant: a number in use is always less than [`WINDOW`] behind the newest one, so its outcome
-//! has not been evicted.
+//! of each proposing process. Invariant: a number in use is always less than [`WINDOW`] behind the newest one, so its
+//! outcome has not been evicted.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The maximum span of sequence numbers in flight. Must be below the number of outcomes that the image keeps per
-/// origin.
+/// The maximum span of sequence numbers in flight. Must be below the number of outcomes that the image keeps for each
+/// process.
 const WINDOW: u64 = 1_000;
 
 #[derive(Debug, Default)]

@@ -246,8 +246,8 @@ fn report_unreadable(findings: &mut Findings, error: &str) {
     findings.add(Severity::Corruption, DB_FILE, 0, None, what);
 }
 
-/// Checks that the log has the vote and the last entry that other members rely on. Otherwise the
-/// node does not start.
+/// Checks that the log has the vote and the last entry that other members rely on. A separate file, the promise file,
+/// records both. If the log lacks them, the node does not start.
 fn check_promise_file(path: &Path, disk: &Arc<Disk>, findings: &mut Findings) {
     let file = format!("metadata/log/{PROMISE_FILE}");
     let promised = match PromiseFile::read(path) {
@@ -293,7 +293,8 @@ fn report_tail(tail: &Tail, findings: &mut Findings) {
     findings.add(severity, DB_FILE, tail.position, None, what);
 }
 
-/// Checks the checksums of the small files, and reports files that do not belong to the metadata.
+/// Verifies the checksums of sled's settings and page tables and of the promise file. Also reports files that do not
+/// belong to the metadata.
 fn check_files(path: &Path, findings: &mut Findings) {
     let names = |folder: &str| -> Vec<String> {
         let entries = fs::read_dir(path.join(folder));

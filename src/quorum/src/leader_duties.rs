@@ -1,5 +1,6 @@
-//! The leader's tasks besides log replication: it bootstraps a new cluster, moves the vote of a lost disk to its
-//! replacement, and drops removed observers.
+//! The leader's tasks besides log replication. It bootstraps a new cluster. When a voter returns with a new disk, it
+//! makes the new data directory a voter in place of the old one. It also drops observers (non-voting members) whose
+//! brokers were removed from the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -97,7 +98,12 @@ async fn repair_voters(core: &Core) {
     };
 
     tracing::info!(?members, "{why}");
-    match core.raft.change_membership(members, false).await {
+    let keep_old_voters_as_observers = false;
+    match core
+        .raft
+        .change_membership(members, keep_old_voters_as_observers)
+        .await
+    {
         Ok(_) => tracing::info!("the voters of the metadata quorum have changed"),
         Err(error) => tracing::warn!(%error, "the voters of the metadata quorum did not change"),
     }

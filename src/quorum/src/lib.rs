@@ -5,7 +5,8 @@
 //! Invariants:
 //! - A vote or entry is on disk before any member relies on it.
 //! - A member is identified by (node id, directory id), and rejects RPCs that are addressed to any other member.
-//! - A process participates only after it has checked in, so each node has at most one active process.
+//! - A process participates only after the other members have confirmed that no other process runs with its node id
+//!   (the check-in), so each node has at most one active process.
 //! - The image changes only by applying committed entries.
 
 mod codec;

@@ -1,7 +1,9 @@
 //! Makes a node a member of the quorum, and finds members that have moved to new addresses.
 //!
-//! Every process first checks in (M32). The listed controllers then bootstrap the quorum (M4), and the leader adds
-//! all other nodes.
+//! Every process first *checks in*: it asks the members that it knows to confirm that no other process is running with
+//! its node id, after which it is *admitted* (M32). The listed controllers then bootstrap the quorum (M4), and the
+//! leader adds all other nodes. A node whose data directory is an *older copy*, such as a restored backup, cannot take
+//! part under its old id, and joins under a new one (see [`older_copy`]).
 //!
 //! Invariant: a quorum is created only after every listed controller has reported that it has no log and belongs to
 //! no cluster. Only the controller with the lowest id creates it, so there is only one initial entry.
@@ -52,9 +54,9 @@ pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> Con
     .await
 }
 
-/// If so many of the listed controllers belong to other clusters that the rest are not a majority, returns the
-/// cluster and a description of one of them. A single controller on the wrong volume must not keep the others from
-/// starting (M33).
+/// Checks whether so many of the listed controllers belong to other clusters that the rest are not a majority. If so,
+/// returns the cluster id and a description of the first such controller. A minority is tolerated, because one
+/// controller on the wrong volume must not keep the other controllers from starting (M33).
 pub(crate) fn find_foreign_controller(
     ours: ClusterId,
     controllers: usize,
@@ -77,7 +79,7 @@ pub(crate) async fn find_members(core: Arc<Core>) {
     let search = async {
         loop {
             core.peers.call_failed.notified().await;
-            if core.peers.find_silent_members().await {
+            if core.peers.find_moved_members().await {
                 core.on_metrics(&core.metrics());
             }
             sleep(RETRY_INTERVAL).await;
@@ -122,8 +124,8 @@ async fn become_member(core: &Core) {
 
         match progress {
             JoinProgress::Member => {
-                // Keep the explanation of an older copy until the node restarts.
-                if !last_reason.is_empty() && core.peers.age.refuse_older().is_ok() {
+                // For an older copy, keep the outage message that explains it until the node restarts.
+                if !last_reason.is_empty() && !core.peers.age.is_older_copy() {
                     core.outage.lock().take();
                 }
                 return;
@@ -141,14 +143,14 @@ async fn become_member(core: &Core) {
     }
 }
 
-/// Repeats the join request whenever this process may have been replaced. The leader then stops it if another process
-/// has taken over, and otherwise adds it again.
+/// Repeats the join request whenever this process may have been replaced. If another process has taken over the node
+/// id, the leader's response stops this process. Otherwise the leader adds this process again.
 async fn confirm_membership(core: &Core) {
     loop {
         core.peers.admission.recheck_needed.notified().await;
         check_in_again(core).await;
         // An older copy is already joining under a new id.
-        if core.peers.age.refuse_older().is_ok() {
+        if !core.peers.age.is_older_copy() {
             join(core, core.me()).await;
         }
         sleep(CONFIRM_INTERVAL).await;
@@ -177,6 +179,7 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
                 // Another directory replaced this one in the meantime, so the voters would reject its Raft RPCs.
                 return Some(JoinProgress::Updating);
             }
+            // The check-in is complete, so discard the extra addresses that were collected for it.
             admission.take_contacts();
             admission.set_admitted(true);
             None
@@ -195,7 +198,7 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
             let answers = ask_controllers(&core.config, &core.peers).await;
             Some(
                 refuse_foreign_controller(core, &answers)
-                    .unwrap_or_else(|| wait_for_leader(core, &answers)),
+                    .unwrap_or_else(|| waiting_for_leader(core, &answers)),
             )
         }
     }
@@ -212,7 +215,7 @@ fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option
 
 async fn try_join(core: &Core) -> JoinProgress {
     // An older copy joins under a new id instead. Joining under its old id would remove the new one.
-    if core.peers.age.refuse_older().is_err() {
+    if core.peers.age.is_older_copy() {
         return JoinProgress::Member;
     }
 
@@ -252,10 +255,10 @@ async fn try_join(core: &Core) -> JoinProgress {
     if join(core, me).await {
         return JoinProgress::Member;
     }
-    wait_for_leader(core, &answers)
+    waiting_for_leader(core, &answers)
 }
 
-fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
+fn waiting_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     let silent = answers
         .iter()
         .filter(|(_, _, identity)| identity.is_none())
@@ -267,8 +270,9 @@ fn wait_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress {
     ))
 }
 
-/// The hint to append if some controllers are `silent`. A node with an empty disk does not fall back to plaintext
-/// (SEC-10), and it cannot distinguish a secured controller that rejects it from one that is down.
+/// The hint to append to `silent`, which describes the controllers that do not respond and is empty if all do. A node
+/// with an empty disk does not fall back to plaintext (SEC-10), and it cannot distinguish a secured controller that
+/// rejects it from one that is down.
 fn tls_hint(core: &Core, silent: &str) -> &'static str {
     if silent.is_empty() {
         ""

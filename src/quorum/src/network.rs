@@ -126,7 +126,9 @@ impl PeerConnection {
     fn on_refusal(&self, address: &str, status: &Status) {
         let peers = &self.peers;
         match status.code() {
+            // The receiver found that this node's directory is outdated, such as a restored backup.
             Code::DataLoss => peers.age.mark_older(status.message().to_owned()),
+            // The receiver knows another process or data directory for this node id.
             Code::AlreadyExists => {
                 peers.admission.add_contact(address);
                 peers.admission.recheck_needed.notify_one();

@@ -1,7 +1,7 @@
 //! Explains why the quorum has no leader, in the log and in [`QuorumHandle::outage`](crate::QuorumHandle::outage).
 //!
-//! For example, if one of three voters is down and another has lost its disk, the operator has to
-//! start the first one again: only a leader can give the new disk a vote.
+//! For example, if one of three voters is down and another has lost its disk, the operator has to start the voter that
+//! is down, because only a leader can make the new disk a voter.
 //!
 //! This module only queries the other members and reports. It makes no decisions.
 
@@ -31,10 +31,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum VoterState {
     Up,
-    Silent,
+    /// Calls to it fail at once, usually because the connection is refused.
+    Unreachable,
     /// Calls to it time out instead of being refused.
-    Hangs,
-    /// It does not vote, because its data directory is an older copy.
+    TimesOut,
+    /// It does not vote, because its data directory is an older copy of itself, such as a restored backup.
     OlderCopy,
     /// Another member responds at its address: the same node with a different disk, or another node.
     Replaced(RaftId),
@@ -80,7 +81,7 @@ async fn watch_for_outages(core: &Core) {
             continue;
         }
 
-        // The cause may be that the leader is rejecting this process.
+        // The leader may be rejecting this process because another one has replaced it, so have the membership rechecked.
         core.peers.admission.recheck_needed.notify_one();
 
         let voters = tokio::select! {
@@ -91,10 +92,10 @@ async fn watch_for_outages(core: &Core) {
             }
         };
 
-        // `membership` reports on a node that is not a member yet and so knows no voters, and `older_copy` on a node
-        // whose directory is an older copy.
+        // Other modules report two of these cases: `membership` a node that knows no voters because it is not a member
+        // yet, and `older_copy` a node whose directory is an older copy. In the third case, an election may be under way.
         if voters.is_empty()
-            || core.peers.age.refuse_older().is_err()
+            || core.peers.age.is_older_copy()
             || can_elect(&voters) && confirmed_at.elapsed() < REPORT_AFTER
         {
             continue;
@@ -108,13 +109,15 @@ async fn watch_for_outages(core: &Core) {
             why: explain(&voters),
             silent: silent(&voters),
             wrong_directory: wrong_directory(&voters),
-            hangs: voters.iter().any(|(.., state)| *state == VoterState::Hangs),
+            may_be_frozen: voters
+                .iter()
+                .any(|(.., state)| *state == VoterState::TimesOut),
         };
 
         if reported_outage.as_ref() != Some(&outage) {
             tracing::warn!(why = %outage.why, "the metadata quorum has no leader");
         }
-        // Set it in every round, because `membership` clears it when this node becomes a member.
+        // Set the outage in every round, because `membership` clears it when this node becomes a member.
         *core.outage.lock() = Some(outage.clone());
         reported_outage = Some(outage);
     }
@@ -152,8 +155,8 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
                 }
                 Ok(identity) if identity.id == voter => VoterState::Up,
                 Ok(identity) => VoterState::Replaced(identity.id),
-                Err(status) if status.code() == Code::DeadlineExceeded => VoterState::Hangs,
-                Err(_) => VoterState::Silent,
+                Err(status) if status.code() == Code::DeadlineExceeded => VoterState::TimesOut,
+                Err(_) => VoterState::Unreachable,
             }
         };
         (voter, address, state)
@@ -189,21 +192,21 @@ fn can_elect(voters: &[VoterCheck]) -> bool {
 
 fn explain(voters: &[VoterCheck]) -> String {
     let up = count_up(voters);
-    let all = voters.len();
-    let needed = all / 2 + 1;
+    let total = voters.len();
+    let needed = total / 2 + 1;
     if can_elect(voters) {
         return format!(
-            "{up} of {all} voters are reachable from this node, but none has been elected leader yet"
+            "{up} of {total} voters are reachable from this node, but none has been elected leader yet"
         );
     }
 
-    let mut why = format!("{up} of {all} voters can vote, but an election needs {needed}");
+    let mut why = format!("{up} of {total} voters can vote, but an election needs {needed}");
     let mut down = Vec::new();
     for (voter, address, state) in voters {
         let node = voter.node;
         match state {
             VoterState::Up => {}
-            VoterState::Silent | VoterState::Hangs => {
+            VoterState::Unreachable | VoterState::TimesOut => {
                 down.push(node.to_string());
                 why.push_str(&format!("; node {node} at {address} is not responding"));
             }
@@ -259,7 +262,7 @@ mod tests {
         let wiped = VoterState::Replaced(id(3, 9));
         let why = explain(&[
             voter(1, VoterState::Up),
-            voter(2, VoterState::Silent),
+            voter(2, VoterState::Unreachable),
             voter(3, wiped),
         ]);
         assert_eq!(
@@ -274,7 +277,7 @@ mod tests {
     fn a_voter_with_another_disk_is_unavailable() {
         let voters = [
             voter(1, VoterState::Up),
-            voter(2, VoterState::Silent),
+            voter(2, VoterState::Unreachable),
             voter(3, VoterState::Replaced(id(3, 9))),
             voter(4, VoterState::Replaced(id(9, 9))),
         ];
@@ -287,7 +290,7 @@ mod tests {
         let why = explain(&[
             voter(1, VoterState::Up),
             voter(2, VoterState::Up),
-            voter(3, VoterState::Silent),
+            voter(3, VoterState::Unreachable),
         ]);
         assert!(why.starts_with("2 of 3 voters are reachable"), "{why}");
         assert!(!why.contains("Start node"), "{why}");

@@ -91,11 +91,11 @@ impl Core {
             reason: "no leader is known".to_owned(),
         };
         let mut leaders = self.leader.subscribe();
-        let mut hint = None;
+        let mut redirect = None;
         let mut attempts = 0;
         loop {
             let leader = leaders.borrow_and_update().clone();
-            if let Some(target) = hint.take().or(leader) {
+            if let Some(target) = redirect.take().or(leader) {
                 let attempt = tokio::select! {
                     attempt = self.try_propose_at(&target, envelope.clone()) => attempt,
                     () = wait_for_other_leader(&mut leaders, &target) => {
@@ -109,7 +109,7 @@ impl Core {
                     WriteResult::Applied { outcomes, .. } => return decode(&outcomes),
                     WriteResult::NotLeader(leader) => {
                         progress.reason = format!("node {} is not the leader", target.id.node);
-                        hint = leader.filter(|leader| leader.id != target.id);
+                        redirect = leader.filter(|leader| leader.id != target.id);
                     }
                     WriteResult::NotWritten(reason) => progress.reason = reason,
                     WriteResult::Unknown(reason) => {
@@ -128,7 +128,7 @@ impl Core {
             }
 
             attempts += 1;
-            if hint.is_some() && attempts % ATTEMPTS_WITHOUT_PAUSE != 0 {
+            if redirect.is_some() && attempts % ATTEMPTS_WITHOUT_PAUSE != 0 {
                 continue;
             }
             tokio::select! {
@@ -177,7 +177,8 @@ impl Core {
     }
 
     async fn try_propose_at(&self, target: &Leader, envelope: Bytes) -> WriteResult {
-        // A single proposal from a copy of a directory would make all later proposals of the original stale (M5).
+        // A second process on a copy of the data directory must not propose before it has been admitted. The image would
+        // take it for a restart of the original process, and refuse all later proposals of the original as stale (M5).
         if let Err(status) = self.peers.admission.wait_until_admitted().await {
             return WriteResult::NotWritten(status.message().to_owned());
         }

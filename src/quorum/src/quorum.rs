@@ -57,8 +57,9 @@ fn storage_error(path: &Path, reason: impl std::fmt::Display) -> QuorumError {
 
 fn raft_config(config: &QuorumConfig) -> Result<Config, QuorumError> {
     let millis = |duration: Duration| duration.as_millis() as u64;
-    // openraft also uses the heartbeat interval as the heartbeat timeout, and a leader without responses accepts no
-    // proposals, so it must exceed a round trip. `send_heartbeats` sends heartbeats more often.
+    // openraft also uses its heartbeat interval as the timeout for a heartbeat's response, and a leader that gets no
+    // responses accepts no proposals. The interval must therefore exceed a round trip. `send_heartbeats` triggers
+    // additional heartbeats at the configured rate.
     let heartbeat_timeout = (config.election_min * 4 / 5).max(config.heartbeat);
 
     let raft = Config {
@@ -70,7 +71,7 @@ fn raft_config(config: &QuorumConfig) -> Result<Config, QuorumError> {
         max_in_snapshot_log_to_keep: config.snapshot_keep,
         purge_batch_size: PURGE_BATCH.min(config.snapshot_keep.max(1)),
         enable_pre_vote: Some(true),
-        // Either would let a member take back a vote or an acknowledged entry.
+        // Enabling one of these two options would let a member take back a vote or an acknowledged entry.
         allow_log_reversion: Some(false),
         enable_leader_restore: Some(false),
         ..Config::default()
@@ -130,7 +131,7 @@ fn list_damaged_snapshots(snapshots: &Snapshots) -> String {
     damaged.collect()
 }
 
-/// `who` names the owner of `theirs` in the error.
+/// Fails if the cluster ids differ. For the error message, `who` describes what belongs to the cluster `theirs`.
 fn check_same_cluster(
     ours: ClusterId,
     theirs: ClusterId,

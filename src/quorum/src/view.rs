@@ -38,9 +38,10 @@ pub(crate) struct View {
     hashes: Mutex<VecDeque<HashAt>>,
     /// Bytes of the entries that were applied since the last snapshot.
     pub(crate) bytes_since_snapshot: AtomicU64,
-    /// The number of events applied by this process in which a vanished broker was fenced.
+    /// The number of events applied by this process in which a broker was fenced because most nodes had stopped receiving
+    /// its heartbeats.
     pub(crate) vanished: AtomicU64,
-    /// The number of those fencings that turned out to be false alarms.
+    /// The number of those fencings after which the broker was back within seconds, because it had only been slow.
     pub(crate) false_alarms: AtomicU64,
     /// Canceled when the state machine has stopped, after which the image never changes again.
     pub(crate) ended: CancellationToken,

@@ -46,11 +46,8 @@ impl LogCheck {
         }
 
         let summary = &mut self.summary;
-        let expected = summary
-            .last
-            .map(|last| last.index.get())
-            .or(purged)
-            .map_or(0, |before| before + 1);
+        let previous_index = summary.last.map(|last| last.index.get()).or(purged);
+        let expected = previous_index.map_or(0, |previous| previous + 1);
         summary.first.get_or_insert(index);
         summary.entries += 1;
         summary.bytes += bytes;
@@ -104,7 +101,8 @@ impl LogCheck {
         }
     }
 
-    /// Checks the marks against the whole log. `applied` is the last entry in the image.
+    /// Checks the stored vote, commit index and purge point (`marks`) against the whole log. `applied` is the last entry
+    /// in the image.
     pub(crate) fn finish(&mut self, marks: &LogMarks, applied: Option<RaftLogId>) {
         let purged = marks.purged.as_ref().map(to_log_id);
         let last = self.summary.last.or(purged);

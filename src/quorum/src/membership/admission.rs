@@ -1,5 +1,6 @@
-//! Tracks whether this process has been admitted as its node (M32). Until it passes its check-in, it sends and
-//! accepts no Raft RPCs and proposes nothing.
+//! Tracks whether this process has been admitted as its node (M32). A process is admitted once it has passed its
+//! check-in, in which the other members confirm that no other process is running with the same node id. Until then, it
+//! sends and accepts no Raft RPCs and proposes nothing.
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;

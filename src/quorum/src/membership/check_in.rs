@@ -1,7 +1,10 @@
 //! The check-in, which keeps a second process with the same node id out of the cluster (M32).
 //!
-//! Before a process participates, it checks in with all members that it knows. Each of them, and the process itself,
-//! probes the node's known addresses. This module makes those calls, and [`quorate_liveness::Claims`] decides.
+//! Before a process participates, it checks in with all members that it knows. Each of those members, and the process
+//! itself, looks for another process of that node at the node's known addresses. This module makes those calls, and
+//! [`quorate_liveness::Claims`] decides whether the new process, the *candidate*, is admitted.
+//!
+//! The check-in also detects an *older copy* of a data directory, such as a restored backup (M2).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -120,7 +123,7 @@ fn note_duplicate(core: &Core, duplicate: &Candidate, original_address: &str) {
     conflicts.note(ConflictKind::DuplicateNode, duplicate.node, why);
 }
 
-/// Records a conflict if a member is probing this process on behalf of a new one with the same node id.
+/// Records a conflict if a member is probing this process on behalf of a new process with the same node id.
 pub(crate) fn note_own_duplicate(core: &Core, request: &proto::CheckInRequest) {
     if let Ok(candidate) = candidate(request)
         && candidate.node == core.config.node
@@ -198,7 +201,8 @@ fn find_older_copy(core: &Core, id: RaftId, request: &proto::CheckInRequest) -> 
         return Some(why);
     }
 
-    // A later leader may have truncated uncommitted entries, so only the applied ones count.
+    // The leader knows which entries the directory has acknowledged. A later leader may have truncated the uncommitted
+    // ones, so the directory is required to have only those that have also been applied.
     let metrics = core.metrics();
     let matched = metrics.replication?.get(&id).copied().flatten()?;
     let acknowledged = matched.index.min(metrics.last_applied?.index);
@@ -219,6 +223,7 @@ async fn decide(
     is_leader: bool,
 ) -> Admission {
     let image = core.view.image();
+    // No probing is needed if this member already knows the candidate as its node's process.
     if core.claims.lock().is_established(&image, candidate) {
         return Admission::Granted;
     }
@@ -271,7 +276,8 @@ pub(crate) async fn handle_check_in(
         candidate.is_older_copy = older_copy.is_some();
     }
 
-    // A copy of the only voter elects itself, so leadership counts only after admission.
+    // If the only voter's directory is copied, the process on the copy elects itself too. This process therefore
+    // answers as the leader only once it has been admitted itself.
     let is_leader = core.leadership.borrow().is_self && core.peers.admission.is_admitted();
 
     let objection = match decide(core, &candidate, request, is_leader).await {
@@ -361,8 +367,8 @@ fn other_nodes(core: &Core) -> (BTreeSet<String>, bool) {
     (addresses, has_other_voters)
 }
 
-/// Asks all known members whether this process may run as its node. `has_waited` says whether the
-/// [`takeover_delay`](quorate_liveness::takeover_delay) has passed.
+/// Asks all known members whether this process may run as its node. `has_waited` says whether the check-in has already
+/// been postponed for the [`takeover_delay`](quorate_liveness::takeover_delay).
 pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
     let Some(request) = &own_request(core, has_waited).await else {
         return CheckInResult::Unanswered;
@@ -371,17 +377,13 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
 
     let mut calls = FuturesUnordered::new();
     for address in &addresses {
-        calls.push(
-            ask(core, address, request)
-                .map(|reply| (reply, true))
-                .boxed(),
-        );
+        let is_remote = true;
+        let call = ask(core, address, request);
+        calls.push(call.map(move |reply| (reply, is_remote)).boxed());
     }
-    calls.push(
-        handle_check_in(core, request)
-            .map(|reply| (reply, false))
-            .boxed(),
-    );
+    let is_remote = false;
+    let own_call = handle_check_in(core, request);
+    calls.push(own_call.map(move |reply| (reply, is_remote)).boxed());
 
     let mut replies = Vec::new();
     let mut is_answered = false;
@@ -401,8 +403,8 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
     combine(&replies, is_answered)
 }
 
-/// Combines the responses. A rejection by any member is final. Otherwise the leader decides, or, if there is no
-/// leader, all members must agree.
+/// Combines the responses. A rejection by any member is final. A request to wait is followed only if it comes from the
+/// leader, or if no leader has responded.
 fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult {
     for reply in replies {
         if let Some(Objection::Refusal(why)) = &reply.objection {
@@ -434,8 +436,9 @@ fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult 
 /// responses are ignored, because only the leader can stop a process that has already been admitted.
 pub(crate) async fn check_in_again(core: &Core) {
     let addresses = core.peers.admission.take_contacts();
+    let has_waited = true;
     if !addresses.is_empty()
-        && let Some(request) = own_request(core, true).await
+        && let Some(request) = own_request(core, has_waited).await
     {
         join_all(addresses.iter().map(|address| ask(core, address, &request))).await;
     }

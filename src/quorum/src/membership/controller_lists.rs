@@ -1,7 +1,7 @@
 //! Warns about members whose `--controllers` list does not match the voters (M3).
 //!
-//! The list does not change who votes. If an operator replaces a lost voter only in the list, the
-//! lost one still counts as a voter, and the next failure may leave no quorum. The warning is in
+//! The list does not change who votes. If an operator replaces a lost voter only in the list, the lost node
+//! remains a voter, and the next failure may leave no quorum. The warning is in
 //! the log and in [`QuorumDescription`](crate::QuorumDescription).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
     let mut last_warning = None;
     loop {
         let membership = metrics.borrow_and_update().membership_config.clone();
-        let warning = lists_differ(membership.membership());
+        let warning = describe_list_mismatch(membership.membership());
         if warning != last_warning {
             match &warning {
                 Some(text) => tracing::warn!("{text}"),
@@ -40,7 +40,7 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
 
 /// Names the nodes whose list differs from the voters, and says what to do. `None` if all lists
 /// agree.
-pub(crate) fn lists_differ(membership: &Membership) -> Option<String> {
+pub(crate) fn describe_list_mismatch(membership: &Membership) -> Option<String> {
     let voters: Nodes = membership.voter_ids().map(|id| id.node).collect();
     let mut nodes_by_list: BTreeMap<Nodes, Nodes> = BTreeMap::new();
     for (id, member) in membership.nodes() {
@@ -113,7 +113,7 @@ mod tests {
         });
         let nodes: BTreeMap<RaftId, Peer> = peers.collect();
         let voters = nodes.keys().copied().take(3).collect();
-        lists_differ(&Membership::new(vec![voters], nodes).unwrap())
+        describe_list_mismatch(&Membership::new(vec![voters], nodes).unwrap())
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Tracks how far this node's data directory has seen the metadata log, and whether the directory is an older copy of
-//! itself (M2).
+//! Tracks the *seen index* of this node's data directory, which is the highest metadata log index that it has recorded.
+//! Also tracks whether the directory is an *older copy* of itself, such as a restored backup. That is the case if other
+//! members remember a higher seen index for it (M2).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -26,8 +27,8 @@ impl DirectoryAge {
         }
     }
 
-    /// Updates the seen index. A directory that was declared the newest stays so until the next start, because
-    /// returning members may still know of newer copies.
+    /// Updates the seen index. A directory that the operator has declared to be the newest stays so until the next start,
+    /// because members that return later may still remember a higher index for it.
     pub(crate) fn note_seen(&self, seen: RaftIndex) {
         let update = |current| (current != DECLARED_NEWEST).then_some(seen.get());
         let _declared_newest = self
@@ -50,8 +51,13 @@ impl DirectoryAge {
         });
     }
 
+    /// Whether this directory is known to be an older copy.
+    pub(crate) fn is_older_copy(&self) -> bool {
+        self.older.borrow().is_some()
+    }
+
     /// Fails if this directory is an older copy.
-    pub(crate) fn refuse_older(&self) -> Result<(), Status> {
+    pub(crate) fn check_not_older_copy(&self) -> Result<(), Status> {
         match &*self.older.borrow() {
             Some(why) => Err(Status::failed_precondition(why.clone())),
             None => Ok(()),
@@ -69,9 +75,9 @@ mod tests {
         assert_eq!(age.seen.load(Ordering::Relaxed), u64::MAX);
         age.note_seen(RaftIndex::new(5));
         assert_eq!(age.seen.load(Ordering::Relaxed), u64::MAX);
-        assert!(age.refuse_older().is_ok());
+        assert!(age.check_not_older_copy().is_ok());
         age.mark_older("first".to_owned());
         age.mark_older("second".to_owned());
-        assert_eq!(age.refuse_older().unwrap_err().message(), "first");
+        assert_eq!(age.check_not_older_copy().unwrap_err().message(), "first");
     }
 }

@@ -9,7 +9,7 @@
 //! left.
 //!
 //! A copy goes undetected if it was made after the directory last recorded its seen index, or if no reachable member
-//! has seen more than it has.
+//! remembers a higher seen index for the directory.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,7 +42,7 @@ impl Peers {
         (seen < known_seen).then(|| explain_older_copy(seen, known_seen, self.me()))
     }
 
-    /// Returns `sender_seen` and `receiver_seen` for an RPC to `receiver`.
+    /// Returns this node's seen index and the one that it remembers for `receiver`. Every RPC carries both.
     pub(crate) fn seen_indexes(&self, receiver: RaftId) -> (u64, u64) {
         let own_seen = self.age.seen.load(Ordering::Acquire);
         (own_seen, self.known_seen(receiver))
@@ -61,7 +61,7 @@ impl Peers {
             self.age
                 .mark_older(explain_older_copy(own_seen, request.receiver_seen, sender));
         }
-        self.age.refuse_older()?;
+        self.age.check_not_older_copy()?;
         if let Some(why) = self.explain_if_older(sender, request.sender_seen) {
             return Err(Status::data_loss(why));
         }
@@ -70,12 +70,14 @@ impl Peers {
         let replacement = image
             .broker(sender.node)
             .filter(|broker| broker.directory != sender.directory);
+        // The sender was replaced if another directory has registered for its node since the sender last saw the log. A
+        // broker epoch is the log index of the registration. Seen index 0 is exempt, because such a directory is new,
+        // and may be newer than this node's image.
         let is_replaced = |epoch| request.sender_seen > 0 && request.sender_seen < epoch;
-        // A directory with seen index 0 does not count as replaced, because it may be newer than this node's image.
         if replacement.is_some_and(|broker| is_replaced(broker.epoch.get())) && !is_member() {
             let why = "its data directory has been replaced by a different one";
-            // The directory has forgotten nothing, so it rejoins under its own id (M1). Under a new id, the
-            // partitions that are waiting for it would not recognize it.
+            // Unlike an older copy, the directory has forgotten nothing, so this status makes it rejoin under its own id
+            // (M1). Under a new id, the offline partitions that are waiting for it would not recognize it.
             return Err(Status::already_exists(why));
         }
         Ok(())

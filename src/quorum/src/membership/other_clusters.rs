@@ -44,11 +44,11 @@ impl Peers {
         let me = self.me().node;
         let is_second_cluster = match expectation {
             Expectation::AnyNode => false,
-            // The other cluster is working and has a stale address. That must not take a node with data out of
-            // service.
+            // The other cluster is working, and may merely have a stale address. Reporting a second cluster takes this
+            // node out of service, so do that only if it has no topics.
             Expectation::Member(node) => node == me && self.image().topics().is_empty(),
-            // A caller that has the id of one of this cluster's brokers was started on the wrong directory. Such a
-            // node never has a leader, so its complaint proves nothing.
+            // A caller that has the id of one of this cluster's brokers was itself started on the wrong directory. Such a
+            // node never has a leader, so its report of a missing voter proves nothing.
             Expectation::MissingVoter(node) => node == me && self.image().broker(caller).is_none(),
         };
         if is_second_cluster {

@@ -1,5 +1,5 @@
-//! Handles observers that were removed from the cluster (OPS-43): the leader drops them from the quorum, and their
-//! processes stop.
+//! Handles observers (non-voting members) that were removed from the cluster (OPS-43): the leader drops them from the
+//! quorum, and their processes stop.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,8 +34,8 @@ pub(crate) fn refuse_removed(core: &Core, member: RaftId) -> Result<(), Status> 
     )))
 }
 
-/// Asks the voters in turn, until the leader responds, whether this observer was removed. Returns their rejection if
-/// so.
+/// Finds out whether this observer was removed, by sending a read request to each voter in turn until the leader
+/// responds. If a voter rejects the request because of a removal, returns that rejection.
 async fn ask_voters(core: &Core) -> Option<Status> {
     let membership = core.metrics().membership_config;
     let voters: Vec<_> = membership.voter_ids().collect();
@@ -108,7 +108,12 @@ impl Removals {
         {
             tracing::info!(?removed, "removing former nodes from the metadata quorum");
             let change = ChangeMembers::RemoveNodes(removed);
-            if let Err(error) = core.raft.change_membership(change, false).await {
+            let retain_as_observers = false;
+            if let Err(error) = core
+                .raft
+                .change_membership(change, retain_as_observers)
+                .await
+            {
                 tracing::warn!(%error, "removed nodes are still observers of the metadata quorum");
             }
         }

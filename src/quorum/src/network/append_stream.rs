@@ -23,7 +23,8 @@ struct AppendStream {
 }
 
 impl Appender {
-    /// If the future fails or is dropped, the stream ends with it. So no later append gets this one's reply.
+    /// Sends an append and waits for its reply. If the future fails or is dropped, the stream is closed, so that a later
+    /// append cannot receive this one's reply.
     pub(crate) async fn append(
         &mut self,
         peers: &Peers,

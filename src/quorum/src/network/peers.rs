@@ -69,10 +69,10 @@ pub(crate) struct Identity {
     pub(crate) cluster: Option<ClusterId>,
     /// The member has neither a log nor a vote.
     pub(crate) pristine: bool,
-    /// The member does not vote, because its data directory is an older copy of itself.
+    /// The member does not vote, because its data directory is an older copy of itself, such as a restored backup.
     pub(crate) older_copy: bool,
     pub(crate) incarnation: Incarnation,
-    /// The process has passed its check-in (M32).
+    /// The process has passed its check-in, which confirms that no other process runs with its node id (M32).
     pub(crate) admitted: bool,
 }
 
@@ -132,7 +132,7 @@ impl Peers {
     /// older copy (M2).
     pub(crate) async fn check_can_participate(&self) -> Result<(), Status> {
         self.admission.wait_until_admitted().await?;
-        self.age.refuse_older()
+        self.age.check_not_older_copy()
     }
 
     /// Whether `id` is in the latest membership that this node knows.
@@ -162,8 +162,8 @@ impl Peers {
         has_moved
     }
 
-    /// Looks for silent members at their other known addresses. Returns whether it found one.
-    pub(crate) async fn find_silent_members(&self) -> bool {
+    /// Looks for the members whose last call failed at their other known addresses. Returns whether it found any.
+    pub(crate) async fn find_moved_members(&self) -> bool {
         let silent: Vec<RaftId> = self.silent.lock().iter().copied().collect();
         let alternatives = |member: RaftId| {
             let configured = self
@@ -179,16 +179,12 @@ impl Peers {
             addresses.into_iter().map(move |address| (member, address))
         };
 
-        let probes =
-            silent
-                .into_iter()
-                .flat_map(alternatives)
-                .map(|(member, address)| async move {
-                    self.identify(&address)
-                        .await
-                        .is_ok_and(|identity| identity.id == member)
-                        && self.note_address(member, &address)
-                });
+        let probe = |(member, address): (RaftId, String)| async move {
+            let identity = self.identify(&address).await;
+            let is_there = identity.is_ok_and(|identity| identity.id == member);
+            is_there && self.note_address(member, &address)
+        };
+        let probes = silent.into_iter().flat_map(alternatives).map(probe);
         join_all(probes).await.contains(&true)
     }
 

@@ -1,4 +1,8 @@
 //! Exchanges pulses with other nodes, on connections that carry nothing else (M27).
+//!
+//! A *pulse* is a direct heartbeat between two nodes. It lists the nodes whose pulses the sender is missing, which are
+//! called *silent*, and it *echoes* (acknowledges) the last pulse from its receiver. A node has *vanished* when most of
+//! the nodes that monitor it report it as silent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,28 +48,29 @@ pub(crate) async fn exchange_pulses(core: Arc<Core>) {
     let mut images = core.view.images();
     let mut tick = aligned_interval(PulseTiming::new(core.config.session_timeout).interval);
     let mut term = Term::default();
-    // The time from the last regular pulse until a node becomes silent, if that happens before the next pulse.
-    let mut silence_in = None;
+    // The time from the last regular pulse until some node becomes silent, if that happens before the next pulse. An
+    // extra pulse then reports that node without delay.
+    let mut until_next_silence = None;
 
     loop {
-        // A new controller counts only pulses from its own term (M28), so send one as soon as the term changes.
+        // A new controller ignores pulses from earlier terms (M28), so send a pulse as soon as the term changes.
         let new_term = async {
             drop(leadership.wait_for(|state| state.term > term).await);
             drop(images.wait_for(|image| image.applied().term > term).await);
         };
-        let new_silence = async { sleep(silence_in.unwrap_or_default()).await };
+        let new_silence = async { sleep(until_next_silence.unwrap_or_default()).await };
         let is_regular = tokio::select! {
             () = core.cancel.cancelled() => return,
             _ = tick.tick() => true,
             () = new_term => false,
-            () = new_silence, if silence_in.is_some() => false,
+            () = new_silence, if until_next_silence.is_some() => false,
         };
 
         let image = core.view.image();
         term = image.applied().term;
         let (due_pulses, next_silence) =
             core.with_pulses(|pulses, now| (pulses.tick(now), pulses.silence_in(now)));
-        silence_in = if is_regular { next_silence } else { None };
+        until_next_silence = if is_regular { next_silence } else { None };
 
         let mut old_links = std::mem::take(&mut links);
         for (node, pulse) in due_pulses {
@@ -82,12 +87,12 @@ pub(crate) async fn exchange_pulses(core: Arc<Core>) {
             links.insert(node, link);
         }
 
-        watch_leader(&core);
+        update_vanished_leader(&core);
     }
 }
 
 /// Updates whether the leader of the quorum has vanished.
-fn watch_leader(core: &Core) {
+fn update_vanished_leader(core: &Core) {
     let leader = core.leader.borrow().as_ref().map(|leader| leader.id);
     let vanished = leader.filter(|leader| {
         core.with_pulses(|pulses, now| pulses.has_leader_vanished(leader.node, now))
@@ -198,6 +203,7 @@ pub(crate) async fn receive(
         let pulse = decode(message);
         let reports_silence = !pulse.silent.is_empty();
         match core.with_pulses(|pulses, now| pulses.on_pulse(from, incarnation, pulse, now)) {
+            // The sender has started or resumed echoing this node's pulses.
             Ok(true) => core.new_echoes.send_replace(()),
             Ok(false) => {}
             Err(UnknownSender) => {
@@ -206,7 +212,7 @@ pub(crate) async fn receive(
             }
         }
         if reports_silence {
-            watch_leader(core);
+            update_vanished_leader(core);
         }
     }
     Ok(())

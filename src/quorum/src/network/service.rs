@@ -130,7 +130,7 @@ impl RaftService {
     }
 
     /// The leader's address, or `None` if this node leads.
-    fn other_leader(&self) -> Result<Option<String>, Status> {
+    fn remote_leader_address(&self) -> Result<Option<String>, Status> {
         if self.core.leadership.borrow().is_self {
             return Ok(None);
         }
@@ -174,21 +174,27 @@ impl RaftService {
             // A wrong address cannot split the quorum, because any other member that responds there rejects RPCs for
             // `id`.
             let change = ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]));
-            let result = self.core.raft.change_membership(change, true).await;
+            let retain_as_observers = true;
+            let result = self
+                .core
+                .raft
+                .change_membership(change, retain_as_observers)
+                .await;
             return result.map(drop).map_err(membership_error);
         }
 
         tracing::info!(%id, address = peer.address, "adding an observer to the metadata quorum");
+        let wait_until_caught_up = false;
         self.core
             .raft
-            .add_learner(id, peer, false)
+            .add_learner(id, peer, wait_until_caught_up)
             .await
             .map_err(membership_error)?;
         Ok(())
     }
 
-    /// Removes the observers that have the same node id as `id` but a different directory. None of them has a running
-    /// process. A voter is kept until `leader_duties` has moved its vote.
+    /// Removes the observers that have the same node id as `id` but a different directory. No process is running on those
+    /// directories. A voter is kept until `leader_duties` has made the new directory a voter in its place.
     async fn remove_other_directories(&self, id: RaftId) -> Result<(), Status> {
         let membership = self.core.metrics().membership_config;
         let outdated: BTreeSet<RaftId> = membership
@@ -201,7 +207,12 @@ impl RaftService {
         }
 
         let change = ChangeMembers::RemoveNodes(outdated);
-        let result = self.core.raft.change_membership(change, false).await;
+        let retain_as_observers = false;
+        let result = self
+            .core
+            .raft
+            .change_membership(change, retain_as_observers)
+            .await;
         result.map(drop).map_err(membership_error)
     }
 }
@@ -403,16 +414,18 @@ impl RaftRpc for RaftService {
         if let Some(why) = explain_displacement(&self.core, id.node, join.sender_process) {
             return Ok(refuse_join(why));
         }
-        // An older copy may remain the leader until the others elect a new one, and must not add itself.
+        // A node on an outdated copy of its directory, such as a restored backup, may remain the leader until the other
+        // voters elect a new one. It must not accept its own join request in the meantime.
         self.core.peers.check_can_participate().await?;
-        if let Some(address) = self.other_leader()? {
+        if let Some(address) = self.remote_leader_address()? {
             return Ok(Response::new(proto::JoinReply {
                 leader_address: Some(address),
                 refusal: None,
             }));
         }
 
-        // Two processes may have passed their check-ins with different members, so the leader decides between them.
+        // Two processes with the same node id may each have passed the check for duplicates (the check-in) with different
+        // members. The leader therefore repeats it, and decides between them.
         let check_in = proto::CheckInRequest {
             sender: join.sender,
             sender_process: join.sender_process,
@@ -443,7 +456,7 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<proto::CheckInReply>, Status> {
         let _call = self.begin_call()?;
         let check_in = request.into_inner();
-        // The sender may now have an address that used to belong to another member.
+        // A process that has moved to another member's former address reaches itself when it calls that member.
         if check_in.sender == Some(to_proto(self.core.me()))
             && check_in.sender_process == Some(self.core.peers.process())
         {
@@ -482,7 +495,7 @@ impl RaftRpc for RaftService {
             pristine: !initialized,
             incarnation_start: self.core.config.incarnation.start,
             incarnation_random: self.core.config.incarnation.random,
-            older_copy: self.core.peers.age.refuse_older().is_err(),
+            older_copy: self.core.peers.age.is_older_copy(),
             admitted: self.core.peers.admission.is_admitted(),
         }))
     }

@@ -12,35 +12,38 @@ pub struct MissingNodes {
     /// The controllers that are down, sorted by id.
     pub down: Vec<NodeId>,
     /// The number of controllers.
-    all: usize,
-    /// Whether the cluster has other nodes as well.
-    has_others: bool,
-    /// Whether one of them may be frozen or cut off instead of stopped.
-    hangs: bool,
+    controller_count: usize,
+    /// Whether the cluster also has nodes that are not controllers.
+    has_other_nodes: bool,
+    /// Whether a missing controller may be frozen or cut off instead of stopped.
+    may_be_frozen: bool,
     /// The missing controllers at whose address a node of another cluster responds (M33).
     pub foreign: Vec<NodeId>,
-    /// The missing controllers that run on a different data directory or on an older copy (M1, M2).
+    /// The missing controllers that run on a different data directory, or on an outdated copy of their own (M1, M2).
     pub wrong_directory: Vec<NodeId>,
 }
 
 impl MissingNodes {
     /// `None` if the controllers that are up can elect a leader.
-    pub fn new(down: Vec<NodeId>, all: usize, cluster_size: usize) -> Option<Self> {
-        let has_majority = all.saturating_sub(down.len()) > all / 2;
+    pub fn new(down: Vec<NodeId>, controller_count: usize, cluster_size: usize) -> Option<Self> {
+        let has_majority = controller_count.saturating_sub(down.len()) > controller_count / 2;
         (!has_majority && !down.is_empty()).then_some(Self {
             down,
-            all,
-            has_others: cluster_size > all,
-            hangs: false,
+            controller_count,
+            has_other_nodes: cluster_size > controller_count,
+            may_be_frozen: false,
             foreign: Vec::new(),
             wrong_directory: Vec::new(),
         })
     }
 
-    /// Sets whether one of the controllers may be frozen or cut off instead of stopped.
+    /// Sets whether a missing controller may be frozen or cut off instead of stopped.
     #[must_use]
-    pub fn hanging(self, hangs: bool) -> Self {
-        Self { hangs, ..self }
+    pub fn hanging(self, may_be_frozen: bool) -> Self {
+        Self {
+            may_be_frozen,
+            ..self
+        }
     }
 
     /// A short message for users, such as `2 of 3 nodes are down. Start one of them`.
@@ -60,13 +63,15 @@ impl MissingNodes {
         }
 
         let down = self.down.len();
-        let to_start = down - (self.all - self.all / 2 - 1);
-        let kind = if self.has_others {
+        let majority = self.controller_count / 2 + 1;
+        let tolerated_down = self.controller_count - majority;
+        let to_start = down - tolerated_down;
+        let kind = if self.has_other_nodes {
             "controller"
         } else {
             "node"
         };
-        let (state, remedy) = match (self.hangs, down) {
+        let (state, remedy) = match (self.may_be_frozen, down) {
             (false, 1) => ("is down", "Start"),
             (false, _) => ("are down", "Start"),
             (true, 1) => ("is not responding", "Start or resume"),
@@ -75,18 +80,22 @@ impl MissingNodes {
         let start = match (to_start, &self.down[..]) {
             (_, [node]) => format!("node {node}"),
             (1, _) => "one of them".to_owned(),
-            (all, _) if all == down => "them".to_owned(),
-            (some, _) => format!("{some} of them"),
+            (count, _) if count == down => "them".to_owned(),
+            (count, _) => format!("{count} of them"),
         };
 
-        let all = counted(self.all as u64, kind, &format!("{kind}s"));
-        format!("{down} of {all} {state}. {remedy} {start}")
+        let total = counted(self.controller_count as u64, kind, &format!("{kind}s"));
+        format!("{down} of {total} {state}. {remedy} {start}")
     }
 
     /// Like [`Self::describe`], but prefixed with the effect if all writes have stopped. In a cluster that also has
     /// other nodes, some partitions may still accept writes.
     pub fn headline(&self) -> String {
-        let effect = if self.has_others { "" } else { "No writes: " };
+        let effect = if self.has_other_nodes {
+            ""
+        } else {
+            "No writes: "
+        };
         format!("{effect}{}", self.describe())
     }
 }
@@ -110,7 +119,8 @@ impl QuorumHandle {
         let mut down = outage.silent;
         let mut wrong_directory = outage.wrong_directory;
 
-        // If the other voters can elect a leader, it readmits these nodes, and the remedy is to start the others.
+        // If the voters with a correct data directory form a majority, report only those of them that are down. Once they
+        // have elected a leader, it readmits the nodes that have a wrong directory.
         if voters.saturating_sub(wrong_directory.len()) > voters / 2 {
             down.retain(|node| !wrong_directory.contains(node));
             wrong_directory.clear();
@@ -120,12 +130,12 @@ impl QuorumHandle {
         missing.map(|missing| MissingNodes {
             foreign: outage.foreign,
             wrong_directory,
-            ..missing.hanging(outage.hangs)
+            ..missing.hanging(outage.may_be_frozen)
         })
     }
 
-    /// One sentence for clients if this node cannot serve them properly: too many controllers are missing, or it
-    /// belongs to a second cluster (M33).
+    /// One sentence for clients if this node cannot serve them properly. Either too many controllers are missing, or this
+    /// node has bootstrapped a new cluster at an address where an existing cluster expects one of its members (M33).
     pub fn outage_headline(&self) -> Option<String> {
         match self.second_cluster() {
             Some(conflict) => Some(conflict.headline()),

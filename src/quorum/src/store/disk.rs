@@ -5,8 +5,8 @@
 //! it never syncs, so entries are split into chunks that keep pages below that size.
 //!
 //! When sled opens a file, it silently treats the first corrupt byte as the end of its log. The vote and the last
-//! entry that other members rely on are therefore also recorded in a second file ([`PromiseFile`]), and opening fails
-//! if sled has less.
+//! entry that other members rely on, together called the *promise*, are therefore also recorded in a second file
+//! ([`PromiseFile`]). Opening fails if sled has an older vote or lacks that entry.
 
 use std::cmp::Ordering;
 use std::fs::File;
@@ -42,6 +42,7 @@ const PURGED: &[u8] = b"purged";
 pub(crate) struct Disk {
     db: sled::Db,
     log: sled::Tree,
+    /// The single values that are stored beside the log: the vote, the last committed id and the last purged id.
     marks: sled::Tree,
     file: File,
     /// `None` in a read-only copy.
@@ -301,7 +302,7 @@ impl Disk {
         })
     }
 
-    /// Reads the stored marks. `last` is not stored, and is left as `None`.
+    /// Reads the vote and the committed and purged log ids. `last` is not stored, and is left as `None`.
     pub(crate) fn marks(&self) -> io::Result<LogMarks> {
         Ok(LogMarks {
             vote: self.mark(VOTE)?,
@@ -358,7 +359,7 @@ impl Disk {
     fn recover(&self) -> io::Result<LogMarks> {
         let purged: Option<RaftLogId> = self.mark(PURGED)?;
         if let Some(purged) = purged {
-            // The mark is written before any entry is removed, so entries below it may be left over.
+            // The purged id is stored before any entry is removed, so entries up to it may be left over.
             while self.remove_purged(purged.index)? {}
         }
 
@@ -466,14 +467,12 @@ impl Disk {
     /// Removes all entries from index `from` on, atomically.
     pub(crate) fn truncate(&self, from: u64) -> io::Result<()> {
         if let Some(promised) = &self.promised {
-            let before = from
-                .checked_sub(1)
-                .map(|index| self.read(index, from, usize::MAX))
-                .transpose()?
-                .unwrap_or_default()
-                .last()
-                .map(|entry| entry.log_id);
-            promised.lock().on_truncate(from, before)?;
+            let preceding = match from.checked_sub(1) {
+                Some(index) => self.read(index, from, usize::MAX)?,
+                None => Vec::new(),
+            };
+            let last_kept = preceding.last().map(|entry| entry.log_id);
+            promised.lock().on_truncate(from, last_kept)?;
         }
 
         let mut batch = sled::Batch::default();
@@ -483,8 +482,8 @@ impl Disk {
         self.log.apply_batch(batch).map_err(sled_error)
     }
 
-    /// Marks all entries up to `purged` as removed. Once the mark is durable, [`Self::remove_purged`]
-    /// may remove them.
+    /// Records that all entries up to `purged` are no longer part of the log. Once that record is durable,
+    /// [`Self::remove_purged`] may remove them.
     pub(crate) fn set_purged(&self, purged: &RaftLogId) -> io::Result<()> {
         self.set_mark(PURGED, codec::to_json(purged))
     }

@@ -1,6 +1,6 @@
-//! The file `promised` records the vote and the last entry as of the last sync of the Raft log. Other members rely on
-//! both. It is compared with the log at startup, because sled silently drops everything after a corrupt byte and does
-//! not notice a truncated file (M13).
+//! The file `promised` records the vote and the last entry as of the last sync of the Raft log. Together they are the
+//! member's *promise*, because other members rely on both. The file is compared with the log at startup, because sled
+//! silently drops everything after a corrupt byte and does not notice a truncated file (M13).
 //!
 //! The file has two records of [`RECORD_BYTES`], which are written alternately. The newer intact one is used. A
 //! record consists of a magic number, a sequence number, a length, JSON, a CRC-32 of all that, and zero padding.
@@ -34,9 +34,11 @@ pub(crate) struct Promise {
 
 pub(crate) struct PromiseFile {
     file: File,
+    /// The sequence number of the record that was written last.
     number: u64,
+    /// The promise that the file contains.
     written: Promise,
-    /// Becomes durable with sled's next sync.
+    /// The promise that becomes durable with sled's next sync, and is written to the file after that.
     pending: Promise,
 }
 
@@ -136,6 +138,7 @@ impl PromiseFile {
             pending: promise,
         };
 
+        // Fill both records.
         promise_file.write()?;
         promise_file.write()?;
         promise_file.file.sync_all()?;
@@ -153,12 +156,13 @@ impl PromiseFile {
 
     /// Call this before the log is truncated from index `from` on. `before` is the last entry that will remain.
     pub(crate) fn on_truncate(&mut self, from: u64, before: Option<RaftLogId>) -> io::Result<()> {
-        let reaches = |last: Option<RaftLogId>| last.is_some_and(|log_id| log_id.index >= from);
-        if reaches(self.pending.last) {
+        let is_truncated =
+            |last: Option<RaftLogId>| last.is_some_and(|log_id| log_id.index >= from);
+        if is_truncated(self.pending.last) {
             self.pending.last = before;
         }
 
-        if reaches(self.written.last) {
+        if is_truncated(self.written.last) {
             self.written.last = before;
             self.write()?;
             self.file.sync_data()?;

@@ -88,8 +88,8 @@ fn crc32(parts: [&[u8]; 2]) -> u32 {
 
 /// Reads the message at the start of `bytes`. Returns `None` if they do not start with a plausible header.
 fn read_message(bytes: &[u8]) -> Option<Message> {
-    let head = &bytes[..bytes.len().min(MAX_MESSAGE_HEADER)];
-    let (stored_crc, after_checksum) = head.split_first_chunk::<4>()?;
+    let header = &bytes[..bytes.len().min(MAX_MESSAGE_HEADER)];
+    let (stored_crc, after_checksum) = header.split_first_chunk::<4>()?;
     let (&kind, after_kind) = after_checksum.split_first()?;
     if kind == 0 || kind > MAX_MESSAGE_KIND {
         return None;
@@ -98,7 +98,7 @@ fn read_message(bytes: &[u8]) -> Option<Message> {
     let (length, after_length) = read_number(after_kind)?;
     let (segment, after_segment) = read_number(after_length)?;
     let (_page, rest) = read_number(after_segment)?;
-    let body_start = head.len() - rest.len();
+    let body_start = header.len() - rest.len();
     let size = body_start.checked_add(usize::try_from(length).ok()?)?;
     if size > SEGMENT {
         return None;
@@ -179,26 +179,28 @@ pub(crate) fn find_ignored_tail(original: &Path, recovered: &Path) -> io::Result
     let end = sled_end(recovered)?;
     let file = File::open(original)?;
     let length = file.metadata()?.len();
-    let size = SEGMENT as u64;
+    let segment_size = SEGMENT as u64;
 
-    let mut tip = None;
+    let mut tail_at_log_end = None;
     let mut search_from = end;
     let mut dropped_position: Option<u64> = None;
     let mut buffer = vec![0; SEGMENT];
 
     for base in (0..length).step_by(SEGMENT) {
-        let segment_bytes = size.min(length - base) as usize;
+        let segment_bytes = segment_size.min(length - base) as usize;
         let segment = &mut buffer[..segment_bytes];
         file.read_exact_at(segment, base)?;
         let segment = &*segment;
 
         let lsn = header_lsn(segment);
-        if lsn.is_some_and(|start| start.saturating_add(size) <= end) {
+        if lsn.is_some_and(|start| start.saturating_add(segment_size) <= end) {
             continue;
         }
-        if lsn == Some(end / size * size) {
-            tip = tail_at_end(segment, base, end);
-            // Messages of an incomplete batch are no sign of damage. Messages after the batch are.
+        let is_segment_with_end = lsn == Some(end / segment_size * segment_size);
+        if is_segment_with_end {
+            tail_at_log_end = tail_at_end(segment, base, end);
+            // Intact messages within an incomplete batch are normal after a crash. Only intact messages after that batch
+            // indicate damage.
             if let Some(last) = batch_end(segment, end) {
                 search_from = last.saturating_add(1);
             }
@@ -210,10 +212,10 @@ pub(crate) fn find_ignored_tail(original: &Path, recovered: &Path) -> io::Result
 
     Ok(match dropped_position {
         Some(position) => Some(Tail {
-            position: tip.map_or(position, |tail| tail.position),
+            position: tail_at_log_end.map_or(position, |tail| tail.position),
             kind: TailKind::Dropped(position),
         }),
-        None => tip,
+        None => tail_at_log_end,
     })
 }
 

@@ -137,11 +137,11 @@ fn position_in_name(name: &str) -> Option<(u64, u64)> {
 }
 
 fn write(file: &mut File, snapshot: &StoredSnapshot) -> io::Result<()> {
-    let head = codec::to_json(&snapshot.meta);
+    let header = codec::to_json(&snapshot.meta);
     let parts: [&[u8]; 5] = [
         MAGIC,
-        &(head.len() as u64).to_be_bytes(),
-        &head,
+        &(header.len() as u64).to_be_bytes(),
+        &header,
         &(snapshot.image.len() as u64).to_be_bytes(),
         &snapshot.image,
     ];
@@ -164,13 +164,13 @@ fn parse(bytes: &[u8]) -> io::Result<StoredSnapshot> {
     }
 
     let parts = body.strip_prefix(MAGIC).ok_or_else(torn)?;
-    let (head, after_head) = split_part(parts).ok_or_else(torn)?;
-    let (image, rest) = split_part(after_head).ok_or_else(torn)?;
+    let (header, after_header) = split_part(parts).ok_or_else(torn)?;
+    let (image, rest) = split_part(after_header).ok_or_else(torn)?;
     if !rest.is_empty() {
         return Err(torn());
     }
     Ok(StoredSnapshot {
-        meta: codec::from_json(head)?,
+        meta: codec::from_json(header)?,
         image: Bytes::copy_from_slice(image),
     })
 }

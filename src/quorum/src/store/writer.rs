@@ -19,8 +19,8 @@ use crate::store::log_state::LogState;
 
 /// The maximum number of writes that share one sync.
 const MAX_GROUP: usize = 256;
-/// The pause between two steps of a purge, unless the append rate requires more steps. Without a pause, purging 64 MB
-/// on three nodes raised the commit latency to 100 ms.
+/// The pause between the removal of two batches of purged entries. It is skipped if entries are appended so fast that
+/// removal would fall behind. Without a pause, purging 64 MB on three nodes raised the commit latency to 100 ms.
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
 /// The polling interval for new writes while a purge is paused.
 const PURGE_POLL: Duration = Duration::from_millis(1);
@@ -121,7 +121,8 @@ struct Writer {
     state: Arc<Mutex<LogState>>,
     /// The index up to which entries are marked as purged, while some of them remain to be removed.
     purged: Option<u64>,
-    /// The number of keys appended since the last removal step.
+    /// The number of appended sled keys that removal has not yet made up for. Each removed batch makes up for half
+    /// of [`PURGE_BATCH`].
     appended_keys: usize,
     removed_at: Instant,
     failed: Option<io::Error>,
@@ -168,8 +169,11 @@ impl Writer {
             None
         };
         for waiter in waiters {
-            let result = self.failed.as_ref().map(clone_error);
-            waiter.complete(result.map_or(Ok(()), Err));
+            let result = match &self.failed {
+                Some(error) => Err(clone_error(error)),
+                None => Ok(()),
+            };
+            waiter.complete(result);
         }
     }
 
