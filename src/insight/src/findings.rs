@@ -160,7 +160,7 @@ impl Evidence<'_> {
             self.add(Severity::Critical, Subject::Cluster, what, why, advice);
         }
 
-        let controller_list_warnings = self.quorum.lists_differ.iter().cloned();
+        let controller_list_warnings = self.quorum.controller_list_mismatch.iter().cloned();
         let addresses = self.image.shared_addresses();
         let shared_address_warnings = addresses.iter().map(ToString::to_string);
         for warning in controller_list_warnings

@@ -58,7 +58,7 @@ pub struct QuorumDescription {
     /// Why there has been no leader for several seconds, or why this node is not a member yet.
     pub outage: Option<String>,
     /// A warning about the nodes whose `--controllers` list does not match the voters.
-    pub lists_differ: Option<String>,
+    pub controller_list_mismatch: Option<String>,
 }
 
 impl QuorumHandle {
@@ -315,7 +315,7 @@ impl QuorumHandle {
             snapshot: metrics.snapshot.map(|id| RaftIndex::new(id.index)),
             purged: metrics.purged.map(|id| RaftIndex::new(id.index)),
             outage: self.outage().map(|outage| outage.why),
-            lists_differ: describe_list_mismatch(membership.membership()),
+            controller_list_mismatch: describe_list_mismatch(membership.membership()),
         }
     }
 }

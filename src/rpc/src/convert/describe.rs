@@ -301,7 +301,7 @@ pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
         snapshot_index: index(description.snapshot),
         purged_index: index(description.purged),
         outage: description.outage.clone(),
-        lists_differ: description.lists_differ.clone(),
+        lists_differ: description.controller_list_mismatch.clone(),
     }
 }
 
@@ -345,7 +345,7 @@ pub(crate) fn quorum_from_proto(
         snapshot: Some(index(description.snapshot_index)?),
         purged: Some(index(description.purged_index)?),
         outage: description.outage,
-        lists_differ: description.lists_differ,
+        controller_list_mismatch: description.lists_differ,
         voters,
     })
 }
