@@ -65,7 +65,8 @@ fn identify_by_http_response(response: &[u8]) -> Option<&'static str> {
 }
 
 /// Sends `request` and returns what comes back until the server closes the connection or
-/// [`RESPONSE_TIMEOUT`] has passed. Returns `None` if no connection can be made.
+/// [`RESPONSE_TIMEOUT`] has passed. Returns `None` if no connection can be made or the server stays silent. Silence
+/// proves nothing, because an overloaded node is silent too.
 async fn exchange(address: &Endpoint, request: &[u8]) -> Option<Vec<u8>> {
     let connect = TcpStream::connect((address.host.as_str(), address.port));
     let connection = timeout(RESPONSE_TIMEOUT, connect).await.ok()?.ok()?;
@@ -80,7 +81,10 @@ async fn exchange(address: &Endpoint, request: &[u8]) -> Option<Vec<u8>> {
         Ok::<(), std::io::Error>(())
     };
 
-    let _late_or_reset = timeout(RESPONSE_TIMEOUT, round_trip).await;
+    let has_timed_out = timeout(RESPONSE_TIMEOUT, round_trip).await.is_err();
+    if has_timed_out && response.is_empty() {
+        return None;
+    }
     Some(response)
 }
 
@@ -133,5 +137,22 @@ mod tests {
         assert_eq!(identify(&serve(node).await).await, None);
         assert_eq!(identify(&serve(proxy).await).await, None);
         assert_eq!(identify(&serve(silent).await).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_slow_node_is_not_mistaken_for_another_server() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            // The node is too busy for the first probe, and has recovered in time to reject the others.
+            let _unanswered = listener.accept().await.unwrap();
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let _closed = stream.read(&mut [0; 1_024]).await;
+                let _closed = stream.write_all(b"\x15\x03\x03\0\x02\x02\x28").await;
+            }
+        });
+
+        let host = "127.0.0.1".to_owned();
+        assert_eq!(identify(&Endpoint { host, port }).await, None);
     }
 }
