@@ -39,6 +39,7 @@ impl Election {
 
         let preferred = partition.replicas.first().map(|replica| replica.node);
         match (self, partition.leader) {
+            // A replica whose disk has failed accepts leadership again only if its acknowledged records were synced.
             (_, None) if partition.fsync_established => Ok(()),
             (_, None) => Err(self.failure()),
             (Self::Preferred, leader) if leader != preferred => Ok(()),

@@ -388,7 +388,7 @@ impl<D: Dir> RepairTicket<D> {
         let lacks_replacements = other.compared_end > self.log_end.max(own.compared_end);
 
         if may_have_older || lacks_tombstones || lacks_replacements {
-            return Err("the other replica is not compacted as far as this one".to_owned());
+            return Err("the two replicas have been compacted to different points".to_owned());
         }
         Ok(())
     }

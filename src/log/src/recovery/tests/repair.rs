@@ -135,7 +135,7 @@ fn a_log_takes_compacted_records_only_if_it_is_not_ahead_in_compaction() {
     compact(&mut log);
     flip(&root, 20, 4);
     let error = repair(&mut log, 0, &fresh).unwrap_err();
-    assert!(error.contains("not compacted as far"), "{error}");
+    assert!(error.contains("compacted to different points"), "{error}");
 }
 
 #[test]
