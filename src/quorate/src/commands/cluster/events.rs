@@ -201,7 +201,6 @@ async fn connect(
             {
                 Err(error) if !error.is_retriable() => return Err(error),
                 Ok(events) => return Ok((node.clone(), client, events)),
-                Err(error) if !error.is_retriable() => return Err(error),
                 Err(error) => last_error = error,
             }
         }
