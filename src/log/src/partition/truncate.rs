@@ -168,16 +168,24 @@ impl<D: Dir> PartitionLog<D> {
         self.high_watermark = high_watermark;
         self.epochs.truncate_to(cut);
 
+        self.finish_cut(&segments[..=last_index], &retained_headers, position)
+    }
+
+    /// Rebuilds and syncs the state that is derived from the records, after the log was cut at byte `position` of the
+    /// last of `segments`. `retained_headers` are the last batches of that segment.
+    fn finish_cut(
+        &mut self,
+        segments: &[Arc<Segment<D>>],
+        retained_headers: &[BatchHeader],
+        position: u64,
+    ) -> Result<(), LogError> {
+        let cut = self.log_end;
+        let has_gaps = self.shared.has_gaps();
+
         self.closed_saves.clear();
         remove_snapshots(&*self.dir, &self.path, |offset| offset > cut)?;
         if !is_injected(Bug::KeepProducers) {
-            self.producers = load_producers(
-                &*self.dir,
-                &self.path,
-                &segments[..=last_index],
-                cut,
-                has_gaps,
-            )?;
+            self.producers = load_producers(&*self.dir, &self.path, segments, cut, has_gaps)?;
         }
 
         // The old index refers to batches that are gone. The sync below makes its replacement durable before anything
