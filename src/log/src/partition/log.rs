@@ -78,6 +78,9 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) failed: Option<String>,
     /// Whether the files are in an inconsistent state that only reopening the log can repair.
     pub(crate) needs_reopen: bool,
+    /// The target of a truncation that failed midway. The records from there on may be gone, although the log end is
+    /// still above them.
+    pub(crate) unfinished_cut: Option<Offset>,
     /// The checkpoint file. It stays open only while it has to be synced, because a node with 10,000 partitions cannot
     /// keep two files open for each.
     pub(crate) checkpoint_file: Weak<D::File>,

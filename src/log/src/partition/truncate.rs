@@ -58,7 +58,7 @@ impl<D: Dir> PartitionLog<D> {
     }
 
     /// Makes a failed log usable again (R13) by truncating it to the last successful sync, or to `end` if that is
-    /// lower.
+    /// lower. If an earlier truncation failed after it had begun to remove records, this completes it.
     ///
     /// Any flushed records that this removes may be the only copy, so they are *set aside*: kept in separate files
     /// until the log has received them again.
@@ -81,9 +81,10 @@ impl<D: Dir> PartitionLog<D> {
             .truncate(active.size())
             .map_err(at(&active.path));
 
+        let intact_end = self.flushed_end.min(self.unfinished_cut.unwrap_or(end));
         let set_aside = end < self.flushed_end;
         result
-            .and_then(|()| self.cut(self.flushed_end.min(end), set_aside))
+            .and_then(|()| self.cut(intact_end.min(end), set_aside))
             .map_err(|error| self.fail(error))
     }
 
@@ -147,6 +148,7 @@ impl<D: Dir> PartitionLog<D> {
             warn_if_not_kept(result, &segment.path);
         }
 
+        self.unfinished_cut = Some(cut);
         self.remove_trailing_segments(&segments[last_index + 1..], set_aside)?;
         segment.set_size(position);
         segment.read_ends.on_truncated();
@@ -167,6 +169,7 @@ impl<D: Dir> PartitionLog<D> {
         self.flushed_end = recovery_point;
         self.high_watermark = high_watermark;
         self.epochs.truncate_to(cut);
+        self.unfinished_cut = None;
 
         self.finish_cut(&segments[..=last_index], &retained_headers, position)
     }

@@ -191,6 +191,7 @@ impl<D: Dir> PartitionLog<D> {
             in_flight: None,
             failed: None,
             needs_reopen: false,
+            unfinished_cut: None,
             checkpoint_file: Weak::new(),
             checkpointed: positions,
             next_checkpoint_file: None,

@@ -8,7 +8,9 @@ use quorate_types::{Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::test_dir::TestDir;
-use crate::test_log::{AFTER_KILL, PATH, append, batch, flush, log_file, open, options, segment};
+use crate::test_log::{
+    AFTER_KILL, PATH, append, batch, filled, flush, log_file, open, options, segment, segment_bases,
+};
 use crate::{FlushDone, LogError, LogOptions, OsDir, PartitionLog};
 
 #[test]
@@ -197,4 +199,26 @@ fn a_checkpoint_is_due_after_many_bytes() {
     flush(&mut log);
     log.checkpoint().unwrap();
     assert!(!log.is_checkpoint_urgent());
+}
+
+#[test]
+fn a_truncation_that_failed_midway_is_completed() {
+    let root = TempDir::new().unwrap();
+    let mut log = filled(&root, 30);
+    let bases = segment_bases(&root);
+    assert!(bases.len() >= 3, "{bases:?}");
+
+    // The later segments are removed, but the second cannot be, because a directory has taken its place.
+    let second = segment(&root, bases[1]);
+    let moved = root.path().join("moved");
+    fs::rename(&second, &moved).unwrap();
+    fs::create_dir(&second).unwrap();
+    log.truncate_to(Offset::new(3)).unwrap_err();
+    fs::remove_dir(&second).unwrap();
+    fs::rename(&moved, &second).unwrap();
+
+    log.truncate_after_failure(log.flushed_end()).unwrap();
+
+    assert_eq!(log.log_end(), Offset::new(3));
+    assert_eq!(segment_bases(&root), [0]);
 }
