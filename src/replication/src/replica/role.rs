@@ -3,7 +3,7 @@
 use quorate_log::{Dir, LogError};
 use quorate_types::words::node_list;
 use quorate_types::{Bug, LeaderEpoch, is_injected};
-use tracing::{debug, warn};
+use tracing::{debug, error, warn};
 
 use crate::events::{Action, Context};
 use crate::follower::ReplicaFollower;
@@ -146,13 +146,16 @@ impl<D: Dir> Replica<D> {
 
     fn become_leader(&mut self, cx: &Context<'_>, view: PartitionView, out: &mut Vec<Action<D>>) {
         let epoch = view.registration.leader_epoch;
-        // Two histories with the same epoch could never be told apart (R1).
-        assert!(
-            is_injected(Bug::ResumeOldEpoch)
-                || self.log.last_epoch().is_none_or(|last| last < epoch),
-            "{}: epoch {epoch} was already used",
-            self.id
-        );
+
+        // Two histories with the same epoch could never be told apart (R1). The protocol never reuses an epoch, but a
+        // batch's epoch is outside its CRC, so a flipped bit on disk can raise it.
+        let is_epoch_used = self.log.last_epoch().is_some_and(|last| last >= epoch);
+        if is_epoch_used && !is_injected(Bug::ResumeOldEpoch) {
+            error!(partition = %self.log.name(), %epoch, "cannot lead: the log already contains this or a later leader epoch");
+            self.role = Role::Damaged;
+            self.elected_damaged_at = Some(epoch);
+            return self.report_damaged(cx.now, "its log contains a leader epoch that is too high");
+        }
 
         let is_unclean = view.registration.unclean_epoch == Some(epoch);
         if let Err(error) = self.prepare_log_to_lead(epoch, is_unclean) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_log::{Damage, LogOptions, PartitionLog, RecoveryContext};
 use quorate_metadata::Command;
 use quorate_record::{BatchBuilder, Compression};
-use quorate_types::{Acks, Offset};
+use quorate_types::{Acks, LeaderEpoch, Offset};
 
 use crate::test_cluster::{Cluster, ID, WALL, node, unrepairable};
 use crate::{Event, ProduceError, Status};
@@ -510,4 +510,21 @@ fn only_followers_that_do_not_compact_drop_records_from_the_page_cache() {
             assert_eq!(cluster.node_mut(id).has_evicted, evicts, "{policy}, {id}");
         }
     }
+}
+
+#[test]
+fn a_replica_with_a_corrupt_leader_epoch_does_not_lead() {
+    let mut cluster = Cluster::new();
+    cluster.produce(1, 7, Acks::All, None);
+    cluster.run();
+    let replica = cluster.node_mut(2).replica.as_mut().unwrap();
+    replica.log.begin_epoch(LeaderEpoch::new(1 << 20)).unwrap();
+
+    cluster.kill(1);
+    cluster.fence(1);
+    cluster.pass(Duration::from_secs(2));
+
+    assert_eq!(cluster.replica(2).status(), Status::Damaged);
+    assert_eq!(cluster.leader(), 3);
+    assert_eq!(cluster.values(3), ["7"]);
 }
