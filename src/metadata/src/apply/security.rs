@@ -1,6 +1,7 @@
 //! Changes users, ACLs, quotas and the security mode (SEC-27), and records who requested a change (SEC-28).
 
 use quorate_auth::SecurityChange;
+use quorate_types::ErrorCode;
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
@@ -15,6 +16,12 @@ impl PendingImage<'_> {
     }
 
     pub(crate) fn alter_security(&mut self, changes: &[SecurityChange]) -> Outcome {
+        // The cluster's first proposal sets the security mode (SEC-3), and would overwrite an earlier change.
+        if self.image.cluster_id.is_none() {
+            let message = "the metadata quorum is still creating the cluster; try again";
+            return Outcome::refused(ErrorCode::NotController, message);
+        }
+
         let mut refused = Vec::new();
         // The initial settings of a new cluster are not reported as events.
         let is_bootstrap = self.image.brokers.is_empty();

@@ -1,5 +1,6 @@
 //! An envelope is applied once, as a whole, and only if this version understands all of it.
 
+use quorate_auth::{Mode, Policy, SecurityChange};
 use quorate_types::{ErrorCode, Term};
 
 use crate::test_cluster::{Cluster, TOPIC, code, create, node};
@@ -91,4 +92,11 @@ fn an_entry_or_image_of_an_older_build_is_refused() {
             "{error}"
         );
     }
+}
+
+#[test]
+fn security_cannot_change_before_the_cluster_is_created() {
+    let changes = vec![SecurityChange::SetPolicy(Policy::new(Mode::Trial))];
+    let outcome = Cluster::default().run(Command::AlterSecurity { changes });
+    assert_eq!(code(outcome), Some(ErrorCode::NotController));
 }
