@@ -148,11 +148,6 @@ pub struct Security {
 }
 
 impl Security {
-    /// Whether the cluster's key has been set, which happens with the first change.
-    pub fn has_key(&self) -> bool {
-        self.key.is_some()
-    }
-
     /// Whether a caller may do everything (SEC-13). A name alone never makes a super user.
     pub fn is_super(&self, login: &Login) -> bool {
         match login.method {

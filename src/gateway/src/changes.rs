@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_auth::{
-    Login, LoginMethod, Mode, Operation, Resource, Secret, Security, SecurityChange, SecurityReport,
+    Login, LoginMethod, Mode, Operation, Resource, Security, SecurityChange, SecurityReport,
 };
 use quorate_macros::boxed;
 use quorate_metadata::{Command, Outcome};
@@ -208,16 +208,10 @@ impl Caller {
             .collect();
 
         for indexes in valid_indexes.chunks(CHANGES_PER_COMMAND) {
-            let mut batch: Vec<_> = indexes
+            let batch: Vec<_> = indexes
                 .iter()
                 .map(|index| changes[*index].clone())
                 .collect();
-            // The first security change also sets the cluster's secret key.
-            if !self.gateway.security().0.has_key() {
-                batch.push(SecurityChange::InitKey(Secret::new(
-                    rand::random::<[u8; 32]>(),
-                )));
-            }
 
             let command = Command::AlterSecurity { changes: batch };
             if let Outcome::Judged { refused } = self

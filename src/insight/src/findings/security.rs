@@ -1,9 +1,7 @@
-//! Findings about expiring or unusable certificates, and about clusters that allow anyone in (SEC-5, SEC-8, SEC-11).
+//! Findings about expiring or unusable certificates (SEC-8, SEC-11).
 
 use std::time::Duration;
 
-use quorate_auth::Mode;
-use quorate_types::RaftIndex;
 use quorate_types::words::{duration, sentence};
 
 use super::{Evidence, Severity};
@@ -54,16 +52,6 @@ impl Evidence<'_> {
                     finding.since = Some(certificate.ends);
                 }
             }
-        }
-
-        let security = self.image.security();
-        let policy_was_never_set =
-            security.policy_version == RaftIndex::ZERO && self.image.cluster_id().is_some();
-        if policy_was_never_set && security.policy.mode == Mode::Off {
-            let what = "The cluster accepts unauthenticated clients from any address".to_owned();
-            let why = "Anyone who can reach a port can read, write and delete all data.".to_owned();
-            let advice = "Run `quorate security` to see how to secure the cluster.";
-            self.add(Severity::Warning, Subject::Cluster, what, why, advice);
         }
     }
 }
