@@ -185,10 +185,18 @@ impl Gauges {
             led.iter().map(|partition| lag(partition)).sum::<u64>(),
         );
 
-        if led.len() > MAX_PARTITION_LINES {
-            return;
+        if led.len() <= MAX_PARTITION_LINES {
+            self.led_partitions(out, image, &led);
         }
+    }
 
+    /// Writes the gauges that have one value for each partition that this node leads.
+    fn led_partitions(
+        &self,
+        out: &mut Exposition,
+        image: &MetadataImage,
+        led: &[&HostedPartition],
+    ) {
         let label = |partition: &HostedPartition| {
             let topic = image.topic(partition.id.topic_id)?;
             let number = partition.id.partition;
@@ -197,7 +205,7 @@ impl Gauges {
         let mut per_partition =
             |name: &str, help: &str, value: &dyn Fn(&HostedPartition) -> u64| {
                 out.gauge(name, help);
-                for partition in &led {
+                for partition in led {
                     if let Some(labels) = label(partition) {
                         out.value(name, &labels, value(partition));
                     }

@@ -21,7 +21,7 @@ use crate::segment::file::remove_snapshots;
 /// Counts the logs that this process has opened.
 static INSTANCES: AtomicU64 = AtomicU64::new(0);
 
-/// What is known about how the previous process ended.
+/// The known facts about how the previous process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecoveryContext {
     /// The machine has not rebooted since, so the page cache survived.
