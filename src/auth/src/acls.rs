@@ -49,7 +49,7 @@ fn with_prefix_of<'a>(rules: &'a ByName, name: &'a str) -> impl Iterator<Item = 
 fn applies(acl: &Acl, login: &Login) -> bool {
     let matches_principal = !login.certificate_names.is_empty()
         || acl.principal == login.principal
-        || acl.principal == *Principal::everybody();
+        || acl.principal == *Principal::wildcard();
     matches_principal && acl.principal_type.is_none() && acl.hosts.contains(login.host)
 }
 
@@ -134,7 +134,7 @@ impl Acls {
             }
         });
 
-        let keys = keys.chain([Cow::Borrowed(Principal::everybody())]);
+        let keys = keys.chain([Cow::Borrowed(Principal::wildcard())]);
         keys.filter_map(|key| self.by_principal.get(&*key))
     }
 

@@ -149,7 +149,7 @@ impl Login {
 
     /// The same connection after it has presented a verified certificate (SEC-13). `short_name` is the last common name, or
     /// else the first alternative name. Returns `None` if the certificate has no valid name.
-    pub fn certified(
+    pub fn with_certificate(
         &self,
         subject: &Subject,
         short_name: &str,

@@ -69,7 +69,7 @@ impl Principal {
     }
 
     /// The ACL wildcard, which matches every caller, including unauthenticated ones.
-    pub(crate) fn everybody() -> &'static Self {
+    pub(crate) fn wildcard() -> &'static Self {
         static NAME: LazyLock<Principal> = LazyLock::new(|| Principal(EVERYBODY.into()));
         &NAME
     }

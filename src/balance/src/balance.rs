@@ -224,7 +224,7 @@ impl Balancer<'_, '_> {
             let target = &partition.target;
             let bytes = partition.amounts[BYTES];
             let position = target.iter().position(|member| *member == from)?;
-            let weights = layout.relative(partition.amounts_at(position));
+            let weights = layout.relative_to_mean(partition.amounts_at(position));
 
             let mut consider = |to, gain: Option<f64>, cost: f64| {
                 let Some(gain) = gain else { return };

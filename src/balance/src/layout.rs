@@ -286,7 +286,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Converts amounts to fractions of the mean load.
-    pub(crate) fn relative(&self, amounts: Amounts) -> Amounts {
+    pub(crate) fn relative_to_mean(&self, amounts: Amounts) -> Amounts {
         std::array::from_fn(|dimension| {
             amounts[dimension] / self.means[dimension].max(MIN_MEANS[dimension])
         })
@@ -295,7 +295,7 @@ impl<'a> Layout<'a> {
     /// The differences between a broker's load and the mean, as fractions of the mean.
     pub(crate) fn deviations(&self, broker: usize) -> Amounts {
         let amounts = self.brokers[broker].amounts;
-        self.relative(std::array::from_fn(|dimension| {
+        self.relative_to_mean(std::array::from_fn(|dimension| {
             amounts[dimension] - self.means[dimension]
         }))
     }
@@ -314,7 +314,7 @@ impl<'a> Layout<'a> {
     pub(crate) fn best_broker(&self, partition_index: usize, others: &[usize]) -> Option<usize> {
         let partition = &self.partitions[partition_index];
         let bytes = partition.amounts[BYTES];
-        let weights = self.relative(partition.amounts);
+        let weights = self.relative_to_mean(partition.amounts);
 
         let candidates = self
             .brokers

@@ -77,7 +77,7 @@ pub struct Plan {
     /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes.
     pub changes: Vec<ReplicaChange>,
     /// Brokers that are marked as leaving and have no replicas left. Each can be removed unless it is a voter (OPS-43).
-    pub emptied: Vec<(NodeId, BrokerEpoch)>,
+    pub emptied_brokers: Vec<(NodeId, BrokerEpoch)>,
     /// The brokers' loads before these changes.
     pub shares: Vec<BrokerShare>,
     /// The reason why this run did not balance the load, if any.
@@ -146,7 +146,7 @@ impl Planner {
             .filter(|broker| broker.mark == BrokerMark::Leaves && !has_replica(broker.node));
         Plan {
             changes: layout.changes,
-            emptied: emptied.map(|broker| (broker.node, broker.epoch)).collect(),
+            emptied_brokers: emptied.map(|broker| (broker.node, broker.epoch)).collect(),
             shares,
             pause,
             findings,

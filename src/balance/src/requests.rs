@@ -106,7 +106,7 @@ impl Layout<'_> {
     /// or out of sync, that shares a rack, that is not the preferred leader, and that is on the most loaded broker.
     fn least_needed(&self, partition_index: usize, target: &[usize]) -> usize {
         let partition = &self.partitions[partition_index];
-        let weights = self.relative(partition.amounts);
+        let weights = self.relative_to_mean(partition.amounts);
 
         let candidates = target.iter().enumerate().map(|(position, member)| {
             let broker = self.brokers[*member].broker;

@@ -301,7 +301,7 @@ fn nothing_is_copied_in_an_outage_until_a_person_removes_a_broker() {
     );
     assert_eq!(cluster.copies, 0);
     cluster.mark(1, BrokerMark::Leaves);
-    assert_eq!(cluster.pass(1).emptied[0].0.get(), 1);
+    assert_eq!(cluster.pass(1).emptied_brokers[0].0.get(), 1);
     assert_eq!((cluster.replicas_on(4), cluster.replicas_on(5)), (3, 3));
 
     let mut racks = Cluster::new(&["a", "a", "b", "b", "c", "c", "c"]);

@@ -188,7 +188,7 @@ impl Broker {
             OffsetPosition::Earliest | OffsetPosition::Latest | OffsetPosition::RecordsEnd => None,
             OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
                 let reader = hosted.reader.clone();
-                let up_to = state.end_for(isolation);
+                let up_to = state.readable_end(isolation);
                 let look_up = move || match position {
                     OffsetPosition::Timestamp(at) => reader.offset_for_timestamp(at, up_to),
                     _ => reader.offset_of_max_timestamp(up_to),

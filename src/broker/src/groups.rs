@@ -11,10 +11,10 @@ use std::time::Duration;
 use quorate_config::COMMIT_BYTES;
 use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
 use quorate_macros::boxed;
-use quorate_metadata::{Shard, group_shard};
+use quorate_metadata::group_shard;
 use quorate_net::SharedLimit;
 use quorate_quorum::QuorumHandle;
-use quorate_types::GroupId;
+use quorate_types::{CoordinatorEpoch, GroupId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
@@ -74,16 +74,19 @@ impl Groups {
         &self.inner.timing
     }
 
-    /// Handles a member's heartbeat. The response arrives within the time that the heartbeat allows. A member that joins
-    /// or leaves may have to wait up to 5 s for the quorum.
+    /// Handles a member's heartbeat. Responds within the maximum wait time in the request ([`Heartbeat::wait`]), except
+    /// that a member that joins or leaves may have to wait up to 5 s for the metadata quorum.
     ///
     /// # Errors
     /// [`GroupError`]. If the broker stops, it is [`GroupError::NotCoordinator`] without a node.
     #[boxed]
     pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Answer, GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        let mail = GroupMail::Heartbeat { heartbeat, answer };
-        self.request(mail, receiver).await
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let mail = GroupMail::Heartbeat {
+            heartbeat,
+            reply_tx,
+        };
+        self.request(mail, reply_rx).await
     }
 
     /// Handles a request of a classic group's member. A JoinGroup waits for the other members, a SyncGroup for the
@@ -92,10 +95,13 @@ impl Groups {
     /// # Errors
     /// [`GroupError`]. If the broker stops, it is [`GroupError::NotCoordinator`] without a node.
     #[boxed]
-    pub async fn classic(&self, event: ClassicRequest) -> Result<ClassicAnswer, GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        let mail = GroupMail::Classic { event, answer };
-        self.request(mail, receiver).await
+    pub async fn handle_classic_request(
+        &self,
+        request: ClassicRequest,
+    ) -> Result<ClassicAnswer, GroupError> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let mail = GroupMail::Classic { request, reply_tx };
+        self.request(mail, reply_rx).await
     }
 
     /// Deletes a group and its offsets. The group must have no members.
@@ -104,8 +110,8 @@ impl Groups {
     /// [`GroupError`]; after [`GroupError::Undecided`] the group may still be deleted, now or later.
     #[boxed]
     pub async fn delete(&self, group: GroupId) -> Result<(), GroupError> {
-        let (answer, receiver) = oneshot::channel();
-        let deletion = self.request(GroupMail::Delete { group, answer }, receiver);
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let deletion = self.request(GroupMail::Delete { group, reply_tx }, reply_rx);
         match timeout(DELETE_TIMEOUT, deletion).await {
             Ok(result) => result.map(|_answer| ()),
             Err(_elapsed) => Err(GroupError::Undecided),
@@ -115,20 +121,20 @@ impl Groups {
     /// The classic groups of this coordinator that are waiting for their members to join; empty if the broker stops.
     #[boxed]
     pub async fn rebalancing(&self) -> BTreeSet<GroupId> {
-        let (answer, receiver) = oneshot::channel();
-        let _stopped = self.inner.mail.send(GroupMail::Rebalancing(answer)).await;
-        receiver.await.unwrap_or_default()
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let _stopped = self.inner.mail.send(GroupMail::Rebalancing(reply_tx)).await;
+        reply_rx.await.unwrap_or_default()
     }
 
     async fn request<T>(
         &self,
         mail: GroupMail,
-        answer: oneshot::Receiver<Result<T, GroupError>>,
+        reply_rx: oneshot::Receiver<Result<T, GroupError>>,
     ) -> Result<T, GroupError> {
         // If the runner has stopped, the mail is dropped, which closes the response channel.
         let _stopped = self.inner.mail.send(mail).await;
         let error = GroupError::NotCoordinator { coordinator: None };
-        answer.await.unwrap_or(Err(error))
+        reply_rx.await.unwrap_or(Err(error))
     }
 
     /// Commits offsets. Returns those that were refused; all others are committed.
@@ -139,7 +145,7 @@ impl Groups {
     #[boxed]
     pub async fn commit(&self, call: CommitCall) -> Result<RefusedOffsets, GroupError> {
         let inner = &self.inner;
-        let size = commit_size(&call.group, call.by.as_ref(), &call.offsets);
+        let size = commit_size(&call.group, call.committer.as_ref(), &call.offsets);
         let mut memory = inner
             .commit_budget
             .try_acquire(&call.tenant, size.bytes)
@@ -147,18 +153,18 @@ impl Groups {
 
         let offset_count = call.offsets.len();
         let parts = split(call.offsets);
-        let mut answers = Vec::with_capacity(parts.len());
+        let mut pending_replies = Vec::with_capacity(parts.len());
         let mut first_index = 0;
         for offsets in parts {
-            let (answer, receiver) = oneshot::channel();
-            let bytes = commit_size(&call.group, call.by.as_ref(), &offsets).bytes;
-            answers.push((first_index, receiver));
+            let (reply_tx, reply_rx) = oneshot::channel();
+            let bytes = commit_size(&call.group, call.committer.as_ref(), &offsets).bytes;
+            pending_replies.push((first_index, reply_rx));
             first_index += offsets.len();
             let part = CommitPart {
                 group: call.group.clone(),
-                by: call.by.clone(),
+                committer: call.committer.clone(),
                 offsets,
-                answer,
+                reply_tx,
                 memory: memory.split(bytes),
             };
             let _stopped = inner.mail.send(GroupMail::Commit(part)).await;
@@ -172,9 +178,9 @@ impl Groups {
 
         let collect = async {
             let mut refusals = RefusedOffsets::new();
-            for (first_index, answer) in answers {
+            for (first_index, reply_rx) in pending_replies {
                 // If the broker stops meanwhile, the part may already have been proposed.
-                let part = answer.await.unwrap_or(Err(GroupError::Undecided))?;
+                let part = reply_rx.await.unwrap_or(Err(GroupError::Undecided))?;
                 refusals.extend(
                     part.into_iter()
                         .map(|(item, code)| (first_index + item, code)),
@@ -187,17 +193,23 @@ impl Groups {
             .unwrap_or(Err(GroupError::Undecided))
     }
 
-    /// Waits until the group's coordinator epoch is newer than that of `previous`. The new coordinator may be the same node.
+    /// Waits until the group's coordinator epoch is newer than `previous_epoch`. The new coordinator may be the same
+    /// node.
     #[boxed]
-    pub async fn wait_for_new_coordinator(&self, group: &GroupId, previous: Shard) {
-        let shard = group_shard(group).get() as usize;
-        let mut coordinators = self.inner.coordinators.clone();
-        let is_newer = |shards: &Coordinators| {
-            shards
-                .get(shard)
-                .is_some_and(|current| current.epoch > previous.epoch)
+    pub async fn wait_for_new_coordinator(
+        &self,
+        group: &GroupId,
+        previous_epoch: CoordinatorEpoch,
+    ) {
+        // Groups are divided into shards, and each shard has one coordinator.
+        let shard_index = group_shard(group).get() as usize;
+        let mut coordinators_rx = self.inner.coordinators.clone();
+        let is_newer = |coordinators: &Coordinators| {
+            coordinators
+                .get(shard_index)
+                .is_some_and(|current| current.epoch > previous_epoch)
         };
-        if coordinators.wait_for(is_newer).await.is_err() {
+        if coordinators_rx.wait_for(is_newer).await.is_err() {
             // The broker has stopped, so no change will be seen here.
             std::future::pending::<()>().await;
         }

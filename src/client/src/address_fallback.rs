@@ -1,6 +1,6 @@
 //! Reaches leaders whose advertised address is unreachable from this client, for example inside a container network or
-//! behind a port mapping. Requests then go to a bootstrap address: preferably one at which the same node has responded,
-//! otherwise any, whose node forwards them.
+//! behind a port mapping. The client then prefers a bootstrap address that is known to reach the leader. If it knows of
+//! none, it uses any bootstrap address, and the node at that address forwards the requests.
 //!
 //! An advertised address that has ever responded is never replaced, because a failure then means that its node is down.
 //! While a bootstrap address is used instead, the client periodically retries the advertised one, because its node may
@@ -53,7 +53,7 @@ pub(crate) struct AddressFallback {
     unreachable: BTreeMap<Endpoint, Instant>,
     /// For each advertised address, a bootstrap address at which the same node has responded.
     alternatives: BTreeMap<Endpoint, Endpoint>,
-    /// When the last request to an address failed or got no answer, if none has succeeded since.
+    /// The time of each address's last failure or timeout. The entry is removed when a request succeeds.
     failed: BTreeMap<Endpoint, Instant>,
 }
 

@@ -67,7 +67,11 @@ impl Credentials {
 
     /// Credentials for a node that calls other nodes with the permissions of one of its callers (SEC-25). `internal` maps
     /// each address that is advertised to clients to the same node's internal address.
-    pub fn delegated(tls: &NodeTls, login: &Login, internal: BTreeMap<Endpoint, Endpoint>) -> Self {
+    pub fn on_behalf_of(
+        tls: &NodeTls,
+        login: &Login,
+        internal: BTreeMap<Endpoint, Endpoint>,
+    ) -> Self {
         Self {
             transport: Transport::Node(tls.clone()),
             delegation: Some(Arc::new(Delegation {

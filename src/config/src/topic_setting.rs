@@ -101,11 +101,14 @@ pub(crate) const fn key(
 
 /// Splits a comma-separated value into its items, preserving their order and dropping duplicates and empty items.
 pub fn list_items(value: &str) -> Vec<&str> {
-    let mut unique_items = BTreeSet::new();
-    let items = value.split(',').map(str::trim);
+    let mut seen = BTreeSet::new();
+    let mut items = Vec::new();
+    for item in value.split(',').map(str::trim) {
+        if !item.is_empty() && seen.insert(item) {
+            items.push(item);
+        }
+    }
     items
-        .filter(|item| !item.is_empty() && unique_items.insert(*item))
-        .collect()
 }
 
 impl TopicValue {

@@ -1,7 +1,7 @@
 //! Handles submitted forms.
 //!
 //! A form includes the state that its page displayed, and is refused if that state has changed since (console U5).
-//! A form's fields are encoded like a URL query, so they are parsed into a [`PageAddress`].
+//! A form's fields are encoded like a URL query, so they are parsed into a [`PageUrl`].
 
 mod offsets;
 
@@ -19,7 +19,7 @@ use quorate_metadata::Topic;
 use quorate_record::RecordHeader;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
 
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::form::{Form, FormError};
 use crate::format::{error_sentence, with_code};
@@ -30,7 +30,7 @@ const CHANGED: &str =
     "the state has changed since the page was loaded. Review the current values and try again";
 
 /// Parses an optional numeric field.
-fn number(form: &PageAddress, name: &'static str) -> Result<Option<u32>, FormError> {
+fn number(form: &PageUrl, name: &'static str) -> Result<Option<u32>, FormError> {
     let parse = |text: &str| {
         let number = text.trim().parse();
         number.map_err(|_| FormError::at(name, "enter a whole number"))
@@ -39,7 +39,7 @@ fn number(form: &PageAddress, name: &'static str) -> Result<Option<u32>, FormErr
 }
 
 /// Looks up the topic that a form names. Fails if the topic was deleted and created again after the page was loaded.
-async fn topic(console: &Console, form: &PageAddress) -> Result<Topic, FormError> {
+async fn topic(console: &Console, form: &PageUrl) -> Result<Topic, FormError> {
     let name = form.get("topic").unwrap_or_default();
     let topic = console.caller().topics().find(TopicKey::Name(name)).await?;
     if form.get("id") == Some(&topic.id.to_string()) {
@@ -53,7 +53,7 @@ fn topic_path(name: &str) -> String {
     format!("/topics/{}", segment(name))
 }
 
-async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let new_topic = NewTopic {
         name: form.get("name").unwrap_or_default().to_owned(),
         partitions: number(form, "partitions")?,
@@ -77,7 +77,7 @@ async fn create_topic(console: &Console, form: &PageAddress) -> Result<String, F
     Ok(path)
 }
 
-async fn produce(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
 
     let lines = form
@@ -127,7 +127,7 @@ async fn produce(console: &Console, form: &PageAddress) -> Result<String, FormEr
     Ok(format!("{path}/messages?record={partition}-{offset}"))
 }
 
-async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn alter_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     let name = form.get("setting").unwrap_or_default();
     let mut settings = TopicSettings::effective(&topic.config);
@@ -153,7 +153,7 @@ async fn alter_topic(console: &Console, form: &PageAddress) -> Result<String, Fo
     Ok(topic_path(topic.name.as_str()) + "/settings")
 }
 
-async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn add_partitions(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     if number(form, "from")? != Some(topic.partitions) {
         return Err(CHANGED.into());
@@ -170,7 +170,7 @@ async fn add_partitions(console: &Console, form: &PageAddress) -> Result<String,
 }
 
 /// Checks that the user has confirmed a destructive change by typing `name`.
-fn check_confirmation(form: &PageAddress, name: &str) -> Result<(), FormError> {
+fn check_confirmation(form: &PageUrl, name: &str) -> Result<(), FormError> {
     if form.get("confirm") == Some(name) {
         Ok(())
     } else {
@@ -178,7 +178,7 @@ fn check_confirmation(form: &PageAddress, name: &str) -> Result<(), FormError> {
     }
 }
 
-async fn delete_topic(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn delete_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     check_confirmation(form, topic.name.as_str())?;
     let key = TopicKey::Both(topic.name.as_str(), topic.id);
@@ -186,19 +186,19 @@ async fn delete_topic(console: &Console, form: &PageAddress) -> Result<String, F
     Ok("/topics".to_owned())
 }
 
-fn group(form: &PageAddress) -> Result<GroupId, FormError> {
+fn group(form: &PageUrl) -> Result<GroupId, FormError> {
     let id = GroupId::new(form.get("group").unwrap_or_default());
     id.map_err(|error| (&*error.to_string()).into())
 }
 
-async fn delete_group(console: &Console, form: &PageAddress) -> Result<String, FormError> {
+async fn delete_group(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let id = group(form)?;
     check_confirmation(form, id.as_str())?;
     console.client()?.delete_group(id.as_str()).await?;
     Ok("/groups".to_owned())
 }
 
-async fn abort_transaction(console: &Console, form: &PageAddress) -> Result<(), FormError> {
+async fn abort_transaction(console: &Console, form: &PageUrl) -> Result<(), FormError> {
     let id = form
         .get("producer")
         .and_then(|text| text.parse().ok())
@@ -227,12 +227,12 @@ pub(crate) fn refusal(console: &Console, reason: &str, back: &str) -> Response {
         ..Page::new("Request failed", Tab::Overview, Regions::default(), body)
     };
 
-    let html = document(console, &PageAddress::parse(back), &page);
+    let html = document(console, &PageUrl::parse(back), &page);
     (StatusCode::CONFLICT, Html(html.0)).into_response()
 }
 
-/// Returns the address of the page that contains an action's form.
-fn page_of(action: &str, form: &PageAddress, error: &FormError) -> String {
+/// Returns the URL of the page that contains an action's form.
+fn page_of(action: &str, form: &PageUrl, error: &FormError) -> String {
     let topic = topic_path(form.get("topic").unwrap_or_default());
     let group = format!("/groups/{}", segment(form.get("group").unwrap_or_default()));
 
@@ -244,11 +244,11 @@ fn page_of(action: &str, form: &PageAddress, error: &FormError) -> String {
         "delete-records" => topic + "/records",
         "delete-group" => group + "/delete",
         "reset-offsets" => {
-            let page = PageAddress::parse(&(group + "/reset"));
+            let page = PageUrl::parse(&(group + "/reset"));
             page.with("topic", form.get("topic"))
         }
         "alter-topic" => {
-            let page = PageAddress::parse(&(topic + "/settings"));
+            let page = PageUrl::parse(&(topic + "/settings"));
             let page = page.with("change", form.get("setting"));
             // The confirmation field appears only in the preview, which the `to` parameter selects.
             let to = if error.field == Some("confirm") {
@@ -256,7 +256,7 @@ fn page_of(action: &str, form: &PageAddress, error: &FormError) -> String {
             } else {
                 None
             };
-            PageAddress::parse(&page).with("to", to)
+            PageUrl::parse(&page).with("to", to)
         }
         _ => "/topics".to_owned(),
     }
@@ -268,7 +268,7 @@ pub(crate) async fn act(
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {
-    let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
+    let form = PageUrl::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     let result = match action.as_str() {
         "create-topic" => create_topic(&console, &form).await,
         "produce" => produce(&console, &form).await,
@@ -290,11 +290,11 @@ pub(crate) async fn act(
         Err(error) => error,
     };
 
-    let address = PageAddress::parse(&page_of(&action, &form, &error));
+    let url = PageUrl::parse(&page_of(&action, &form, &error));
     let reason = error.reason.clone();
-    match forms::page(&console, &address, &Form::refused(form, error)).await {
+    match forms::page(&console, &url, &Form::refused(form, error)).await {
         Ok(page) => {
-            let html = document(&console, &address, &page);
+            let html = document(&console, &url, &page);
             (StatusCode::CONFLICT, Html(html.0)).into_response()
         }
         // The form's page no longer exists, for example because the topic was deleted.

@@ -1,4 +1,4 @@
-//! Page addresses. The path and query hold all of a page's state, so any view can be shared as a link.
+//! Page URLs. The path and query hold all of a page's state, so any view can be shared as a link.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC
 
 /// A path and its query.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct PageAddress {
+pub(crate) struct PageUrl {
     path: String,
     query: BTreeMap<String, String>,
 }
 
-impl PageAddress {
-    /// The address of a request.
+impl PageUrl {
+    /// The URL of a request.
     pub(crate) fn of(uri: &Uri) -> Self {
         Self::parse(uri.path_and_query().map_or("/", |text| text.as_str()))
     }
 
-    /// Parses an address such as `/topics?q=a`. If a parameter is repeated, its last value is used.
+    /// Parses a URL such as `/topics?q=a`. If a parameter is repeated, its last value is used.
     pub(crate) fn parse(text: &str) -> Self {
         let (path, query) = text.split_once('?').unwrap_or((text, ""));
         Self {
@@ -64,7 +64,7 @@ impl PageAddress {
         segment(&self.path_and_query())
     }
 
-    /// Returns this address with the parameter `name` set to `value`, or removed if `value` is `None`.
+    /// Returns this URL with the parameter `name` set to `value`, or removed if `value` is `None`.
     pub(crate) fn with(&self, name: &str, value: Option<&str>) -> String {
         let mut query = self.query.clone();
         match value {
@@ -93,11 +93,11 @@ mod tests {
     #[test]
     fn names_of_any_kind_survive_in_an_address() {
         let name = "<a/b>?c=ü %";
-        let address = PageAddress::parse(&format!("/groups/{}?q=a+b&sort=", segment(name)));
-        assert_eq!(address.segments(), ["groups", name]);
-        assert_eq!((address.get("q"), address.get("sort")), (Some("a b"), None));
-        let more = PageAddress::parse("/topics?q=x").with("open", Some("3&4"));
+        let url = PageUrl::parse(&format!("/groups/{}?q=a+b&sort=", segment(name)));
+        assert_eq!(url.segments(), ["groups", name]);
+        assert_eq!((url.get("q"), url.get("sort")), (Some("a b"), None));
+        let more = PageUrl::parse("/topics?q=x").with("open", Some("3&4"));
         assert_eq!(more, "/topics?open=3%264&q=x");
-        assert_eq!(PageAddress::parse(&more).with("open", None), "/topics?q=x");
+        assert_eq!(PageUrl::parse(&more).with("open", None), "/topics?q=x");
     }
 }

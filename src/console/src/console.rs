@@ -96,7 +96,7 @@ impl Console {
         let image = self.caller().metadata();
         let nodes = || image.brokers().values();
         let internal = nodes().map(|broker| (broker.client.clone(), broker.internal.clone()));
-        let credentials = Credentials::delegated(
+        let credentials = Credentials::on_behalf_of(
             &self.gateway().config().tls,
             self.caller.login(),
             internal.collect(),

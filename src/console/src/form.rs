@@ -5,7 +5,7 @@ use quorate_client::ClientError;
 use quorate_types::RequestError;
 use quorate_types::words::sentence;
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::format::{error_sentence, with_code};
 
 /// The reason why a form was refused.
@@ -67,21 +67,21 @@ impl From<&str> for FormError {
 
 /// The state of a form on a page: either new, or submitted and refused.
 pub(crate) struct Form {
-    values: PageAddress,
+    values: PageUrl,
     error: Option<FormError>,
 }
 
 impl Form {
-    /// Creates a new form, whose initial values come from the query of the page's address.
-    pub(crate) fn new(address: &PageAddress) -> Self {
+    /// Creates a new form, whose initial values come from the query of the page's URL.
+    pub(crate) fn new(url: &PageUrl) -> Self {
         Self {
-            values: address.clone(),
+            values: url.clone(),
             error: None,
         }
     }
 
     /// Creates a form that was submitted with `values` and refused.
-    pub(crate) fn refused(values: PageAddress, error: FormError) -> Self {
+    pub(crate) fn refused(values: PageUrl, error: FormError) -> Self {
         Self {
             values,
             error: Some(error),
@@ -99,7 +99,7 @@ impl Form {
         self.get(name).unwrap_or(initial)
     }
 
-    pub(crate) fn values(&self) -> &PageAddress {
+    pub(crate) fn values(&self) -> &PageUrl {
         &self.values
     }
 
@@ -132,7 +132,7 @@ mod tests {
     fn a_denial_keeps_the_name_of_the_user() {
         let code = quorate_types::ErrorCode::TopicAuthorizationFailed;
         let denial = RequestError::new(code, "alice may not write to topic orders");
-        let form = Form::refused(PageAddress::default(), denial.into());
+        let form = Form::refused(PageUrl::default(), denial.into());
         let html = form.problem().into_string();
         assert!(
             html.contains("alice may not write to topic orders."),
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_refused_form_keeps_what_was_typed() {
-        let values = PageAddress::parse("?name=a+b&partitions=");
+        let values = PageUrl::parse("?name=a+b&partitions=");
         let error = FormError::at("name", "no spaces");
         let form = Form::refused(values, error);
         assert_eq!(
@@ -154,9 +154,6 @@ mod tests {
         let other = form.field("partitions", "Partitions", &html! {});
         assert!(!other.into_string().contains("No spaces"));
         assert!(form.problem().into_string().is_empty());
-        assert_eq!(
-            Form::new(&PageAddress::default()).value("partitions", "6"),
-            "6"
-        );
+        assert_eq!(Form::new(&PageUrl::default()).value("partitions", "6"), "6");
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, html};
-use quorate_types::words::{duration, grouped, sentence};
+use quorate_types::words::{duration, sentence, with_commas};
 use quorate_types::{ByteSize, ErrorCode, Timestamp};
 
 /// Formats an error message as a sentence. An authorization error starts with a user name, so it is not capitalized.
@@ -44,7 +44,7 @@ pub(crate) fn size(bytes: u64) -> String {
 /// Formats a number, abbreviating it to three significant digits from 10,000 on, such as `2.88 M`.
 pub(crate) fn short_number(number: u64) -> String {
     match number {
-        0..10_000 => grouped(number),
+        0..10_000 => with_commas(number),
         // Sizes have the same prefixes, so `2.88 MB` becomes `2.88 M`.
         _ => size(number).replace('B', ""),
     }

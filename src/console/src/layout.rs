@@ -7,7 +7,7 @@ use quorate_auth::LoginMethod;
 use quorate_metadata::Registration;
 use quorate_types::NodeId;
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::assets::{ICON, SCRIPT, STYLE, VERSION};
 use crate::console::Console;
 
@@ -70,10 +70,10 @@ impl Page {
 
 /// Renders a complete HTML document. `data-nodes` lists the other nodes, to which the script fails over when this one
 /// dies (console T7).
-pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) -> Markup {
+pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup {
     let nodes = console.other_nodes().join(" ");
-    let search = if address.path() == "/find" {
-        address.get("q")
+    let search = if url.path() == "/find" {
+        url.get("q")
     } else {
         None
     };
@@ -85,7 +85,7 @@ pub(crate) fn document(console: &Console, address: &PageAddress, page: &Page) ->
                 (head(&page.title))
                 script type="module" src=(SCRIPT.path()) {}
             }
-            body data-address=(address.path_and_query()) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
+            body data-address=(url.path_and_query()) data-node=(console.gateway().me()) data-nodes=(nodes) data-version=(*VERSION) {
                 a.skip href="#main" { "Skip to content" }
                 header.bar {
                     a.mark href="/" { (logo()) "quorate" }

@@ -39,7 +39,7 @@ use quorate_insight::Insight;
 use quorate_net::{Peer, SharedLimit, SharedPermit};
 use serde_json::{Value, json};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 
 pub use crate::console::ConsoleConfig;
@@ -66,8 +66,8 @@ async fn stop_search(
     Extension(console): Extension<Console>,
     RawQuery(query): RawQuery,
 ) -> StatusCode {
-    let parameters = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
-    let page = PageAddress::parse(parameters.get("page").unwrap_or_default());
+    let parameters = PageUrl::parse(&format!("?{}", query.unwrap_or_default()));
+    let page = PageUrl::parse(parameters.get("page").unwrap_or_default());
     pages::stop_search(&console, &page);
     StatusCode::NO_CONTENT
 }

@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::time::{interval, sleep};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::assets::VERSION;
 use crate::console::Console;
 use crate::pages::{self, Visit};
@@ -51,10 +51,10 @@ async fn keep_searches_alive(console: &Console) -> Infallible {
 
 /// Renders a page repeatedly and sends the regions that have changed. Returns when the page can no longer be rendered
 /// or the browser has disconnected.
-async fn send_regions(console: &Console, address: &PageAddress, events: &Sender<Bytes>) {
+async fn send_regions(console: &Console, url: &PageUrl, events: &Sender<Bytes>) {
     let mut sent_regions: BTreeMap<&'static str, String> = BTreeMap::new();
     loop {
-        let rendering = pages::render(console, address, Visit::Live);
+        let rendering = pages::render(console, url, Visit::Live);
         let result = tokio::select! {
             result = within_quota(console.caller(), rendering) => result,
             never = keep_searches_alive(console) => match never {},
@@ -96,8 +96,8 @@ pub(crate) async fn live(
         return StatusCode::SERVICE_UNAVAILABLE.into_response();
     };
 
-    let parameters = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
-    let address = PageAddress::parse(parameters.get("page").unwrap_or("/"));
+    let parameters = PageUrl::parse(&format!("?{}", query.unwrap_or_default()));
+    let url = PageUrl::parse(parameters.get("page").unwrap_or("/"));
 
     let (sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
     let mut login = console.caller().on_connection(&peer).watch_login();
@@ -105,7 +105,7 @@ pub(crate) async fn live(
         let _permit = permit;
         tokio::select! {
             () = send_heartbeats(&sender) => {}
-            () = send_regions(&console, &address, &sender) => {}
+            () = send_regions(&console, &url, &sender) => {}
             () = sender.closed() => {}
             _ = poll_fn(|cx| login.poll_ended(cx)) => {}
         }

@@ -12,7 +12,7 @@ use quorate_gateway::{Caller, Gateway, Logins};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::{error_sentence, with_code};
 use crate::layout::{bare_document, heading};
@@ -52,7 +52,7 @@ pub(crate) async fn identify(
         .find_map(|pair| pair.trim().strip_prefix(&name)?.strip_prefix('='));
     // The `Authorization` header takes precedence over the cookie.
     let session = match cookie {
-        Some(cookie) if header.is_none() => gateway.security().0.read_cookie(&login, cookie),
+        Some(cookie) if header.is_none() => gateway.security_settings().read_cookie(&login, cookie),
         _ => None,
     };
     let may_forward = true;
@@ -85,7 +85,7 @@ pub(crate) fn error_response(caller: Option<&Caller>, error: &RequestError) -> R
 }
 
 /// The page to redirect to after a login. It is always a local path, which prevents open redirects.
-fn next_page(address: &PageAddress) -> &str {
+fn next_page(url: &PageUrl) -> &str {
     let is_local = |path: &&str| {
         path.starts_with('/')
             && !path.starts_with("//")
@@ -93,7 +93,7 @@ fn next_page(address: &PageAddress) -> &str {
                 .bytes()
                 .all(|byte| byte.is_ascii_graphic() && byte != b'\\')
     };
-    address.get("next").filter(is_local).unwrap_or("/")
+    url.get("next").filter(is_local).unwrap_or("/")
 }
 
 /// Renders the login page, which reveals nothing about the cluster. `problem` must be a complete sentence.
@@ -127,8 +127,8 @@ pub(crate) fn login_page(
 
 /// Handles `GET /login?next=PATH`.
 pub(crate) async fn show(RawQuery(query): RawQuery) -> Response {
-    let address = PageAddress::parse(&format!("?{}", query.unwrap_or_default()));
-    login_page(StatusCode::OK, next_page(&address), "", None)
+    let url = PageUrl::parse(&format!("?{}", query.unwrap_or_default()));
+    login_page(StatusCode::OK, next_page(&url), "", None)
 }
 
 fn with_cookie(
@@ -156,7 +156,7 @@ pub(crate) async fn log_in(
     Extension(peer): Extension<Peer>,
     body: Bytes,
 ) -> Response {
-    let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
+    let form = PageUrl::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     let [user, password] = ["user", "password"].map(|name| form.get(name).unwrap_or_default());
 
     let gateway = console.gateway();
@@ -165,7 +165,9 @@ pub(crate) async fn log_in(
         .await
     {
         Ok(login) => {
-            let cookie = gateway.security().0.cookie_for(&login, gateway.time());
+            let cookie = gateway
+                .security_settings()
+                .cookie_for(&login, gateway.time());
             with_cookie(
                 &console,
                 &cookie.unwrap_or_default(),
@@ -210,7 +212,7 @@ mod tests {
             ("?next=/%09/evil.test", "/"),
             ("?next=https://evil.test", "/"),
         ] {
-            assert_eq!(next_page(&PageAddress::parse(query)), next);
+            assert_eq!(next_page(&PageUrl::parse(query)), next);
         }
     }
 }

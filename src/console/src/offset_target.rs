@@ -13,7 +13,7 @@ use quorate_gateway::Caller;
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::{GroupId, Offset, PartitionId, Timestamp};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::form::FormError;
 
 /// The maximum number of concurrent offset lookups by timestamp.
@@ -66,7 +66,7 @@ impl OffsetTarget {
     ///
     /// # Errors
     /// Fails if either field is invalid.
-    pub(crate) fn from_form(form: &PageAddress) -> Result<Self, FormError> {
+    pub(crate) fn from_form(form: &PageUrl) -> Result<Self, FormError> {
         let value = form.get("value").unwrap_or_default().trim();
         let number = value.replace(',', "");
         let invalid = |reason| FormError::at("value", reason);
@@ -129,10 +129,7 @@ pub(crate) fn committed_offsets(
 ///
 /// # Errors
 /// Fails if there is no such partition.
-pub(crate) fn selected_partitions(
-    form: &PageAddress,
-    topic: &Topic,
-) -> Result<Range<u32>, FormError> {
+pub(crate) fn selected_partitions(form: &PageUrl, topic: &Topic) -> Result<Range<u32>, FormError> {
     let Some(text) = form.get("partition") else {
         return Ok(0..topic.partitions);
     };
@@ -230,7 +227,7 @@ mod tests {
 
     #[test]
     fn a_target_is_read_again_from_its_own_value() {
-        let read = |query: &str| OffsetTarget::from_form(&PageAddress::parse(query));
+        let read = |query: &str| OffsetTarget::from_form(&PageUrl::parse(query));
         for query in [
             "?to=earliest",
             "?to=offset&value=1,000",
@@ -238,7 +235,7 @@ mod tests {
             "?to=time&value=3h",
         ] {
             let target = read(query).unwrap();
-            let form = PageAddress::parse(query).with("value", Some(&target.value()));
+            let form = PageUrl::parse(query).with("value", Some(&target.value()));
             assert_eq!(read(&form), Ok(target));
         }
         for (query, field) in [

@@ -1,4 +1,4 @@
-//! The console's pages. [`render`] maps an address to the module that renders it.
+//! The console's pages. [`render`] maps a URL to the module that renders it.
 
 mod events;
 mod failover;
@@ -22,7 +22,7 @@ use axum::response::{Html, IntoResponse, Response};
 use maud::html;
 use quorate_auth::{Operation, Resource};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::form::Form;
 use crate::format::with_code;
@@ -42,10 +42,10 @@ pub(crate) enum Visit {
 /// The page does not exist, or the caller may not see it. Contains the message to display.
 pub(crate) struct NotFound(pub(crate) String);
 
-/// Renders the page at an address.
+/// Renders the page at a URL.
 pub(crate) async fn render(
     console: &Console,
-    address: &PageAddress,
+    url: &PageUrl,
     visit: Visit,
 ) -> Result<Page, NotFound> {
     // Check on every render, so that an open page stops updating when the permission is revoked (SEC-24).
@@ -54,7 +54,7 @@ pub(crate) async fn render(
         .check(Operation::Describe, Resource::CLUSTER)
         .map_err(|error| NotFound(error.message))?;
 
-    let mut page = content(console, address, visit).await?;
+    let mut page = content(console, url, visit).await?;
 
     // Add the outage banner. The overview and the failover page need none, because their headings report an outage. A
     // page without regions (parts that are updated while it is open) gets none, because the banner would become stale.
@@ -80,32 +80,32 @@ fn check_permission(console: &Console, segments: &[&str]) -> Result<(), NotFound
         .map_err(|error| NotFound(error.message))
 }
 
-async fn content(console: &Console, address: &PageAddress, visit: Visit) -> Result<Page, NotFound> {
-    let segments = address.segments();
+async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page, NotFound> {
+    let segments = url.segments();
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     check_permission(console, &segments)?;
 
     match segments[..] {
-        [] => Ok(overview::page(console, address).await),
-        ["topics"] => Ok(topics::page(console, address).await),
-        ["topics", topic] => topic::page(console, topic, address).await,
-        ["topics", topic, "messages"] => messages::page(console, topic, address, visit).await,
-        ["groups"] => Ok(groups::list(console, address).await),
+        [] => Ok(overview::page(console, url).await),
+        ["topics"] => Ok(topics::page(console, url).await),
+        ["topics", topic] => topic::page(console, topic, url).await,
+        ["topics", topic, "messages"] => messages::page(console, topic, url, visit).await,
+        ["groups"] => Ok(groups::list(console, url).await),
         ["groups", group] => groups::page(console, group).await,
         ["nodes"] => Ok(nodes::list(console).await),
-        ["nodes", node] => nodes::page(console, node, address).await,
-        ["events"] => Ok(events::page(console, address)),
-        ["failover"] => Ok(failover::page(console, address).await),
+        ["nodes", node] => nodes::page(console, node, url).await,
+        ["events"] => Ok(events::page(console, url)),
+        ["failover"] => Ok(failover::page(console, url).await),
         ["security"] => Ok(security::page(console).await),
-        ["find"] => Ok(topics::find(console, address.get("q").unwrap_or_default())),
-        _ => forms::page(console, address, &Form::new(address)).await,
+        ["find"] => Ok(topics::find(console, url.get("q").unwrap_or_default())),
+        _ => forms::page(console, url, &Form::new(url)).await,
     }
 }
 
 /// Handles a GET request for a page.
 pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> Response {
-    let address = PageAddress::of(&uri);
-    let (status, page) = match render(&console, &address, Visit::Load).await {
+    let url = PageUrl::of(&uri);
+    let (status, page) = match render(&console, &url, Visit::Load).await {
         Ok(page) => (StatusCode::OK, page),
         Err(NotFound(message)) => {
             let body = heading(&html! { "Not found" }, &with_code(&message), None);
@@ -117,5 +117,5 @@ pub(crate) async fn serve(Extension(console): Extension<Console>, uri: Uri) -> R
         }
     };
 
-    (status, Html(document(&console, &address, &page).0)).into_response()
+    (status, Html(document(&console, &url, &page).0)).into_response()
 }

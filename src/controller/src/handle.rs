@@ -103,7 +103,7 @@ impl ControllerHandle {
         if self.sender.send(message).await.is_ok()
             && let Ok(reply) = reply.await
         {
-            if reply.answer.is_withheld {
+            if reply.answer.must_withhold {
                 return Ok(None);
             }
             let commit_index = self.quorum.confirm_leadership(CONFIRM_TIMEOUT).await;

@@ -169,7 +169,7 @@ async fn plan_in_term(
 /// Proposes the plan's moves, and the removal of leaving brokers that have no replicas left, unless they are voters.
 async fn propose(quorum: &QuorumHandle, term: Term, plan: &Plan) {
     let voters = quorum.describe().voters;
-    let emptied = plan.emptied.iter().copied();
+    let emptied = plan.emptied_brokers.iter().copied();
     let non_voters = emptied.filter(|(node, _)| voters.iter().all(|voter| voter.id.node != *node));
     let mut commands: Vec<_> = non_voters
         .map(|(node, epoch)| Command::ForgetBroker { node, epoch })

@@ -195,7 +195,7 @@ impl<'a> Topics<'a> {
 
         // The Create permission on the cluster covers every topic name.
         let resource = || {
-            let (security, _) = gateway.security();
+            let security = gateway.security_settings();
             let on_cluster =
                 security.authorize(self.caller.login(), Operation::Create, Resource::CLUSTER);
             if on_cluster.is_ok() {

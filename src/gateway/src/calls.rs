@@ -56,8 +56,8 @@ pub struct OffsetLookup {
     /// The leader epoch that the client expects. The lookup fails if the leader has a different one.
     pub current_epoch: Option<LeaderEpoch>,
     /// Whether the quorum must confirm that the node is still the leader. This is required if the client will start
-    /// reading at the offset, because it may also commit it.
-    pub is_confirmed: bool,
+    /// reading at the offset: otherwise it might get a stale offset from a deposed leader, and commit it.
+    pub needs_leader_confirmation: bool,
 }
 
 impl OffsetLookup {
@@ -67,7 +67,7 @@ impl OffsetLookup {
             position,
             isolation: Isolation::Committed,
             current_epoch: None,
-            is_confirmed: true,
+            needs_leader_confirmation: true,
         }
     }
 }

@@ -22,7 +22,7 @@ const CHANGES_PER_COMMAND: usize = 1_000;
 impl Gateway {
     /// A report with this node's recent clients and denials, and any problem with the token issuer. Other fields are empty.
     pub fn security_report(&self) -> SecurityReport {
-        let (security, _) = self.security();
+        let security = self.security_settings();
         let (clients, refusals) = self.access().audit.report(&security);
         let issuer = security.issuer.as_ref();
         let problem = issuer.and_then(|(issuer, _)| self.access().issuer_keys.problem(issuer));
@@ -37,7 +37,7 @@ impl Gateway {
     /// Fetches the token issuer's keys if a refresh is due. The node calls it every few seconds.
     #[boxed]
     pub async fn refresh_issuer_keys(&self) {
-        if let Some((issuer, _)) = &self.security().0.issuer {
+        if let Some((issuer, _)) = &self.security_settings().issuer {
             self.access().issuer_keys.refresh(issuer).await;
         }
     }
@@ -92,7 +92,7 @@ impl Caller {
         timeout: Duration,
     ) -> Result<Outcome, RequestError> {
         let names_requester =
-            self.login().method != LoginMethod::None || self.gateway.security().1 == Mode::On;
+            self.login().method != LoginMethod::None || self.gateway.security_mode() == Mode::On;
         let requester = names_requester.then(|| Command::RequestedBy {
             who: self.login().to_string(),
         });
@@ -122,7 +122,7 @@ impl Caller {
                 )
             })?;
         // An earlier logout may already have ended this session.
-        if self.gateway.security().0.has_outdated_cookie(login) {
+        if self.gateway.security_settings().has_outdated_cookie(login) {
             return Ok(());
         }
 
@@ -182,7 +182,7 @@ impl Caller {
         self.catch_up(DECISION_TIMEOUT).await?;
         self.check_login().await?;
 
-        let (before, _) = self.gateway.security();
+        let before = self.gateway.security_settings();
         let mut after = Security::clone(&before);
         let outcomes = changes.iter().map(|change| {
             self.check_change(&before, change)

@@ -119,7 +119,7 @@ pub(crate) struct AccessState {
     pub(crate) producers: ProducerPool,
     pub(crate) passwords: Mutex<PasswordChecks>,
     /// Held while a password is hashed, so that hashing uses at most one core.
-    pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) hashing_lock: Arc<tokio::sync::Mutex<()>>,
     /// Login attempts that wait for their password to be hashed.
     pub(crate) password_queue: LoginQueue,
     /// Login attempts that wait because their user has used up its budget of password checks (a rate limit). They have
@@ -177,7 +177,7 @@ impl Gateway {
                     kept_epochs: Mutex::default(),
                     producers: ProducerPool::default(),
                     passwords: Mutex::default(),
-                    hashing: Arc::default(),
+                    hashing_lock: Arc::default(),
                     password_queue: LoginQueue::new(MAX_HASHES_PER_USER),
                     budget_queue: LoginQueue::new(MAX_WAITING_PER_USER),
                     delay_queue: LoginQueue::new(MAX_WAITING_PER_USER),

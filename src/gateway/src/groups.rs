@@ -98,7 +98,7 @@ impl<'a> Groups<'a> {
                 Err(ForwardError::Refused(error)) => return Err(error),
                 Err(error) => error,
             },
-            () = self.gateway.broker().groups().wait_for_new_coordinator(group, shard) => {
+            () = self.gateway.broker().groups().wait_for_new_coordinator(group, shard.epoch) => {
                 let why = "another node coordinates the group now".to_owned();
                 ForwardError::Unanswered { was_sent: true, why }
             }
@@ -114,7 +114,10 @@ impl<'a> Groups<'a> {
     /// # Errors
     /// `NOT_COORDINATOR` if another node coordinates the group; the coordinator's error.
     #[boxed('a)]
-    pub async fn classic(self, request: ClassicRequest) -> Result<ClassicAnswer, RequestError> {
+    pub async fn handle_classic_request(
+        self,
+        request: ClassicRequest,
+    ) -> Result<ClassicAnswer, RequestError> {
         let group = request.group().clone();
         self.authorize(Operation::Read, group.as_str()).await?;
 
@@ -123,7 +126,13 @@ impl<'a> Groups<'a> {
             return Err(self.error(&group, ErrorCode::NotCoordinator));
         }
 
-        match self.gateway.broker().groups().classic(request).await {
+        match self
+            .gateway
+            .broker()
+            .groups()
+            .handle_classic_request(request)
+            .await
+        {
             Ok(answer) => Ok(answer),
             Err(error) => Err(self.gateway.group_error(&group, shard, &error).await),
         }

@@ -386,7 +386,7 @@ impl<'a> Logs<'a> {
         time: Timestamp,
     ) -> Result<Option<Offset>, RequestError> {
         let lookup = OffsetLookup {
-            is_confirmed: false,
+            needs_leader_confirmation: false,
             ..OffsetLookup::of(OffsetPosition::Timestamp(time))
         };
         let call = self.list_offset(partition, lookup);
@@ -430,7 +430,7 @@ impl<'a> Logs<'a> {
 
         // During a quorum outage, the leadership cannot be confirmed. The offset is still returned, because the log
         // does contain the records up to it (R18).
-        if lookup.is_confirmed && self.gateway.quorum().outage().is_none() {
+        if lookup.needs_leader_confirmation && self.gateway.quorum().outage().is_none() {
             self.gateway.confirm_leading(partition).await?;
         }
         Ok(offset)
@@ -591,7 +591,7 @@ impl<'a> Logs<'a> {
         position: OffsetPosition,
     ) -> Option<Offset> {
         let lookup = OffsetLookup {
-            is_confirmed: false,
+            needs_leader_confirmation: false,
             ..OffsetLookup::of(position)
         };
         let result = self.list_offset(partition, lookup).await;

@@ -196,7 +196,7 @@ impl<'a> Groups<'a> {
         if !commit.offsets.is_empty() {
             let call = CommitCall {
                 group: group.clone(),
-                by,
+                committer: by,
                 offsets: commit.offsets,
                 timeout,
                 tenant: self.caller.tenant(),

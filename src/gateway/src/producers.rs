@@ -24,7 +24,7 @@ impl Caller {
         authorize_producer(self).await?;
 
         // Until ACLs are enforced, IDs have no owner: a producer may still change its principal, or have none.
-        let owner = match self.gateway.security().1 {
+        let owner = match self.gateway.security_mode() {
             Mode::On => producer_owner(self).unwrap_or(ProducerOwner::NOBODY),
             Mode::Off | Mode::Trial => ProducerOwner::NOBODY,
         };
@@ -108,7 +108,11 @@ fn unexpected(outcome: &Outcome) -> RequestError {
 
 /// A producer needs Write on some topic, or IdempotentWrite on the cluster (KIP-679).
 async fn authorize_producer(caller: &Caller) -> Result<(), RequestError> {
-    let check = || match caller.gateway.security().0.writable_topic(caller.login()) {
+    let check = || match caller
+        .gateway
+        .security_settings()
+        .writable_topic(caller.login())
+    {
         Some(topic) => caller.check(Operation::Write, Resource::topic(&topic)),
         None => caller.check(Operation::IdempotentWrite, Resource::CLUSTER),
     };
@@ -122,8 +126,7 @@ fn producer_owner(caller: &Caller) -> Option<ProducerOwner> {
 
     let owner = caller
         .gateway
-        .security()
-        .0
+        .security_settings()
         .producer_owner(&caller.login().principal)?;
     Some(*caller.producer_owner.get_or_init(|| owner))
 }

@@ -37,7 +37,7 @@ pub struct ReassignOptions {
     /// Skips the check for free disk space.
     pub force: bool,
     /// Accepts new replicas on brokers that are down, as Kafka does. The move then waits for them.
-    pub allows_down: bool,
+    pub allow_down_brokers: bool,
     /// Only validates the reassignment.
     pub dry_run: bool,
     /// Rejects a change of the replication factor (KIP-860).
@@ -142,7 +142,7 @@ impl<'a> Replicas<'a> {
             .iter()
             .map(|change| validate_change(&image, change))
             .collect();
-        if !options.allows_down {
+        if !options.allow_down_brokers {
             for (outcome, change) in outcomes.iter_mut().zip(&changes) {
                 if let (Ok(_), Err(error)) = (&outcome, check_targets_are_up(&image, change)) {
                     *outcome = Err(error);

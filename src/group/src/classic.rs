@@ -111,7 +111,7 @@ struct ClassicSession {
 struct PendingJoin {
     request: RequestId,
     join: Box<Join>,
-    /// See [`Join::memory`].
+    /// See [`Join::pending_request_bytes`].
     memory: usize,
     /// Whether the member is part of a generation that has been proposed.
     is_proposed: bool,
@@ -156,7 +156,12 @@ impl ClassicSession {
     /// Creates the session of the member that has sent this JoinGroup request.
     fn joining(join: &Join, now: Duration) -> Self {
         let protocols = join.protocols.iter().map(|(name, _)| name.clone());
-        Self::new(&join.profile, protocols.collect(), join.size(), now)
+        Self::new(
+            &join.profile,
+            protocols.collect(),
+            join.max_member_bytes(),
+            now,
+        )
     }
 
     /// Fails the member's waiting requests with `error`.
@@ -202,7 +207,7 @@ impl ClassicState {
 
         sessions.sum::<usize>()
             + joins.map(|join| join.memory).sum::<usize>()
-            + replacement.map_or(0, |replacement| replacement.join.memory())
+            + replacement.map_or(0, |replacement| replacement.join.pending_request_bytes())
             + assignments.map(ClassicAssignment::size).sum::<usize>()
             + self.new_ids.len() * MEMBER_MEMORY
     }

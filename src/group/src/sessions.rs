@@ -44,7 +44,7 @@ pub(crate) struct Session {
     /// Whether the member is not in the image yet. Its session starts when it is.
     pub(crate) joining: bool,
     /// Whether this is a static member that has stopped and will return (KIP-345).
-    pub(crate) away: bool,
+    pub(crate) will_return: bool,
     pub(crate) waiting: Option<WaitingHeartbeat>,
 }
 
@@ -312,7 +312,7 @@ impl Session {
             revoking: BTreeSet::new(),
             being_removed: false,
             joining: false,
-            away: false,
+            will_return: false,
             waiting: None,
         }
     }

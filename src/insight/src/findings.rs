@@ -16,7 +16,7 @@ use quorate_macros::boxed;
 use quorate_metadata::{Broker, BrokerState, ClusterEvent, EventKind, MetadataImage, PROCESS_GONE};
 use quorate_quorum::{MissingNodes, QuorumDescription};
 use quorate_types::words::{
-    counted, duration, grouped, nodes, sentence, topics as topics_in_words,
+    counted, duration, nodes, sentence, topics as topics_in_words, with_commas,
 };
 use quorate_types::{GroupId, NodeId, Timestamp, TransactionKey};
 
@@ -55,7 +55,7 @@ pub struct Finding {
     /// The part of the cluster that is affected.
     pub subject: Subject,
     /// Other affected nodes, which share a disk with the subject.
-    pub also: Vec<NodeId>,
+    pub other_nodes: Vec<NodeId>,
     /// The transaction to abort in order to solve the problem.
     pub transaction: Option<TransactionKey>,
     /// The problem, as a short sentence without a final period.
@@ -94,7 +94,7 @@ impl Evidence<'_> {
         self.findings.push(Finding {
             severity,
             subject,
-            also: Vec::new(),
+            other_nodes: Vec::new(),
             transaction: None,
             what,
             since: None,
@@ -117,7 +117,7 @@ impl Evidence<'_> {
         } else {
             format!(
                 "{} of {} cannot accept writes: {}",
-                grouped(unwritable.into()),
+                with_commas(unwritable.into()),
                 counted(counts.partitions.into(), "partition", "partitions"),
                 missing.describe()
             )
@@ -344,7 +344,7 @@ impl Evidence<'_> {
             return;
         }
 
-        let limit = grouped(timing.max_groups as u64);
+        let limit = with_commas(timing.max_groups as u64);
         let groups = counted(count as u64, "consumer group", "consumer groups");
         let what = format!("The cluster has {groups}, and max-groups allows {limit}");
         let why = "At the limit, creating a group deletes an empty group of the same user or of the user \
@@ -468,15 +468,19 @@ impl Insight {
     async fn groups_falling_behind(&self) -> Vec<Finding> {
         let latest = self.history(HistoryQuery::latest()).await;
         let image = self.state.quorum.image();
-        let late = latest.part.series.iter().filter_map(|(quantity, samples)| {
-            let Quantity::GroupBehind(id) = quantity else {
-                return None;
-            };
-            // A group without members is idle rather than falling behind.
-            image.group(id).filter(|group| !group.members.is_empty())?;
-            let behind = current(samples, 1).filter(|behind| *behind >= LATE_SECONDS)?;
-            Some((id.clone(), behind))
-        });
+        let late = latest
+            .combined
+            .series
+            .iter()
+            .filter_map(|(quantity, samples)| {
+                let Quantity::GroupBehind(id) = quantity else {
+                    return None;
+                };
+                // A group without members is idle rather than falling behind.
+                image.group(id).filter(|group| !group.members.is_empty())?;
+                let behind = current(samples, 1).filter(|behind| *behind >= LATE_SECONDS)?;
+                Some((id.clone(), behind))
+            });
         let late: BTreeMap<GroupId, f32> = late.take(MAX_LATE_EXAMINED).collect();
 
         if late.is_empty() {
@@ -489,13 +493,13 @@ impl Insight {
         let history = self.history(query).await;
 
         let findings = late.into_iter().filter_map(|(group, behind)| {
-            let samples = history.part.samples(&Quantity::GroupLag(group.clone()));
+            let samples = history.combined.samples(&Quantity::GroupLag(group.clone()));
             let (lag, growth) = (current(samples, 1)?, growth(samples)?);
             let why = format!(
                 "The group is {} behind, and its oldest unread record is {} old. The lag is growing by {} per second.",
                 counted(lag as u64, "record", "records"),
                 duration(Duration::from_secs(behind as u64)),
-                grouped(growth.ceil() as u64)
+                with_commas(growth.ceil() as u64)
             );
             Some(Finding {
                 severity: Severity::Warning,
@@ -504,7 +508,7 @@ impl Insight {
                 why,
                 advice: "Add a member to the group, or find out why its members are slow.".to_owned(),
                 subject: Subject::Group(group),
-                also: Vec::new(),
+                other_nodes: Vec::new(),
                 transaction: None,
             })
         });

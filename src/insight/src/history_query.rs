@@ -60,7 +60,7 @@ impl HistoryQuery {
 #[derive(Debug, Clone, Default)]
 pub struct ClusterHistory {
     /// The sum of the histories of all nodes that responded.
-    pub part: HistoryPart,
+    pub combined: HistoryPart,
     /// The nodes that did not respond in time.
     pub missing: Vec<NodeId>,
 }

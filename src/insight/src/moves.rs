@@ -13,7 +13,7 @@ use quorate_config::Throttle;
 use quorate_controller::gather_loads;
 use quorate_macros::boxed;
 use quorate_metadata::{BrokerMark, DiskState, MetadataImage, MoveReason, Registration};
-use quorate_types::words::{counted, grouped};
+use quorate_types::words::{counted, with_commas};
 use quorate_types::{ByteSize, NodeId, PartitionId, Timestamp, TopicName, TopicPartition};
 use tokio::time::Instant;
 
@@ -43,7 +43,7 @@ pub struct MoveProgress {
     pub bytes: u64,
     pub copied_bytes: u64,
     /// Why the move is not copying at the moment.
-    pub waits: Option<String>,
+    pub wait_reason: Option<String>,
 }
 
 /// The current moves. Those that are copying come before those that are blocked.
@@ -94,7 +94,7 @@ pub struct Drain {
     /// The replicas that it still has.
     pub replicas: u32,
     /// The number of those replicas that cannot move at the moment.
-    pub stuck: u32,
+    pub stuck_replicas: u32,
     /// The reasons why the drain cannot finish, each without a final period.
     pub obstacles: Vec<String>,
     pub is_voter: bool,
@@ -196,7 +196,7 @@ fn progress(image: &MetadataImage, loads: &Loads, id: &TopicPartition) -> Option
         since: registration.moved_at.unwrap_or_default(),
         bytes: size * registration.adding.len() as u64,
         copied_bytes: copies.map(|replica| replica.bytes).sum(),
-        waits: move_blocked_reason(image, loads, id, registration),
+        wait_reason: move_blocked_reason(image, loads, id, registration),
     })
 }
 
@@ -219,7 +219,9 @@ impl Insight {
             .iter()
             .filter_map(|id| progress(image, &loads, id))
             .collect();
-        moves.sort_by(|a, b| (a.waits.is_some(), &a.topic).cmp(&(b.waits.is_some(), &b.topic)));
+        moves.sort_by(|a, b| {
+            (a.wait_reason.is_some(), &a.topic).cmp(&(b.wait_reason.is_some(), &b.topic))
+        });
         Moves(moves)
     }
 
@@ -305,7 +307,7 @@ impl Insight {
                 0 => format!("{first} cannot move. For each of them, {obstacle}"),
                 more => format!(
                     "{first} and {} more cannot move. For each of them, {obstacle}",
-                    grouped(more as u64)
+                    with_commas(more as u64)
                 ),
             }
         });
@@ -332,7 +334,7 @@ impl Insight {
             node,
             mark,
             replicas,
-            stuck: stuck_count,
+            stuck_replicas: stuck_count,
             obstacles,
             is_voter,
         }

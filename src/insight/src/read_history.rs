@@ -85,7 +85,7 @@ impl Insight {
         let mut merged = ClusterHistory::default();
         for (node, part) in nodes.into_iter().zip(parts) {
             match part {
-                Some(part) => merged.part.merge(part),
+                Some(part) => merged.combined.merge(part),
                 None => merged.missing.push(node),
             }
         }
@@ -93,7 +93,7 @@ impl Insight {
         if query.latest {
             let down = self.state.quorum.outage().unwrap_or_default().silent;
             let counts = self.counts(&image);
-            merged.part.mark_unknown(&image, &counts, &down);
+            merged.combined.mark_unknown(&image, &counts, &down);
         }
 
         let history = Arc::new(merged);

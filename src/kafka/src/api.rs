@@ -176,7 +176,7 @@ impl MessageBudget {
 /// that this node's metadata is current can then share one round trip to the metadata quorum.
 ///
 /// Box a large `T`, because the result of a failed item takes as much memory as that of a successful one (SEC-34).
-async fn for_each<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
+async fn map_concurrently<'a, I, T, F: Future<Output = Result<T, RequestError>>>(
     items: &'a [I],
     work: impl Fn(&'a I) -> F,
 ) -> Vec<Result<T, RequestError>> {
@@ -265,9 +265,14 @@ fn group_id_or_empty(name: &str) -> Result<GroupId, RequestError> {
 
 /// Returns the keys that occur more than once.
 fn duplicates<K: Ord + Clone>(keys: impl IntoIterator<Item = K>) -> BTreeSet<K> {
-    let mut unique = BTreeSet::new();
-    let keys = keys.into_iter();
-    keys.filter(|key| !unique.insert(key.clone())).collect()
+    let mut seen = BTreeSet::new();
+    let mut repeated = BTreeSet::new();
+    for key in keys {
+        if !seen.insert(key.clone()) {
+            repeated.insert(key);
+        }
+    }
+    repeated
 }
 
 /// Kafka's error for a topic or another resource that a request changes more than once.

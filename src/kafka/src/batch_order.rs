@@ -35,7 +35,7 @@ pub(crate) struct TrackedBatch {
     key: u64,
     sequence: Sequence,
     /// Whether no earlier batch of the same producer is still waiting to be appended.
-    pub(crate) is_oldest: bool,
+    pub(crate) is_oldest_in_flight: bool,
 }
 
 impl BatchOrder {
@@ -53,7 +53,7 @@ impl BatchOrder {
         TrackedBatch {
             key,
             sequence,
-            is_oldest: previous.is_none_or(|previous| !is_ahead(sequence, previous)),
+            is_oldest_in_flight: previous.is_none_or(|previous| !is_ahead(sequence, previous)),
         }
     }
 
@@ -104,17 +104,20 @@ mod tests {
             let order = BatchOrder::default();
             let refused = begin(&order, 0, first);
             let in_flight = begin(&order, 0, second);
-            assert!(refused.is_oldest && !in_flight.is_oldest);
+            assert!(refused.is_oldest_in_flight && !in_flight.is_oldest_in_flight);
 
             refuse(&order, refused, ErrorCode::NotLeaderOrFollower);
             refuse(&order, in_flight, ErrorCode::UnknownProducerId);
-            assert!(!begin(&order, 0, third).is_oldest);
-            assert!(begin(&order, 1, third).is_oldest, "another partition");
+            assert!(!begin(&order, 0, third).is_oldest_in_flight);
+            assert!(
+                begin(&order, 1, third).is_oldest_in_flight,
+                "another partition"
+            );
 
             let retry = begin(&order, 0, first);
-            assert!(retry.is_oldest);
+            assert!(retry.is_oldest_in_flight);
             order.end(retry, None);
-            assert!(begin(&order, 0, second).is_oldest);
+            assert!(begin(&order, 0, second).is_oldest_in_flight);
         }
     }
 
@@ -124,16 +127,16 @@ mod tests {
         refuse(&order, begin(&order, 0, 5), ErrorCode::NotLeaderOrFollower);
 
         let later = begin(&order, 0, 900);
-        assert!(!later.is_oldest);
+        assert!(!later.is_oldest_in_flight);
         refuse(&order, later, ErrorCode::UnknownProducerId);
-        assert!(begin(&order, 0, 900).is_oldest);
+        assert!(begin(&order, 0, 900).is_oldest_in_flight);
     }
 
     #[test]
     fn nothing_waits_for_a_batch_that_failed_permanently() {
         let order = BatchOrder::default();
         refuse(&order, begin(&order, 0, 5), ErrorCode::InvalidRecord);
-        assert!(begin(&order, 0, 6).is_oldest);
+        assert!(begin(&order, 0, 6).is_oldest_in_flight);
     }
 
     #[test]

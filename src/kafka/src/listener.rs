@@ -20,7 +20,7 @@ use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
-use crate::skipping::SkippedBatches;
+use crate::skipping::SkippingReader;
 
 /// The port's name in metrics and logs.
 const PORT: &str = "kafka";
@@ -222,7 +222,7 @@ impl Connections {
             has_served_request: false,
             refresh: None,
             batch_order: Arc::default(),
-            skipped: SkippedBatches::default(),
+            reader: SkippingReader::default(),
             open: accepted.open,
         };
 

@@ -15,7 +15,7 @@ use crate::all_topics::AllTopicsCache;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::refresh::RefreshPrompt;
-use crate::skipping::SkippedBatches;
+use crate::skipping::SkippingReader;
 
 /// A setting of this node as `DescribeConfigs` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,8 +82,8 @@ pub(crate) struct Session {
     pub(crate) refresh: Option<RefreshPrompt>,
     /// The batches of idempotent producers that are not acknowledged yet.
     pub(crate) batch_order: Arc<BatchOrder>,
-    /// The batches without records that the client's last fetch has skipped.
-    pub(crate) skipped: SkippedBatches,
+    /// Reads `fetch_set`, skipping the batches in which the client would find no record.
+    pub(crate) reader: SkippingReader,
     /// Tells which of a transactional client's connections is the newest, so that a delayed request on an older
     /// connection is kept out of the next transaction (TX-13).
     pub(crate) connection: ClientConnection,

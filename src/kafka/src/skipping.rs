@@ -36,9 +36,9 @@ impl RecordFormat {
     }
 }
 
-/// For each partition of a connection's last fetch, the offsets that were skipped.
+/// Reads a connection's partitions. It remembers, for each partition of the last fetch, the offsets that it skipped.
 #[derive(Default)]
-pub(crate) struct SkippedBatches(BTreeMap<TopicPartition, Skip>);
+pub(crate) struct SkippingReader(BTreeMap<TopicPartition, Skip>);
 
 struct Skip {
     /// The offset that the client requests.
@@ -50,7 +50,7 @@ struct Skip {
     leader_epoch: LeaderEpoch,
 }
 
-impl SkippedBatches {
+impl SkippingReader {
     /// Like [`FetchSet::read`], but reads again after skipping batches in which the client would find no record.
     pub(crate) async fn read(
         &mut self,

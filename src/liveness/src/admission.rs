@@ -48,7 +48,7 @@ pub struct Location {
     /// The data directory with which the node has run at this address. `None` if the address is only configured.
     pub directory: Option<DirectoryId>,
     /// Whether the address comes from a check-in, rather than from the metadata or the settings.
-    pub is_claim: bool,
+    pub is_from_check_in: bool,
 }
 
 /// The result of probing a [`Location`].
@@ -149,12 +149,12 @@ impl Claims {
         let from_registration = image.broker(node).map(|broker| Location {
             address: broker.internal.to_string(),
             directory: Some(broker.directory),
-            is_claim: false,
+            is_from_check_in: false,
         });
         let from_claim = self.current(image, node).map(|claim| Location {
             address: claim.address.clone(),
             directory: Some(claim.directory),
-            is_claim: true,
+            is_from_check_in: true,
         });
         from_registration.into_iter().chain(from_claim).collect()
     }
@@ -214,7 +214,7 @@ impl Claims {
 fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: bool) -> Admission {
     // A restart with the node's own address and directory takes precedence over other processes that are still checking in.
     let is_ordinary_restart = sightings.iter().any(|(location, _)| {
-        !location.is_claim
+        !location.is_from_check_in
             && location.address == candidate.address
             && location.directory == Some(candidate.directory)
     });
@@ -302,7 +302,7 @@ mod tests {
         let location = Location {
             address: HOME.to_owned(),
             directory: Some(ORIGINAL),
-            is_claim: false,
+            is_from_check_in: false,
         };
         (location, sighting)
     }

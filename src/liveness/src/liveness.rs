@@ -94,9 +94,9 @@ impl Liveness {
 
             match broker.state {
                 BrokerState::ShuttingDown => {
-                    session.shutdown_at.get_or_insert(image.applied().index);
+                    session.shutdown_index.get_or_insert(image.applied().index);
                 }
-                BrokerState::Fenced | BrokerState::Active => session.shutdown_at = None,
+                BrokerState::Fenced | BrokerState::Active => session.shutdown_index = None,
             }
         }
         self.image = image;
@@ -139,7 +139,7 @@ impl Liveness {
 
         let has_caught_up = heartbeat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
-        let is_withheld = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
+        let must_withhold = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
         match broker.state {
             // A stalled broker stays fenced. The response gives no reason for that, because the broker itself knows it.
             BrokerState::Fenced
@@ -174,7 +174,7 @@ impl Liveness {
 
         HeartbeatAnswer {
             may_stop: heartbeat.wants_shutdown && self.may_stop(broker),
-            is_withheld,
+            must_withhold,
             stays_fenced,
             cluster_time: self.cluster_time(now),
         }
@@ -219,11 +219,11 @@ impl Liveness {
             return true;
         }
 
-        let shutdown_at = self
+        let shutdown_index = self
             .sessions
             .get(&broker.node)
-            .and_then(|session| session.shutdown_at);
-        let (BrokerState::ShuttingDown, Some(since)) = (broker.state, shutdown_at) else {
+            .and_then(|session| session.shutdown_index);
+        let (BrokerState::ShuttingDown, Some(since)) = (broker.state, shutdown_index) else {
             return false;
         };
 
@@ -360,7 +360,7 @@ impl Liveness {
         }
 
         let pause = self.timing.rebalance_pause;
-        self.rebalance.is_paused = pulses.roster.members.values().any(|member| {
+        self.rebalance.only_leaderless = pulses.roster.members.values().any(|member| {
             !member.is_active && member.vanished_at.is_some_and(|at| now < at + pause)
         });
 

@@ -71,7 +71,7 @@ pub struct HeartbeatAnswer {
     pub may_stop: bool,
     /// Whether the response must not be sent. This is the case while the controller is fencing the broker, because the
     /// broker would take a response as proof that it is not fenced, and would keep accepting writes (M16).
-    pub is_withheld: bool,
+    pub must_withhold: bool,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<StaysFenced>,
     /// The median of the brokers' wall clocks. Retention uses it, so that one wrong clock cannot delete records (R15).

@@ -183,7 +183,7 @@ impl Pulses {
             }
         });
 
-        sender.hear(pulse, self.timing, awake_since, now);
+        sender.record_pulse(pulse, self.timing, awake_since, now);
         Ok(promised_until.is_some_and(|until| sender.extend_support(until, now)))
     }
 

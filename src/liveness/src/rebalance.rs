@@ -23,9 +23,9 @@ struct Transfer {
 impl Transfer {
     /// The maximum number of times that the backoff doubles.
     const MAX_DOUBLINGS: u32 = 7;
-    /// The minimum number of intervals for which a transfer is remembered, unless the partition has no leader. It must
-    /// cover the time that a leader with a slow disk takes to resign again, which it does at most once a minute.
-    const MIN_MEMORY_INTERVALS: u32 = 40;
+    /// A streak lasts at least this many rebalance intervals after its last transfer. That must exceed a minute, because
+    /// a leader with a slow disk resigns at most once a minute. Does not apply to partitions without a leader.
+    const MIN_STREAK_INTERVALS: u32 = 40;
 
     /// The minimum time before the next transfer to the same broker.
     fn backoff(&self, interval: Duration) -> Duration {
@@ -42,7 +42,7 @@ impl Transfer {
         has_leader: bool,
     ) -> u32 {
         let min_intervals = if has_leader {
-            Self::MIN_MEMORY_INTERVALS
+            Self::MIN_STREAK_INTERVALS
         } else {
             0
         };
@@ -68,7 +68,7 @@ pub(crate) struct Rebalance {
     /// Whether a proposal is in flight.
     is_proposing: bool,
     /// Whether elections are limited to partitions without a leader, because a broker was recently fenced as unreachable.
-    pub(crate) is_paused: bool,
+    pub(crate) only_leaderless: bool,
     /// The last transfer of each partition.
     transfers: BTreeMap<TopicPartition, Transfer>,
 }
@@ -78,7 +78,7 @@ impl Rebalance {
         Self {
             last_run: now,
             is_proposing: false,
-            is_paused: false,
+            only_leaderless: false,
             transfers: BTreeMap::new(),
         }
     }
@@ -87,8 +87,10 @@ impl Rebalance {
         self.is_proposing = false;
     }
 
-    /// Proposes the transfers that are due. A partition without a leader goes to an in-sync replica, because its last
-    /// leader resigned with a damaged log and may be able to lead again (R13).
+    /// Proposes the transfers that are due.
+    ///
+    /// A partition has no leader if its last leader resigned with a damaged log (R13). That replica is still in the ISR
+    /// and may have recovered since, so this also tries to elect an ISR member for such a partition.
     pub(crate) fn tick(
         &mut self,
         image: &MetadataImage,
@@ -154,7 +156,7 @@ impl Rebalance {
                 .map(|broker| broker.epoch);
         }
         // A moving partition gets its preferred leader when the move finishes (OPS-6).
-        if self.is_paused || registration.moving.is_some() {
+        if self.only_leaderless || registration.moving.is_some() {
             return None;
         }
 

@@ -152,7 +152,7 @@ impl Sender {
 
     /// Records the sender's next pulse, and adapts its silence limit. A gap that exceeded the limit does not raise it,
     /// because it indicates an outage rather than load. If such a gap causes a false alarm, that doubles the limit (M30).
-    pub(crate) fn hear(
+    pub(crate) fn record_pulse(
         &mut self,
         pulse: Pulse,
         own_timing: PulseTiming,

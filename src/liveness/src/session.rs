@@ -68,7 +68,7 @@ pub(crate) struct Session {
     /// The broker is not unfenced before this time.
     pub(crate) fenced_until: Duration,
     /// The entry of the metadata log that began the broker's shutdown.
-    pub(crate) shutdown_at: Option<RaftIndex>,
+    pub(crate) shutdown_index: Option<RaftIndex>,
     /// The broker's wall clock minus this controller's monotonic clock, in milliseconds. Adding the current monotonic time
     /// gives the broker's current wall clock.
     pub(crate) clock_ahead: Option<i64>,
@@ -92,7 +92,7 @@ impl Session {
             fence_retry_at: Duration::ZERO,
             fence_count: 0,
             fenced_until: Duration::ZERO,
-            shutdown_at: None,
+            shutdown_index: None,
             clock_ahead: None,
         }
     }

@@ -140,7 +140,7 @@ impl Peer {
     }
 
     /// The cached login, if it is for the same header. The login may have ended since it was cached.
-    pub fn remembered(&self, header: &Secret) -> Option<Login> {
+    pub fn cached_login(&self, header: &Secret) -> Option<Login> {
         let last = self.state.last_login.lock();
         let (last_header, login) = last.as_ref()?;
         (last_header == header).then(|| login.clone())

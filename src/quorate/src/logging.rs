@@ -22,9 +22,9 @@ pub(crate) const DEFAULT_LEVELS: &str = "default";
 /// The maximum time that an exiting process waits for its last log lines to be written.
 pub(crate) const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Verbose modules, each with the level that it keeps when the levels are changed, unless the new levels name that
-/// module. openraft warns about every failed call, whereas the `quorum` crate reports an unresponsive member only once.
-const QUIET_MODULES: [(&str, &str); 2] = [("openraft", "error"), ("sled", "warn")];
+/// The default levels of noisy dependencies. Each applies unless the configured levels name that module. For example,
+/// openraft warns about every failed call, whereas the `quorum` crate reports an unresponsive member only once.
+const NOISY_MODULE_LEVELS: [(&str, &str); 2] = [("openraft", "error"), ("sled", "warn")];
 
 /// A handle to the logging of this process.
 pub(crate) struct Logging {
@@ -115,8 +115,8 @@ fn log_panics(writer: LogWriter) {
     }));
 }
 
-/// Appends the level of each of the [`QUIET_MODULES`] that `levels` does not name. Appends nothing unless `levels` sets
-/// the level for all modules to info, debug or trace.
+/// Appends the level of each of the [`NOISY_MODULE_LEVELS`] that `levels` does not name. Appends nothing unless
+/// `levels` sets the level for all modules to info, debug or trace.
 fn with_quiet_modules(levels: &str) -> String {
     let directives: Vec<&str> = levels.split(',').map(str::trim).collect();
     let is_verbose_default =
@@ -133,7 +133,7 @@ fn with_quiet_modules(levels: &str) -> String {
     };
 
     let mut result = levels.to_owned();
-    for (module, level) in QUIET_MODULES
+    for (module, level) in NOISY_MODULE_LEVELS
         .into_iter()
         .filter(|(module, _)| !is_named(module))
     {

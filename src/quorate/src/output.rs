@@ -14,7 +14,7 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, CellAlignment, Color, Table};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-pub use quorate_types::words::{counted, grouped};
+pub use quorate_types::words::{counted, with_commas};
 use ratatui::crossterm::terminal;
 use serde::Serialize;
 use tokio::time::interval;
@@ -239,7 +239,7 @@ pub fn records_so_far(is_visible: bool) -> ProgressBar {
     let bar = ProgressBar::new_spinner();
     // A failed write only leaves the rate out.
     let rate = |state: &ProgressState, out: &mut dyn fmt::Write| {
-        let _ = out.write_str(&grouped(state.per_sec() as u64));
+        let _ = out.write_str(&with_commas(state.per_sec() as u64));
     };
     let template = "{spinner} {human_pos} records, {rate} records/s{msg}";
     if let Ok(style) = ProgressStyle::with_template(template) {
@@ -279,8 +279,8 @@ mod tests {
 
     #[test]
     fn counts_and_lists_are_readable() {
-        assert_eq!(grouped(7), "7");
-        assert_eq!(grouped(1_234_567), "1,234,567");
+        assert_eq!(with_commas(7), "7");
+        assert_eq!(with_commas(1_234_567), "1,234,567");
         assert_eq!(list([1, 2, 3]), "1,2,3");
         assert_eq!(list::<u32>([]), "-");
         assert_eq!(or_dash(None::<u32>), "-");

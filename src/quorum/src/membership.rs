@@ -320,7 +320,7 @@ fn first_members(
                 "node {other} responded at {endpoint} instead of controller {node}"
             ));
         }
-        if !identity.pristine {
+        if !identity.is_pristine {
             return Err(format!(
                 "controller {node} at {endpoint} already has a log or a vote"
             ));

@@ -401,7 +401,7 @@ impl ReplicaFollower {
         self.leader_high_watermark = self.leader_high_watermark.max(high_watermark);
         self.leader_log_start = self.leader_log_start.max(log_start);
 
-        match self.follow_positions(log) {
+        match self.apply_leader_watermarks(log) {
             Ok(()) => MessageOutcome::Done,
             Err(error) => MessageOutcome::DiskFailed(error.to_string()),
         }
@@ -412,7 +412,7 @@ impl ReplicaFollower {
     ///
     /// # Errors
     /// If the disk fails.
-    pub(crate) fn follow_positions<D: Dir>(
+    pub(crate) fn apply_leader_watermarks<D: Dir>(
         &self,
         log: &mut PartitionLog<D>,
     ) -> Result<(), LogError> {

@@ -346,7 +346,7 @@ impl Hosting {
             {
                 self.report_offline(id, out);
             }
-        } else if view.serving {
+        } else if view.is_serving {
             let old_phase = self.replicas.insert(id, LogPhase::Opening);
             assert_eq!(
                 old_phase, None,
@@ -362,7 +362,7 @@ impl Hosting {
         let Some(view) = self.view_of(&id) else {
             return;
         };
-        if !view.serving || !self.offline.is_report_due(&id) {
+        if !view.is_serving || !self.offline.is_report_due(&id) {
             return;
         }
 

@@ -42,10 +42,11 @@ pub(crate) enum Role {
     Idle,
     Leader(Box<ReplicaLeader>),
     Follower(Box<ReplicaFollower>),
-    /// The disk failed in this leader epoch. The replica appends and acknowledges nothing until it has recovered (R13).
+    /// Stopped, but able to recover without a restart: in this leader epoch, a write or sync failed or a segment was
+    /// found damaged. The replica appends and acknowledges nothing until it has recovered (R13).
     Failed(LeaderEpoch),
-    /// The log contradicts committed records (R4) or cannot be repaired while the process runs. The replica stays
-    /// stopped until the process restarts.
+    /// Stopped until the process restarts, unlike [`Self::Failed`]: the log contradicts committed records (R4) or cannot
+    /// be repaired while the process runs.
     Damaged,
 }
 
@@ -80,14 +81,14 @@ pub struct Replica<D: Dir> {
     /// Delays the recovery of a log whose disk has failed repeatedly.
     pub(crate) disk_backoff: DiskBackoff,
     /// The last leader epoch in which this replica was elected despite being damaged.
-    pub(crate) elected_damaged_at: Option<LeaderEpoch>,
+    pub(crate) elected_damaged_in_epoch: Option<LeaderEpoch>,
     /// When this replica last resigned because of its disk.
     pub(crate) resigned_at: Option<Duration>,
     /// The number of times that this replica has resigned because it was cut off from its followers, since the ISR was
     /// last large enough for `acks=all` writes.
     pub(crate) isolated_resignations: u32,
     /// The index of the image on which this replica based its last report of data loss (R7).
-    pub(crate) loss_reported_at: Option<RaftIndex>,
+    pub(crate) loss_reported_in_image: Option<RaftIndex>,
     /// The last read error that was logged while this was the only in-sync replica. Repetitions are not logged.
     pub(crate) logged_read_error: Option<String>,
     pub(crate) me: NodeId,
@@ -134,10 +135,10 @@ impl<D: Dir> Replica<D> {
             checkpoint_lags_since: None,
             producer_round_since: None,
             disk_backoff: DiskBackoff::default(),
-            elected_damaged_at: None,
+            elected_damaged_in_epoch: None,
             resigned_at: None,
             isolated_resignations: 0,
-            loss_reported_at: None,
+            loss_reported_in_image: None,
             logged_read_error: None,
             me,
             counters,
@@ -261,7 +262,7 @@ impl<D: Dir> Replica<D> {
             Event::Repaired(result) => self.on_repaired(cx, result, out),
             Event::ProducerChanged(id) => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.transactions.unchecked.insert(id);
+                    leader.transactions.unchecked_producers.insert(id);
                 }
             }
             Event::Tick => self.tick(cx, out),

@@ -21,7 +21,7 @@ pub struct PartitionView {
     /// The broker epoch of this process, or zero before it has registered.
     pub my_epoch: BrokerEpoch,
     /// Whether this broker may lead or follow: the image shows the registration of this process, and it is not fenced.
-    pub serving: bool,
+    pub is_serving: bool,
     /// The brokers of all replicas, with their epochs and states.
     pub brokers: Vec<(NodeId, BrokerEpoch, BrokerState)>,
     /// `move-bytes`: the limit, in bytes per second, at which this broker fills the replicas that reassignments have
@@ -56,7 +56,7 @@ impl PartitionView {
         let settings = image.topic(id.topic_id)?.settings.clone();
 
         let my_broker = image.broker(me);
-        let serving = my_broker.is_some_and(|broker| {
+        let is_serving = my_broker.is_some_and(|broker| {
             Some(broker.epoch) == my_epoch && broker.state != BrokerState::Fenced
         });
         let brokers = registration
@@ -80,7 +80,7 @@ impl PartitionView {
             settings,
             me,
             my_epoch: my_epoch.unwrap_or_default(),
-            serving,
+            is_serving,
             brokers,
             move_bytes: image.settings().move_bytes,
             throttles,

@@ -95,7 +95,7 @@ impl GrpcServices {
             last_fetched_epoch: leader_epoch(request.last_fetched_epoch)?,
             seen_epoch: leader_epoch(request.seen_leader_epoch)?,
             // Fail the fetch if an unclean election has lost records that this client read or would read next.
-            ignores_losses: false,
+            skip_data_loss_check: false,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
         let limits = FetchLimits {
@@ -158,7 +158,7 @@ impl GrpcServices {
             position,
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             // Unless the client opts out, the metadata quorum must confirm that this node is still the leader.
-            is_confirmed: !request.unconfirmed,
+            needs_leader_confirmation: !request.unconfirmed,
             isolation: isolation(request.isolation).map_err(invalid_request)?,
         };
 

@@ -206,7 +206,7 @@ async fn dispatch_connections(
         let peer = connection.connect_info();
         let tenant = log_in_by_certificate(&gateway, &peer);
 
-        let (_, mode) = gateway.security();
+        let mode = gateway.security_mode();
         let (tier, permit) = match mode {
             Mode::On => budget.choose(tenant, peer.address.ip()),
             Mode::Off | Mode::Trial => (0, None),

@@ -7,11 +7,11 @@ use crate::{NodeId, TopicName};
 /// Formats a count with its noun: `1 partition`, `2,000 partitions`.
 pub fn counted(count: u64, singular: &str, plural: &str) -> String {
     let noun = if count == 1 { singular } else { plural };
-    format!("{} {noun}", grouped(count))
+    format!("{} {noun}", with_commas(count))
 }
 
 /// Formats a number with commas as thousands separators.
-pub fn grouped(number: u64) -> String {
+pub fn with_commas(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -71,7 +71,7 @@ pub fn topics<'a>(topics: impl Iterator<Item = &'a TopicName>) -> String {
     const NAMED: usize = 3;
     let mut names: Vec<String> = topics.map(ToString::to_string).collect();
     if names.len() > NAMED + 1 {
-        let more = format!("{} more", grouped((names.len() - NAMED) as u64));
+        let more = format!("{} more", with_commas((names.len() - NAMED) as u64));
         names.truncate(NAMED);
         names.push(more);
     }
@@ -117,7 +117,7 @@ mod tests {
             counted(12_345_678, "record", "records"),
             "12,345,678 records"
         );
-        assert_eq!(grouped(999), "999");
+        assert_eq!(with_commas(999), "999");
         assert_eq!(sentence("no heartbeat"), "No heartbeat.");
         assert_eq!(sentence(""), "");
         for name_first in [

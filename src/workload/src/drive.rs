@@ -1,7 +1,7 @@
 //! Drives a load that writes. A *sender* passes records to a [`Sink`], and gets back a *delivery* for each: a handle to
 //! the record's future acknowledgment. Each sender runs on its own thread, so that pacing is exact and a slow send does
-//! not delay other senders. For each partition of a sender, a task called the *recorder* awaits the deliveries in the
-//! order in which they were sent.
+//! not delay other senders. For each delivery queue of a sender, a task called the *recorder* awaits the deliveries in
+//! the order in which they were sent.
 //!
 //! An *open loop* sends at a fixed rate, and measures latency from a record's intended send time until its
 //! acknowledgment arrives. A *closed loop* sends as fast as possible, and measures from the actual send time.
@@ -46,21 +46,21 @@ pub(crate) trait Sink: Send + 'static {
     /// The delivery of one record.
     type Delivery: PendingDelivery;
 
-    /// The partition of the next record, below [`partition_count`](Sink::partition_count).
-    fn next_partition(&mut self) -> usize;
+    /// The delivery queue of the next record, below [`queue_count`](Sink::queue_count).
+    fn next_queue(&mut self) -> usize;
 
-    /// The number of partitions.
-    fn partition_count(&self) -> usize;
+    /// The number of delivery queues. A sink that produces plain records has one queue for each partition.
+    fn queue_count(&self) -> usize;
 
     /// Sends a record. This may wait for space in a buffer.
     fn send(
         &mut self,
-        partition: usize,
+        queue: usize,
         value: &[u8],
     ) -> impl Future<Output = Result<Self::Delivery, ClientError>> + Send;
 }
 
-/// A record that is in flight. The records of one partition complete in order.
+/// A record that is in flight. The records in one delivery queue complete in order.
 pub(crate) trait PendingDelivery: Send + 'static {
     /// Waits until the record is acknowledged or has failed.
     fn wait(self) -> impl Future<Output = Result<(), ClientError>> + Send;
@@ -70,13 +70,13 @@ pub(crate) trait PendingDelivery: Send + 'static {
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) latencies: Latencies,
-    /// Measured records that were acknowledged.
-    pub(crate) acknowledged: u64,
-    /// Records of the warm-up that were acknowledged.
+    /// Measured records that were acknowledged or, in a consumer's tally, received.
+    pub(crate) succeeded: u64,
+    /// Like `succeeded`, for the records of the warm-up.
     pub(crate) warm_up: u64,
     pub(crate) failed: u64,
     pub(crate) first_error: Option<String>,
-    /// When the last measured record was acknowledged.
+    /// When the last measured record succeeded.
     pub(crate) last: Option<Instant>,
 }
 
@@ -106,7 +106,7 @@ impl Tally {
             let records = run.len() as u64;
             match &run[0] {
                 (start, Ok(())) if *start >= measure_from => {
-                    self.acknowledged += records;
+                    self.succeeded += records;
                     let latency = now.saturating_duration_since(*start);
                     self.latencies.record_many(latency, records);
                     self.last = Some(now);
@@ -121,7 +121,7 @@ impl Tally {
 
     fn add(&mut self, other: &Self) {
         self.latencies.add(&other.latencies);
-        self.acknowledged += other.acknowledged;
+        self.succeeded += other.succeeded;
         self.warm_up += other.warm_up;
         self.failed += other.failed;
         if self.first_error.is_none() {
@@ -163,32 +163,32 @@ impl SendStats {
 struct CompletedCount {
     records: AtomicU64,
     /// The count that the sender is waiting for, or `u64::MAX` if it is not waiting.
-    wake_at: AtomicU64,
+    wake_count: AtomicU64,
     wake: Notify,
 }
 
 impl CompletedCount {
     fn add(&self, count: u64) {
         let records = self.records.fetch_add(count, Ordering::SeqCst) + count;
-        if records >= self.wake_at.load(Ordering::SeqCst) {
+        if records >= self.wake_count.load(Ordering::SeqCst) {
             self.wake.notify_one();
         }
     }
 
     async fn wait_for(&self, records: u64) {
-        self.wake_at.store(records, Ordering::SeqCst);
+        self.wake_count.store(records, Ordering::SeqCst);
         while self.records.load(Ordering::SeqCst) < records {
             self.wake.notified().await;
         }
-        self.wake_at.store(u64::MAX, Ordering::SeqCst);
+        self.wake_count.store(u64::MAX, Ordering::SeqCst);
     }
 }
 
 /// Deliveries, each paired with the time from which its latency is measured.
 type DeliveryBlock<D> = Vec<(Instant, D)>;
 
-/// Hands the deliveries of one partition to its recorder.
-struct PartitionQueue<D> {
+/// Hands the deliveries of one queue to its recorder.
+struct DeliveryQueue<D> {
     queue: mpsc::Sender<DeliveryBlock<D>>,
     block: DeliveryBlock<D>,
 }
@@ -228,7 +228,7 @@ pub(crate) async fn drive<S: Sink>(
     Ok((sum(&load.tallies, &stats), stats))
 }
 
-/// Starts a sender for each sink, and a recorder for each of its partitions.
+/// Starts a sender for each sink, and a recorder for each of its delivery queues.
 fn start<S: Sink>(
     sinks: Vec<S>,
     schedule: &Arc<Schedule>,
@@ -246,12 +246,12 @@ fn start<S: Sink>(
     for (index, sink) in sinks.into_iter().enumerate() {
         let completed = Arc::new(CompletedCount {
             records: AtomicU64::new(0),
-            wake_at: AtomicU64::new(u64::MAX),
+            wake_count: AtomicU64::new(u64::MAX),
             wake: Notify::new(),
         });
 
         let mut queues = Vec::new();
-        for _ in 0..sink.partition_count() {
+        for _ in 0..sink.queue_count() {
             let (queue, blocks) = mpsc::channel(max_in_flight.max(1));
             let tally = Arc::<Mutex<Tally>>::default();
             load.recorders.spawn(record_deliveries(
@@ -262,7 +262,7 @@ fn start<S: Sink>(
                 Arc::clone(monitor),
             ));
             load.tallies.push(tally);
-            queues.push(PartitionQueue {
+            queues.push(DeliveryQueue {
                 queue,
                 block: Vec::new(),
             });
@@ -296,7 +296,7 @@ fn sum(tallies: &[Arc<Mutex<Tally>>], stats: &SendStats) -> Tally {
         tally.add(&recorder_tally.lock());
     }
 
-    let completed = tally.acknowledged + tally.warm_up + tally.failed;
+    let completed = tally.succeeded + tally.warm_up + tally.failed;
     let unanswered = stats.sent.saturating_sub(completed);
     if let Some(error) = &stats.error {
         tally.fail(stats.refused, error);
@@ -336,7 +336,7 @@ async fn drain(recorders: &mut JoinSet<()>, monitor: &Monitor) -> Result<(), Loa
 /// Sends one producer's share of the schedule to a sink.
 struct Sender<S: Sink> {
     sink: S,
-    queues: Vec<PartitionQueue<S::Delivery>>,
+    queues: Vec<DeliveryQueue<S::Delivery>>,
     completed: Arc<CompletedCount>,
     own_schedule: ProducerSchedule,
     schedule: Arc<Schedule>,
@@ -421,8 +421,8 @@ impl<S: Sink> Sender<S> {
 
     /// Sends the next record, whose latency is measured from `start`. Returns whether sending can continue.
     async fn send(&mut self, start: Instant) -> Result<bool, Stopped> {
-        let partition = self.sink.next_partition();
-        let mut send = pin!(self.sink.send(partition, self.payload.next(start)));
+        let queue_index = self.sink.next_queue();
+        let mut send = pin!(self.sink.send(queue_index, self.payload.next(start)));
         let result = tokio::select! {
             biased;
             result = &mut send => result,
@@ -457,7 +457,7 @@ impl<S: Sink> Sender<S> {
         };
 
         self.stats.sent += 1;
-        let queue = &mut self.queues[partition];
+        let queue = &mut self.queues[queue_index];
         queue.block.push((start, delivery));
         if queue.block.len() >= BLOCK_RECORDS {
             queue.hand_over().await;
@@ -514,13 +514,13 @@ async fn until_stopped(monitor: &Monitor, schedule: &Schedule) -> Stopped {
     }
 }
 
-async fn hand_over<D>(queues: &mut [PartitionQueue<D>]) {
+async fn hand_over<D>(queues: &mut [DeliveryQueue<D>]) {
     for queue in queues {
         queue.hand_over().await;
     }
 }
 
-impl<D> PartitionQueue<D> {
+impl<D> DeliveryQueue<D> {
     async fn hand_over(&mut self) {
         if !self.block.is_empty() {
             let next = Vec::with_capacity(self.block.len());
@@ -533,7 +533,7 @@ impl<D> PartitionQueue<D> {
     }
 }
 
-/// The recorder of one partition: awaits its deliveries in order, and counts their outcomes.
+/// The recorder of one delivery queue: awaits its deliveries in order, and counts their outcomes.
 async fn record_deliveries<D: PendingDelivery>(
     mut blocks: mpsc::Receiver<DeliveryBlock<D>>,
     measure_from: Instant,

@@ -194,7 +194,7 @@ impl World {
             .heartbeat(connection, beat, clock, &mut actions);
         let term = active.term;
         self.perform_liveness_actions(controller, term, actions);
-        if answer.is_withheld {
+        if answer.must_withhold {
             return;
         }
         // The answer is sent only if the quorum confirms that this controller still leads.

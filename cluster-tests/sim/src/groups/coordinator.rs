@@ -142,7 +142,7 @@ impl World {
                 };
                 host.requests.insert(request, id);
                 self.with_coordinator(node, |coordinator, cx, out| {
-                    coordinator.classic(cx, request, event, out)
+                    coordinator.handle_classic_request(cx, request, event, out)
                 });
             }
             CallBody::Commit(by, offsets) => self.commit_arrives(node, id, call.group, by, offsets),

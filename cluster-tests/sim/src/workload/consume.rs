@@ -74,7 +74,7 @@ impl World {
         monitor.reader.current_epoch = known.max(Some(view.leader_epoch));
         let position = monitor.reader;
         let offset = position.offset;
-        let next = match view.readable(&position, || &history) {
+        let next = match view.next_read(&position, || &history) {
             Ok(Readable::UpTo(end)) => {
                 monitor.reader.seen_epoch.get_or_insert(view.leader_epoch);
                 if offset < end {

@@ -271,7 +271,7 @@ fn certified(subject: &str) -> Login {
     let subject = Subject::parse(subject).unwrap();
     let short_name = subject.common_name().unwrap_or_default();
     nobody()
-        .certified(&subject, short_name, Fingerprint::of(b"x"), NOW)
+        .with_certificate(&subject, short_name, Fingerprint::of(b"x"), NOW)
         .unwrap()
 }
 

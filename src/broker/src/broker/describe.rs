@@ -55,7 +55,8 @@ impl Broker {
         let replicas = std::iter::successors(hosted.next_after(None), |previous| {
             hosted.next_after(Some(previous.0))
         });
-        let disk = self.log_directory().1.map(|space| DiskUse {
+        let (_, space) = self.log_directory();
+        let disk = space.map(|space| DiskUse {
             size: space.size,
             free: space.free,
             reserve: space.reserve,

@@ -280,7 +280,7 @@ impl FetchSet {
         let position = &reader.position;
         let hosted = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?;
         let state = hosted.state();
-        let readable = state.readable(position, || hosted.history.read())?;
+        let readable = state.next_read(position, || hosted.history.read())?;
 
         let entry = response.partitions.remove(id).and_then(Result::ok);
         let mut partition_read = entry.unwrap_or(Read::empty(state, position.offset));
@@ -288,7 +288,7 @@ impl FetchSet {
         let up_to = match readable {
             Readable::UpTo(end) => {
                 assert!(
-                    end <= state.end_for(position.isolation),
+                    end <= state.readable_end(position.isolation),
                     "a consumer of {id} would read uncommitted records"
                 );
                 end
@@ -335,7 +335,7 @@ impl FetchSet {
 
             // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
             // the next one did not fit, and waiting would not help.
-            response.is_complete |= slice.to < state.end_for(position.isolation);
+            response.is_complete |= slice.to < state.readable_end(position.isolation);
             // If nothing was read although the partition's own limit is not the tighter one, the whole response is full.
             let has_read_nothing = slice.to == partition_read.next;
             response.is_full |= has_read_nothing && response_room <= partition_room;

@@ -31,7 +31,7 @@ const ANSWER_GRACE: Duration = Duration::from_millis(500);
 
 /// A produce request that has been queued for the leader.
 pub struct PendingProduce {
-    answer: oneshot::Receiver<Result<Produced, ProduceError>>,
+    reply_rx: oneshot::Receiver<Result<Produced, ProduceError>>,
     /// The time by which the leader will have responded, unless it is blocked.
     until: Instant,
     broker: Broker,
@@ -62,7 +62,7 @@ impl PendingProduce {
     pub async fn wait(self) -> Result<Produced, ProduceError> {
         let answer = self
             .broker
-            .wait_unless_blocked(self.until, self.answer)
+            .wait_unless_blocked(self.until, self.reply_rx)
             .await?;
         let produced = answer.unwrap_or(Err(ProduceError::LeadershipLost))?;
 
@@ -134,7 +134,7 @@ impl Broker {
     /// before it makes the next. `memory` is the batch's reservation. The response arrives within the call's timeout (R3).
     pub async fn submit(&self, mut call: ProduceCall, memory: SharedPermit) -> PendingProduce {
         let inner = &self.inner;
-        let (answer, receiver) = oneshot::channel();
+        let (reply_tx, reply_rx) = oneshot::channel();
         let deadline = inner.clock.now() + call.timeout;
         let until = Instant::now() + call.timeout + ANSWER_GRACE;
 
@@ -169,24 +169,24 @@ impl Broker {
                 let mail = Mail::Produce {
                     call,
                     deadline,
-                    answer,
+                    reply_tx,
                     permit,
                     sent: inner.clock.now(),
                 };
                 // If the replica loop has stopped, or its mailbox stays full, the mail is dropped together with
-                // `answer`, and the caller gets an error.
+                // `reply_tx`, and the caller gets an error.
                 let _dropped = self
                     .wait_unless_blocked(until, inner.mailbox.send(mail))
                     .await;
             }
             Err(error) => {
                 count_error(&error);
-                let _gone = answer.send(Err(error));
+                let _gone = reply_tx.send(Err(error));
             }
         }
 
         PendingProduce {
-            answer: receiver,
+            reply_rx,
             until,
             broker: self.clone(),
             lease,

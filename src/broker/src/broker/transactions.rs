@@ -33,11 +33,11 @@ impl Broker {
         &self,
         build: impl FnOnce(oneshot::Sender<Option<T>>) -> Inspection,
     ) -> Option<T> {
-        let (answer, receiver) = oneshot::channel();
-        let inspection = build(answer);
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let inspection = build(reply_tx);
         let request = async {
             self.inner.mailbox.send(Mail::Inspect(inspection)).await;
-            receiver.await.ok()?
+            reply_rx.await.ok()?
         };
         timeout(self.inner.session_timeout, request).await.ok()?
     }
@@ -61,7 +61,7 @@ impl Broker {
         &self,
         partition: TopicPartition,
     ) -> Result<Vec<ProducerState>, FetchError> {
-        self.inspect(|answer| Inspection::Producers(partition, answer))
+        self.inspect(|reply_tx| Inspection::Producers(partition, reply_tx))
             .await
             .ok_or(FetchError::NotLeader)
     }

@@ -7,8 +7,9 @@
 //! - Both parts are divided among tenants (SEC-31). A quarter of a tenant's share of the general part is only for
 //!   responses that cannot shrink, because they consist of one large batch or record.
 //!
-//! When only these reserves remain ([`FetchBudget::is_scarce`]), a stream no longer keeps a large batch in memory while
-//! it waits for its client. The exceptions are a single record above 64 KiB, and a batch that the client wants whole.
+//! When only these reserves remain ([`FetchBudget::is_memory_scarce`]), a stream no longer keeps a large batch in
+//! memory while it waits for its client. The exceptions are a single record above 64 KiB, and a batch that the client
+//! wants whole.
 
 use std::time::Duration;
 
@@ -150,7 +151,7 @@ impl FetchBudget {
 
     /// Whether too little memory remains for another response of `size` bytes that cannot shrink. If so, a stream holds
     /// at most 64 KiB while it waits for a slow client.
-    pub fn is_scarce(&self, size: usize) -> bool {
+    pub fn is_memory_scarce(&self, size: usize) -> bool {
         let share = self.general.share(&self.tenant);
         let reserve = share / 4;
         let needed = size.max(reserve).min(share).max(1);
@@ -250,13 +251,13 @@ mod tests {
     #[tokio::test]
     async fn memory_is_scarce_if_a_quarter_or_another_response_of_that_size_does_not_fit() {
         let budget = FetchBudget::new(4 * MIB);
-        assert!(!budget.is_scarce(64 * MIB), "all of it is free");
+        assert!(!budget.is_memory_scarce(64 * MIB), "all of it is free");
         let _held = budget.reserve_exact(2 * MIB, Holder::Stream).await.unwrap();
-        assert!(!budget.is_scarce(MIB));
-        assert!(budget.is_scarce(MIB + 1));
+        assert!(!budget.is_memory_scarce(MIB));
+        assert!(budget.is_memory_scarce(MIB + 1));
         let _held = budget.reserve_exact(MIB / 2, Holder::Stream).await.unwrap();
         assert!(
-            budget.is_scarce(1),
+            budget.is_memory_scarce(1),
             "a quarter of 3 MiB is more than is left"
         );
     }

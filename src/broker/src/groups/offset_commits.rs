@@ -29,7 +29,7 @@ pub struct CommitCall {
     /// The group.
     pub group: GroupId,
     /// The committing member. `None` for a client outside the group, which is allowed only if the group is empty.
-    pub by: Option<Committer>,
+    pub committer: Option<Committer>,
     /// The offsets, at most one per partition.
     pub offsets: Vec<OffsetToCommit>,
     /// How long to wait for the quorum.
@@ -44,9 +44,9 @@ pub type RefusedOffsets = Vec<(usize, ErrorCode)>;
 /// A part of a [`CommitCall`].
 pub(crate) struct CommitPart {
     pub(crate) group: GroupId,
-    pub(crate) by: Option<Committer>,
+    pub(crate) committer: Option<Committer>,
     pub(crate) offsets: Vec<OffsetToCommit>,
-    pub(crate) answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
+    pub(crate) reply_tx: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
     /// Held until the response. It bounds the bytes of pending commits, and identifies their tenant.
     pub(crate) memory: SharedPermit,
 }
@@ -72,7 +72,7 @@ pub(crate) struct ProposedPart {
     pub(crate) group: GroupId,
     member: Option<MemberId>,
     items: usize,
-    answer: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
+    reply_tx: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
     _memory: SharedPermit,
 }
 
@@ -83,10 +83,10 @@ fn offset_bytes(offset: &OffsetToCommit) -> usize {
 
 pub(crate) fn commit_size(
     group: &GroupId,
-    by: Option<&Committer>,
+    committer: Option<&Committer>,
     offsets: &[OffsetToCommit],
 ) -> Size {
-    let member = by.map_or(0, |committer| committer.member.as_str().len());
+    let member = committer.map_or(0, |committer| committer.member.as_str().len());
     let names = group.as_str().len() + member;
     Size {
         items: offsets.len(),
@@ -129,15 +129,18 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
         } = commit;
         parts.push(ProposedPart {
             group: part.group.clone(),
-            member: part.by.as_ref().map(|by| by.member.clone()),
+            member: part
+                .committer
+                .as_ref()
+                .map(|committer| committer.member.clone()),
             items: part.offsets.len(),
-            answer: part.answer,
+            reply_tx: part.reply_tx,
             _memory: part.memory,
         });
         OffsetCommit {
             group: part.group,
             coordinator_epoch: epoch,
-            by: part.by,
+            by: part.committer,
             offsets: part.offsets,
             arrival,
             claim,
@@ -170,12 +173,12 @@ fn refuse_all(parts: &[ProposedPart], code: ErrorCode) -> Vec<RefusedItem> {
 
 impl CommitOutcome {
     /// Responds to every caller. `not_coordinator` builds the error for a group that another node coordinates.
-    pub(crate) fn answer(self, not_coordinator: impl Fn(&GroupId) -> GroupError) {
+    pub(crate) fn send_replies(self, not_coordinator: impl Fn(&GroupId) -> GroupError) {
         let refusals = match self.outcome {
             Ok(refusals) => refusals,
             Err(_undecided) => {
                 for part in self.parts {
-                    let _gone = part.answer.send(Err(GroupError::Undecided));
+                    let _gone = part.reply_tx.send(Err(GroupError::Undecided));
                 }
                 return;
             }
@@ -195,7 +198,7 @@ impl CommitOutcome {
                 Some(error) => Err(error),
                 None => Ok(refusals),
             };
-            let _gone = part.answer.send(result);
+            let _gone = part.reply_tx.send(result);
         }
     }
 }
@@ -262,7 +265,7 @@ mod tests {
     type Answer = Result<RefusedOffsets, GroupError>;
 
     fn proposed(member: Option<&str>) -> (ProposedPart, oneshot::Receiver<Answer>) {
-        let (answer, receiver) = oneshot::channel();
+        let (reply_tx, receiver) = oneshot::channel();
         let memory = SharedLimit::new(1)
             .try_acquire(&Tenant::Privileged, 1)
             .unwrap();
@@ -270,7 +273,7 @@ mod tests {
             group: GroupId::new("g").unwrap(),
             member: member.map(|id| MemberId::new(id).unwrap()),
             items: 2,
-            answer,
+            reply_tx,
             _memory: memory,
         };
         (part, receiver)
@@ -290,7 +293,7 @@ mod tests {
                 item(2, 1, ErrorCode::UnknownMemberId),
             ]),
         };
-        outcome.answer(|_| GroupError::CutOff);
+        outcome.send_replies(|_| GroupError::CutOff);
         assert_eq!(first_answer.try_recv().unwrap(), Ok(vec![]));
         let refused = vec![(1, ErrorCode::PartitionNotOwned)];
         assert_eq!(second_answer.try_recv().unwrap(), Ok(refused));
@@ -300,21 +303,21 @@ mod tests {
 
     #[test]
     fn a_caller_learns_that_another_node_coordinates_or_that_the_outcome_is_unknown() {
-        let (only, mut answer) = proposed(None);
+        let (only, mut reply_rx) = proposed(None);
         let code = ErrorCode::NotCoordinator;
         let refused = CommitOutcome {
             outcome: Ok(refuse_all(std::slice::from_ref(&only), code)),
             parts: vec![only],
         };
-        refused.answer(|_| GroupError::NotCoordinator { coordinator: None });
+        refused.send_replies(|_| GroupError::NotCoordinator { coordinator: None });
         let not_coordinator = GroupError::NotCoordinator { coordinator: None };
-        assert_eq!(answer.try_recv().unwrap(), Err(not_coordinator));
-        let (only, mut answer) = proposed(None);
+        assert_eq!(reply_rx.try_recv().unwrap(), Err(not_coordinator));
+        let (only, mut reply_rx) = proposed(None);
         let unknown = CommitOutcome {
             parts: vec![only],
             outcome: Err(ProposeError::Unknown("late".to_owned())),
         };
-        unknown.answer(|_| GroupError::CutOff);
-        assert_eq!(answer.try_recv().unwrap(), Err(GroupError::Undecided));
+        unknown.send_replies(|_| GroupError::CutOff);
+        assert_eq!(reply_rx.try_recv().unwrap(), Err(GroupError::Undecided));
     }
 }

@@ -41,15 +41,15 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) enum GroupMail {
     Heartbeat {
         heartbeat: Heartbeat,
-        answer: oneshot::Sender<Result<Answer, GroupError>>,
+        reply_tx: oneshot::Sender<Result<Answer, GroupError>>,
     },
     Delete {
         group: GroupId,
-        answer: oneshot::Sender<Result<Answer, GroupError>>,
+        reply_tx: oneshot::Sender<Result<Answer, GroupError>>,
     },
     Classic {
-        event: ClassicRequest,
-        answer: oneshot::Sender<ClassicResult>,
+        request: ClassicRequest,
+        reply_tx: oneshot::Sender<ClassicResult>,
     },
     Commit(CommitPart),
     Rebalancing(oneshot::Sender<BTreeSet<GroupId>>),
@@ -84,8 +84,8 @@ struct RunnerState {
     image: Arc<MetadataImage>,
     quorum: QuorumHandle,
     timing: GroupTiming,
-    answers: BTreeMap<RequestId, oneshot::Sender<Result<Answer, GroupError>>>,
-    classic_answers: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
+    reply_senders: BTreeMap<RequestId, oneshot::Sender<Result<Answer, GroupError>>>,
+    classic_reply_senders: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
     next_request: RequestId,
     changes: Accumulator<(ProposalId, AlterGroup)>,
     /// Proposals of commits may be applied in any order, because each commit has a sequence number: either its client's,
@@ -121,8 +121,8 @@ impl GroupRunner {
             image: images.borrow_and_update().clone(),
             quorum: self.quorum.clone(),
             timing: self.timing,
-            answers: BTreeMap::new(),
-            classic_answers: BTreeMap::new(),
+            reply_senders: BTreeMap::new(),
+            classic_reply_senders: BTreeMap::new(),
             next_request: RequestId(0),
             changes: Accumulator::new(MAX_IN_FLIGHT),
             commits: Accumulator::new(MAX_IN_FLIGHT),
@@ -230,36 +230,46 @@ impl RunnerState {
 
     fn on_mail(&mut self, mail: GroupMail, cx: &Context<'_>, out: &mut Vec<Action>) {
         match mail {
-            GroupMail::Heartbeat { heartbeat, answer } => {
+            GroupMail::Heartbeat {
+                heartbeat,
+                reply_tx,
+            } => {
                 self.metrics.heartbeats.increment(1);
-                let request = self.add_request(answer);
+                let request = self.add_request(reply_tx);
                 self.core.heartbeat(cx, request, heartbeat, out);
             }
-            GroupMail::Delete { group, answer } => {
-                let request = self.add_request(answer);
+            GroupMail::Delete { group, reply_tx } => {
+                let request = self.add_request(reply_tx);
                 self.core.delete(cx, request, &group, out);
             }
-            GroupMail::Classic { event, answer } => {
+            GroupMail::Classic { request, reply_tx } => {
                 self.metrics.heartbeats.increment(1);
                 self.next_request.0 += 1;
-                self.classic_answers.insert(self.next_request, answer);
-                self.core.classic(cx, self.next_request, event, out);
+                self.classic_reply_senders
+                    .insert(self.next_request, reply_tx);
+                self.core
+                    .handle_classic_request(cx, self.next_request, request, out);
             }
-            GroupMail::Rebalancing(answer) => {
-                let _gone = answer.send(self.core.rebalancing_groups(cx));
+            GroupMail::Rebalancing(reply_tx) => {
+                let _gone = reply_tx.send(self.core.rebalancing_groups(cx));
             }
             GroupMail::Commit(part) => {
-                match self
-                    .core
-                    .commit(cx, &part.group, part.by.as_ref(), part.memory.tenant())
-                {
+                match self.core.commit(
+                    cx,
+                    &part.group,
+                    part.committer.as_ref(),
+                    part.memory.tenant(),
+                ) {
                     Ok((epoch, claim)) => {
                         let size = offset_commits::commit_size(
                             &part.group,
-                            part.by.as_ref(),
+                            part.committer.as_ref(),
                             &part.offsets,
                         );
-                        let has_client_seq = part.by.as_ref().is_some_and(|by| by.seq.is_some());
+                        let has_client_seq = part
+                            .committer
+                            .as_ref()
+                            .is_some_and(|committer| committer.seq.is_some());
                         self.last_arrival += 1;
                         let arrival = (!has_client_seq).then_some(self.last_arrival);
                         let accepted = AcceptedPart {
@@ -272,16 +282,16 @@ impl RunnerState {
                         self.commits.push_for(tenant, accepted, size);
                     }
                     Err(error) => {
-                        let _gone = part.answer.send(Err(error));
+                        let _gone = part.reply_tx.send(Err(error));
                     }
                 }
             }
         }
     }
 
-    fn add_request(&mut self, answer: oneshot::Sender<Result<Answer, GroupError>>) -> RequestId {
+    fn add_request(&mut self, reply_tx: oneshot::Sender<Result<Answer, GroupError>>) -> RequestId {
         self.next_request.0 += 1;
-        self.answers.insert(self.next_request, answer);
+        self.reply_senders.insert(self.next_request, reply_tx);
         self.next_request
     }
 
@@ -298,13 +308,13 @@ impl RunnerState {
                 self.changes.push_for(tenant, (id, change), size);
             }
             Action::Answer { request, result } => {
-                if let Some(answer) = self.answers.remove(&request) {
-                    let _gone = answer.send(result);
+                if let Some(reply_tx) = self.reply_senders.remove(&request) {
+                    let _gone = reply_tx.send(result);
                 }
             }
             Action::AnswerClassic { request, result } => {
-                if let Some(answer) = self.classic_answers.remove(&request) {
-                    let _gone = answer.send(result);
+                if let Some(reply_tx) = self.classic_reply_senders.remove(&request) {
+                    let _gone = reply_tx.send(result);
                 }
             }
         }
@@ -318,7 +328,7 @@ impl RunnerState {
             let quorum = self.quorum.clone();
             self.proposals.spawn(propose_changes(quorum, changes));
         }
-        let is_wanted = |accepted: &AcceptedPart| !accepted.part.answer.is_closed();
+        let is_wanted = |accepted: &AcceptedPart| !accepted.part.reply_tx.is_closed();
         while let Some(commits) = self.commits.next_batch(is_wanted) {
             self.metrics.commit_proposals.increment(1);
             let items = commits.iter().map(|accepted| accepted.part.offsets.len());
@@ -349,7 +359,7 @@ impl RunnerState {
             }
             ProposalOutcome::Commits(outcome) => {
                 self.commits.on_outcome();
-                outcome.answer(|group| not_coordinator(cx.image, self.quorum.node(), group));
+                outcome.send_replies(|group| not_coordinator(cx.image, self.quorum.node(), group));
             }
         }
     }

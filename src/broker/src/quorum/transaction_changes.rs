@@ -30,7 +30,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 struct PendingChange {
     change: TransactionChange,
     /// `None` if no caller is waiting for the result.
-    answer: Option<oneshot::Sender<TransactionResult>>,
+    reply_tx: Option<oneshot::Sender<TransactionResult>>,
     memory: SharedPermit,
 }
 
@@ -87,8 +87,8 @@ impl TransactionChanges {
         change: TransactionChange,
         tenant: &Tenant,
     ) -> Option<TransactionResult> {
-        let (answer, result) = oneshot::channel();
-        match self.queue(change, tenant, Some(answer)) {
+        let (reply_tx, result) = oneshot::channel();
+        match self.queue(change, tenant, Some(reply_tx)) {
             Ok(()) => result.await.ok(),
             Err(code) => Some(TransactionResult::Refused(code)),
         }
@@ -103,7 +103,7 @@ impl TransactionChanges {
         self: &Arc<Self>,
         change: TransactionChange,
         tenant: &Tenant,
-        answer: Option<oneshot::Sender<TransactionResult>>,
+        reply_tx: Option<oneshot::Sender<TransactionResult>>,
     ) -> Result<(), ErrorCode> {
         let size = size_of(&change);
         if size.bytes > MAX_CHANGE_BYTES {
@@ -117,7 +117,7 @@ impl TransactionChanges {
             tenant.clone(),
             PendingChange {
                 change,
-                answer,
+                reply_tx,
                 memory,
             },
             size,
@@ -129,7 +129,7 @@ impl TransactionChanges {
     fn send(self: &Arc<Self>) {
         let is_wanted = |pending: &PendingChange| {
             pending
-                .answer
+                .reply_tx
                 .as_ref()
                 .is_none_or(|sender| !sender.is_closed())
         };
@@ -140,7 +140,11 @@ impl TransactionChanges {
 
     async fn propose_together(self: Arc<Self>, batch: Vec<PendingChange>) {
         let split = |pending: PendingChange| {
-            let caller = (pending.answer, outcome_of(&pending.change), pending.memory);
+            let caller = (
+                pending.reply_tx,
+                outcome_of(&pending.change),
+                pending.memory,
+            );
             (pending.change, caller)
         };
         let (changes, callers): (_, Vec<_>) = batch.into_iter().map(split).unzip();
@@ -158,7 +162,7 @@ impl TransactionChanges {
         self.waiting.lock().on_outcome();
         self.send();
 
-        for ((answer, intended_outcome, _memory), result) in callers.into_iter().zip(results) {
+        for ((reply_tx, intended_outcome, _memory), result) in callers.into_iter().zip(results) {
             let outcome = match result {
                 TransactionResult::Done(_) => intended_outcome,
                 TransactionResult::Repeated(_) | TransactionResult::OffsetsRefused(_) => {
@@ -169,7 +173,7 @@ impl TransactionChanges {
             if let Some(label) = outcome {
                 counter!("quorate_transactions_total", "outcome" => label).increment(1);
             }
-            let _gone = answer.map(|sender| sender.send(result));
+            let _gone = reply_tx.map(|sender| sender.send(result));
         }
     }
 }

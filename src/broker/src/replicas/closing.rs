@@ -18,7 +18,7 @@ impl ReplicaLoop {
         self.publish();
         self.send_answers();
         for (_, produce) in std::mem::take(&mut self.unanswered) {
-            let _gone = produce.answer.send(Err(ProduceError::LeadershipLost));
+            let _gone = produce.reply_tx.send(Err(ProduceError::LeadershipLost));
         }
 
         self.flusher.finish();

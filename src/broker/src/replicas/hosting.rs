@@ -154,7 +154,7 @@ impl ReplicaLoop {
         let replica = Replica::new(self.me, id, log, self.timing, Arc::clone(&self.counters));
         self.slots
             .insert(id, Slot::new(replica, hosted, self.deferred.change_count()));
-        self.touched.insert(id);
+        self.touched_replicas.insert(id);
     }
 
     /// Lets [`Hosting`] decide, and carries out its decisions.

@@ -83,7 +83,7 @@ pub(crate) enum Mail {
     Produce {
         call: ProduceCall,
         deadline: std::time::Duration,
-        answer: oneshot::Sender<Result<Produced, ProduceError>>,
+        reply_tx: oneshot::Sender<Result<Produced, ProduceError>>,
         /// Held until the response, which bounds the bytes of pending produce requests.
         permit: SharedPermit,
         /// When it was put into the mailbox, by the broker's clock.

@@ -60,7 +60,7 @@ const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A produce request that is waiting for its response, whatever its `acks`.
 pub(crate) struct UnansweredProduce {
-    pub(crate) answer: oneshot::Sender<Result<Produced, ProduceError>>,
+    pub(crate) reply_tx: oneshot::Sender<Result<Produced, ProduceError>>,
     /// The batch's size and number of records, for the metrics.
     bytes: usize,
     records: u32,
@@ -116,7 +116,7 @@ pub(crate) struct ReplicaLoop {
     metrics: ProduceMetrics,
     pub(crate) counters: Arc<NodeCounters>,
     /// Replicas that have handled events since the last [`Self::publish`].
-    pub(crate) touched: BTreeSet<TopicPartition>,
+    pub(crate) touched_replicas: BTreeSet<TopicPartition>,
     /// Replicas that have handled events but have not settled yet.
     unsettled: BTreeSet<TopicPartition>,
     /// The total size of the batches in those events.
@@ -190,7 +190,7 @@ impl ReplicaLoop {
             next_request: 0,
             metrics: ProduceMetrics::new(parts.totals),
             counters: NodeCounters::new(1),
-            touched: BTreeSet::new(),
+            touched_replicas: BTreeSet::new(),
             unsettled: BTreeSet::new(),
             unsettled_bytes: 0,
             actions: Vec::new(),
@@ -290,14 +290,14 @@ impl ReplicaLoop {
             Mail::Produce {
                 call,
                 deadline,
-                answer,
+                reply_tx,
                 permit,
                 sent,
             } => {
                 let now = self.clock.now();
                 self.metrics.record_queue_time(now.saturating_sub(sent));
                 let unanswered = UnansweredProduce {
-                    answer,
+                    reply_tx,
                     bytes: call.batch.size(),
                     records: call.batch.header().record_count,
                     started: now,
@@ -496,7 +496,7 @@ impl ReplicaLoop {
             slot.wakes_at = Some(at);
             self.deadlines.push(Reverse((at, partition)));
         }
-        self.touched.insert(partition);
+        self.touched_replicas.insert(partition);
 
         let mut actions = std::mem::take(&mut self.actions);
         for action in actions.drain(..) {
@@ -516,7 +516,7 @@ impl ReplicaLoop {
             previous.is_none(),
             "{partition} was hosted again while another thread had its replica"
         );
-        self.touched.insert(partition);
+        self.touched_replicas.insert(partition);
         self.unsettled.insert(partition);
     }
 
@@ -608,7 +608,7 @@ impl ReplicaLoop {
 
     /// Makes the current state of all touched replicas visible to readers.
     pub(crate) fn publish(&mut self) {
-        for partition in std::mem::take(&mut self.touched) {
+        for partition in std::mem::take(&mut self.touched_replicas) {
             let Some(slot) = self.slots.get(&partition) else {
                 continue;
             };
@@ -630,7 +630,7 @@ impl ReplicaLoop {
 
     pub(crate) fn send_answers(&mut self) {
         assert!(
-            self.touched.is_empty(),
+            self.touched_replicas.is_empty(),
             "records must be published to readers before they are acknowledged"
         );
 
@@ -640,7 +640,7 @@ impl ReplicaLoop {
                 let latency = now.saturating_sub(produce.started);
                 self.metrics
                     .record_answer(&result, produce.bytes, produce.records, latency);
-                let _gone = produce.answer.send(result);
+                let _gone = produce.reply_tx.send(result);
             }
         }
     }

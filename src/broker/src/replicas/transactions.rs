@@ -29,13 +29,15 @@ impl ReplicaLoop {
 
     pub(crate) fn inspect(&self, inspection: Inspection) {
         match inspection {
-            Inspection::OpenTransactions(answer) => {
-                drop(answer.send(Some(self.open_transactions())))
+            Inspection::OpenTransactions(reply_tx) => {
+                drop(reply_tx.send(Some(self.open_transactions())))
             }
-            Inspection::Producers(partition, answer) => {
+            Inspection::Producers(partition, reply_tx) => {
                 let replica = self.slots.get(&partition).map(|slot| &slot.replica);
                 let leader = replica.filter(|replica| replica.read_view().leading.is_some());
-                drop(answer.send(leader.map(|replica| replica.log().producers().iter().collect())));
+                drop(
+                    reply_tx.send(leader.map(|replica| replica.log().producers().iter().collect())),
+                );
             }
         }
     }

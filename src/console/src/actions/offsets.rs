@@ -6,7 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_client::OffsetToCommit;
 
 use super::{CHANGED, check_confirmation, group, topic, topic_path};
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::form::FormError;
 use crate::offset_target::{OffsetTarget, committed_offsets, offset_changes, selected_partitions};
@@ -14,10 +14,7 @@ use crate::offset_target::{OffsetTarget, committed_offsets, offset_changes, sele
 /// The maximum number of partitions whose records are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 32;
 
-pub(super) async fn reset_offsets(
-    console: &Console,
-    form: &PageAddress,
-) -> Result<String, FormError> {
+pub(super) async fn reset_offsets(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let caller = console.caller();
     let topic = topic(console, form).await?;
     let id = group(form)?;
@@ -44,10 +41,7 @@ pub(super) async fn reset_offsets(
     Ok(format!("/groups/{}", segment(id.as_str())))
 }
 
-pub(super) async fn delete_records(
-    console: &Console,
-    form: &PageAddress,
-) -> Result<String, FormError> {
+pub(super) async fn delete_records(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     check_confirmation(form, topic.name.as_str())?;
 

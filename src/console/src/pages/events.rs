@@ -7,7 +7,7 @@ use quorate_types::RaftIndex;
 use quorate_types::words::{counted, sentence};
 
 use super::parts::{subject_link, truncate_name};
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::time;
 use crate::layout::{Page, Regions, Severity, Tab, heading, icon};
@@ -17,10 +17,10 @@ const MAX_ROWS: usize = 100;
 /// The maximum number of events shown for one incident.
 const MAX_EVENTS: usize = 100;
 
-pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
-    let search = address.get("q").unwrap_or_default();
+pub(crate) fn page(console: &Console, url: &PageUrl) -> Page {
+    let search = url.get("q").unwrap_or_default();
     let needle = search.to_lowercase();
-    let open = address
+    let open = url
         .get("open")
         .and_then(|open| open.parse().ok())
         .map(RaftIndex::new);
@@ -36,7 +36,7 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
     let list = html! {
         @if incidents.is_empty() { p.more.q { "No events." } }
         ol.log.wide { @for incident in &incidents {
-            (entry(console, address, incident, incident.events > 1 && open == Some(incident.first)))
+            (entry(console, url, incident, incident.events > 1 && open == Some(incident.first)))
         } }
         @if incidents.len() == MAX_ROWS { p.more.q { "Showing the newest " (MAX_ROWS) " entries. Use the filter to find older ones." } }
     };
@@ -56,9 +56,9 @@ pub(crate) fn page(console: &Console, address: &PageAddress) -> Page {
     Page::new("Events", Tab::Events, regions, body)
 }
 
-fn entry(console: &Console, address: &PageAddress, incident: &Incident, is_open: bool) -> Markup {
+fn entry(console: &Console, url: &PageUrl, incident: &Incident, is_open: bool) -> Markup {
     let number = incident.first.to_string();
-    let link = address.with("open", (!is_open).then_some(number.as_str()));
+    let link = url.with("open", (!is_open).then_some(number.as_str()));
     html! {
         li.open[is_open] {
             (time(incident.began))

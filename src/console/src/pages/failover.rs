@@ -13,12 +13,12 @@ use maud::{Markup, html};
 use quorate_config::ConsoleMode;
 use quorate_metadata::{BrokerChange, EventKind, MetadataImage, Registration};
 use quorate_quorum::MissingNodes;
-use quorate_types::words::{counted, grouped, sentence};
+use quorate_types::words::{counted, sentence, with_commas};
 use quorate_types::{NodeId, PartitionId, Timestamp, TopicName, TopicPartition};
 use quorate_workload::{Fault, ProbeReport, ProbedFault};
 
 use super::parts::start_button;
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::failover::{FailoverReport, ProcessState};
 use crate::format::{time, with_code};
@@ -58,7 +58,7 @@ struct View<'a> {
 
 /// Formats a duration in microseconds as whole milliseconds.
 fn ms(micros: u64) -> String {
-    format!("{} ms", grouped((micros + 500) / 1_000))
+    format!("{} ms", with_commas((micros + 500) / 1_000))
 }
 
 /// Formats a list of partitions, such as `partition 1` or `partitions 1 and 4`.
@@ -139,10 +139,10 @@ fn missing_nodes(console: &Console, report: &FailoverReport) -> Option<MissingNo
     let is_any_paused = voters.iter().any(|voter| is_paused(&voter.id.node));
 
     let missing = MissingNodes::new(stopped_nodes, voters.len(), processes.len());
-    missing.map(|nodes| nodes.hanging(is_any_paused))
+    missing.map(|nodes| nodes.with_may_be_frozen(is_any_paused))
 }
 
-pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
+pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
     let image = console.caller().metadata();
     let report = console.failover().report(console.insight()).await;
     let writes = report.writes.as_ref();
@@ -159,7 +159,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     });
     let partitions: Vec<_> = rows.collect();
 
-    let wants_live = address.get("view") == Some("live");
+    let wants_live = url.get("view") == Some("live");
     let last_fault = writes.and_then(|probe| probe.faults.last());
     let fault = if wants_live { None } else { last_fault };
 
@@ -180,7 +180,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
     let mut regions = Regions::default();
     let body = html! {
         (regions.add("head", "", &view.head()))
-        (regions.add("show", "panel", &view.diagram(address, last_fault.is_some())))
+        (regions.add("show", "panel", &view.diagram(url, last_fault.is_some())))
         div.three {
             (regions.add("steps", "panel", &view.steps()))
             (regions.add("noticed", "panel", &view.client_impact()))
@@ -204,7 +204,7 @@ impl View<'_> {
         let loss_summary = |writes: &ProbeReport| match writes.lost {
             0 => format!(
                 "All {} acknowledged records are intact.",
-                grouped(writes.checked)
+                with_commas(writes.checked)
             ),
             lost => format!(
                 "{} lost.",
@@ -403,7 +403,7 @@ impl View<'_> {
         let faults = writes.map(|probe| &probe.faults[..]).unwrap_or_default();
         let figure = |value: String, text: &str| html! { div { b { (value) } span.q { (text) } } };
         let count = |read_field: fn(&ProbeReport) -> u64| {
-            writes.map_or_else(|| "–".to_owned(), |probe| grouped(read_field(probe)))
+            writes.map_or_else(|| "–".to_owned(), |probe| with_commas(read_field(probe)))
         };
         let pause = faults
             .last()

@@ -4,14 +4,14 @@ use maud::{Markup, html};
 use quorate_insight::{ClusterHistory, HistorySpan, IncidentKind, Quantity, current};
 use quorate_metadata::MetadataImage;
 use quorate_types::Timestamp;
-use quorate_types::words::{counted, grouped, nodes};
+use quorate_types::words::{counted, nodes, with_commas};
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
 use crate::format::{short_number, size, time};
 
-/// The selectable time ranges, each with its value in the address and its label.
+/// The selectable time ranges, each with the value of the URL's `range` query parameter and its label.
 const RANGES: [(HistorySpan, &str, &str); 3] = [
     (HistorySpan::Minutes, "5min", "5 min"),
     (HistorySpan::Hour, "1h", "1 h"),
@@ -22,11 +22,11 @@ const MAX_MARKS: usize = 12;
 /// Until a node has run this long, the charts default to five minutes, because an hour would be mostly empty.
 const MIN_UPTIME_MILLIS: i64 = 600_000;
 
-/// Returns the time range that the address selects, or the default range.
-pub(crate) fn span(console: &Console, address: &PageAddress) -> HistorySpan {
+/// Returns the time range that the URL selects, or the default range.
+pub(crate) fn span(console: &Console, url: &PageUrl) -> HistorySpan {
     let range = RANGES
         .iter()
-        .find(|(_, name, _)| address.get("range") == Some(name));
+        .find(|(_, name, _)| url.get("range") == Some(name));
     if let Some((span, _, _)) = range {
         return *span;
     }
@@ -40,11 +40,11 @@ pub(crate) fn span(console: &Console, address: &PageAddress) -> HistorySpan {
 }
 
 /// Renders the links that select a time range.
-pub(crate) fn ranges(address: &PageAddress, span: HistorySpan) -> Markup {
+pub(crate) fn ranges(url: &PageUrl, span: HistorySpan) -> Markup {
     html! {
         span.seg role="group" aria-label="Time range" {
             @for (range, name, text) in RANGES {
-                a href=(address.with("range", Some(name))) aria-current=[(range == span).then_some("true")] { (text) }
+                a href=(url.with("range", Some(name))) aria-current=[(range == span).then_some("true")] { (text) }
             }
         }
     }
@@ -73,7 +73,8 @@ fn marks(console: &Console, from: i64, to: i64) -> Vec<Mark> {
     marks.collect()
 }
 
-/// Renders one chart with its current value.
+/// Renders one chart with its current value. The CSS classes are `q` for muted text, `v` for the value, and `s` for the
+/// subtitle.
 fn figure(title: &str, value: &str, unit: &str, subtitle: &str, chart: &Markup) -> Markup {
     html! {
         section.fig {
@@ -85,9 +86,11 @@ fn figure(title: &str, value: &str, unit: &str, subtitle: &str, chart: &Markup) 
     }
 }
 
-/// Splits a formatted size into its number and its unit, such as `24.6` and `MB`.
-fn split(text: &str) -> (&str, &str) {
-    text.split_once(' ').unwrap_or((text, ""))
+/// Formats bytes per second as a number and its unit, such as `24.6` and `MB/s`.
+fn byte_rate(bytes_per_second: f32) -> (String, String) {
+    let text = size(bytes_per_second as u64);
+    let (number, unit) = text.split_once(' ').unwrap_or((text.as_str(), ""));
+    (number.to_owned(), format!("{unit}/s"))
 }
 
 /// Formats a latency in milliseconds.
@@ -110,9 +113,9 @@ pub(crate) fn figures(
     history: &ClusterHistory,
     span: HistorySpan,
 ) -> Markup {
-    let part = &history.part;
-    // `part.end` is the time of the last sample, in units of `span.step()` seconds since the Unix epoch.
-    let to = (part.end + 1) * span.step() * 1_000;
+    let combined = &history.combined;
+    // `combined.end` is the time of the last sample, in units of `span.step()` seconds since the Unix epoch.
+    let to = (combined.end + 1) * span.step() * 1_000;
     let from = to - span.samples() as i64 * span.step() * 1_000;
     let marks = marks(console, from, to);
     let positions: Vec<f32> = marks.iter().map(|mark| mark.position).collect();
@@ -120,7 +123,7 @@ pub(crate) fn figures(
     // Average over several seconds, because a one-second sample is too noisy.
     let sample_count = if span == HistorySpan::Minutes { 5 } else { 1 };
     let current_value =
-        |quantity| current(part.samples(&quantity), sample_count).unwrap_or_default();
+        |quantity| current(combined.samples(&quantity), sample_count).unwrap_or_default();
     let plot = |samples: &[f32], reduce, unit, label: &str| {
         let marks = &positions;
         let axes = Axes {
@@ -138,13 +141,16 @@ pub(crate) fn figures(
     let records_unread = |value: f32| format!("{} records", short_number(value as u64));
     let latency_ms = |value: f32| format!("{} ms", millis(value));
 
-    let write_rate = size(current_value(Quantity::WrittenBytes) as u64);
-    let read_rate = size(current_value(Quantity::ReadBytes) as u64);
-    let written_records = grouped(current_value(Quantity::WrittenRecords) as u64);
+    let (write_rate, write_unit) = byte_rate(current_value(Quantity::WrittenBytes));
+    let (read_rate, read_unit) = byte_rate(current_value(Quantity::ReadBytes));
+    let written_records = with_commas(current_value(Quantity::WrittenRecords) as u64);
     let records = format!("{written_records} records/s");
-    let p99_samples = part.latency(0.99);
-    let latency = current(&p99_samples, sample_count);
-    let median = match current(&part.latency(0.5), sample_count) {
+    let p99_samples = combined.latency(0.99);
+    let (p99, p99_unit) = match current(&p99_samples, sample_count) {
+        Some(latency) => (millis(latency), "ms"),
+        None => ("–".to_owned(), ""),
+    };
+    let median = match current(&combined.latency(0.5), sample_count) {
         Some(median) => format!("p50 {} ms", millis(median)),
         None => "no recent writes".to_owned(),
     };
@@ -154,14 +160,14 @@ pub(crate) fn figures(
         _ => "–".to_owned(),
     };
 
-    let samples = |quantity| part.samples(&quantity);
+    let samples = |quantity| combined.samples(&quantity);
     html! {
         div.figs {
-            (figure("Writes", split(&write_rate).0, &format!("{}/s", split(&write_rate).1), &records,
+            (figure("Writes", &write_rate, &write_unit, &records,
                 &plot(samples(Quantity::WrittenBytes), Reduce::Mean, bytes, "Bytes written per second")))
-            (figure("Write latency, p99", &latency.map_or_else(|| "–".to_owned(), millis), latency.map_or("", |_| "ms"), &median,
+            (figure("Write latency, p99", &p99, p99_unit, &median,
                 &plot(&p99_samples, Reduce::Highest, latency_ms, "99th percentile of write latency")))
-            (figure("Reads", split(&read_rate).0, &format!("{}/s", split(&read_rate).1), &group_summary(image),
+            (figure("Reads", &read_rate, &read_unit, &group_summary(image),
                 &plot(samples(Quantity::ReadBytes), Reduce::Mean, bytes, "Bytes read per second")))
             (figure("Consumer lag", &lag, "records", "total across all groups",
                 &plot(samples(Quantity::Lag), Reduce::Mean, records_unread, "Consumer lag of all groups")))
@@ -170,6 +176,7 @@ pub(crate) fn figures(
             span { (time(Timestamp::from_millis(from))) }
             @if let Some(mark) = marks.first() {
                 span.key {
+                    // The legend: `mk` is the CSS class of a marker's dashed line.
                     svg width="1" height="12" aria-hidden="true" { path.mk d="M.5 0V12" {} }
                     (time(mark.at)) " " (mark.what)
                 }

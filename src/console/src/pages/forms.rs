@@ -13,7 +13,7 @@ use quorate_types::{GroupId, PartitionId};
 use super::messages::record;
 use super::topic_frame::{TopicTab, frame};
 use super::{NotFound, check_permission};
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::form::Form;
 use crate::format::error_sentence;
@@ -21,13 +21,9 @@ use crate::layout::{Page, Regions, Tab, heading, truncated};
 
 pub(crate) use self::settings::enables_unclean_election;
 
-/// Renders the form page at an address.
-pub(crate) async fn page(
-    console: &Console,
-    address: &PageAddress,
-    form: &Form,
-) -> Result<Page, NotFound> {
-    let segments = address.segments();
+/// Renders the form page at a URL.
+pub(crate) async fn page(console: &Console, url: &PageUrl, form: &Form) -> Result<Page, NotFound> {
+    let segments = url.segments();
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     // A refused form is rendered without `pages::render`, so the permission must be checked here too.
     check_permission(console, &segments)?;
@@ -38,7 +34,7 @@ pub(crate) async fn page(
         ["topics", topic, "partitions"] => add_partitions(console, topic, form),
         ["topics", topic, "delete"] => delete_topic(console, topic, form).await,
         ["topics", topic, "records"] => offsets::delete_records(console, topic, form).await,
-        ["topics", topic, "settings"] => settings::page(console, topic, address, form),
+        ["topics", topic, "settings"] => settings::page(console, topic, url, form),
         ["groups", group, "reset"] => offsets::reset(console, group, form).await,
         ["groups", group, "delete"] => delete_group(console, group, form),
         _ => Err(NotFound("There is no such page.".to_owned())),

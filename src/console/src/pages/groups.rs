@@ -10,13 +10,13 @@ use quorate_config::ConsoleMode;
 use quorate_group::{GroupState, partition_owners};
 use quorate_insight::{HistoryQuery, HistorySpan, Quantity, current};
 use quorate_metadata::{CommittedPosition, Group, GroupMembers, MetadataImage};
-use quorate_types::words::{counted, duration, grouped};
+use quorate_types::words::{counted, duration, with_commas};
 use quorate_types::{
     GroupId, MemberId, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
 use super::NotFound;
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
 use crate::format::{format_sample, short_number};
@@ -42,9 +42,9 @@ fn group_state(group: &Group) -> Markup {
     }
 }
 
-pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
+pub(crate) async fn list(console: &Console, url: &PageUrl) -> Page {
     let image = console.caller().metadata();
-    let search = address.get("q").unwrap_or_default();
+    let search = url.get("q").unwrap_or_default();
     let needle = search.to_lowercase();
     let mut groups: Vec<_> = image
         .groups()
@@ -53,7 +53,7 @@ pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
         .collect();
 
     let latest = console.insight().history(HistoryQuery::latest()).await;
-    let last = |quantity| latest.part.last(&quantity);
+    let last = |quantity| latest.combined.last(&quantity);
     // Groups without members are usually abandoned, so they come last.
     groups.sort_by_cached_key(|(id, group)| {
         let lag = last(Quantity::GroupLag((*id).clone()));
@@ -75,7 +75,7 @@ pub(crate) async fn list(console: &Console, address: &PageAddress) -> Page {
                 td { a href={ "/groups/" (segment(id.as_str())) } { (id) } }
                 td { (group_state(group)) }
                 td.n { (group.members.len()) }
-                td.n { (format_sample(last(Quantity::GroupLag((*id).clone())), grouped)) }
+                td.n { (format_sample(last(Quantity::GroupLag((*id).clone())), with_commas)) }
                 td.n { (time_lag(last(Quantity::GroupBehind((*id).clone())))) }
                 td { @if let Some(node) = image.coordinator(id).coordinator { (node_link(node)) } }
             } } }
@@ -188,9 +188,9 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
     }
 
     let clients = clients(group);
-    let or_dash = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), grouped);
+    let or_dash = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), with_commas);
     html! {
-        header { h2 { "Partitions" } @if total > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (grouped(total as u64)) " with the highest lag" } } }
+        header { h2 { "Partitions" } @if total > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (with_commas(total as u64)) " with the highest lag" } } }
         @if total == 0 { p.more.q { "The group has not read anything yet." } }
         @else { div.scroll { table {
             thead { tr {
@@ -202,7 +202,7 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
                     td { a href={ "/topics/" (segment(topic.as_str())) "?open=" (number) } { (topic) } }
                     td.n { (number) }
                     td.n.m { @match position.committed {
-                        Some(CommittedPosition::Offset(offset)) => (grouped(offset.get())),
+                        Some(CommittedPosition::Offset(offset)) => (with_commas(offset.get())),
                         Some(CommittedPosition::Earliest) => "beginning",
                         Some(CommittedPosition::Latest) => "end",
                         None => "–",
@@ -232,7 +232,7 @@ fn list_topics(name: &str, topics: &[(TopicName, Vec<Position>)], may_change: bo
                     td { a href={ "/topics/" (segment(topic.as_str())) } { (topic) } }
                     td.n { (positions.len()) }
                     td.n {
-                        (grouped(positions.iter().filter_map(Position::lag).sum()))
+                        (with_commas(positions.iter().filter_map(Position::lag).sum()))
                         @if unknown > 0 { " " span.q { (unknown) " unknown" } }
                     }
                     td { @if may_change { a.act href={ "/groups/" (segment(name)) "/reset?topic=" (segment(topic.as_str())) } aria-label={ "Reset offsets in " (topic) } { "Reset offsets" } } }
@@ -263,8 +263,11 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, NotFound
         ..HistoryQuery::of_nodes(HistorySpan::Hour)
     };
     let history = console.insight().history(query).await;
-    let lag_samples = history.part.samples(&Quantity::GroupLag(id.clone()));
-    let age = current(history.part.samples(&Quantity::GroupBehind(id.clone())), 1);
+    let lag_samples = history.combined.samples(&Quantity::GroupLag(id.clone()));
+    let age = current(
+        history.combined.samples(&Quantity::GroupBehind(id.clone())),
+        1,
+    );
 
     let members = match group.members.len() {
         0 => "No members".to_owned(),

@@ -14,12 +14,12 @@ use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_record::Filter;
 use quorate_types::PartitionId;
-use quorate_types::words::{counted, grouped, sentence};
+use quorate_types::words::{counted, sentence, with_commas};
 use tokio::time::{Instant, sleep};
 
 use super::topic_frame::{TopicTab, frame};
 use super::{NotFound, Visit};
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::format::{error_sentence, time, with_code};
 use crate::layout::{Page, Regions, Tab};
@@ -37,8 +37,8 @@ const MAX_ROWS: usize = 100;
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Stops the search of a page, and keeps its results.
-pub(crate) fn stop_search(console: &Console, address: &PageAddress) {
-    let segments = address.segments();
+pub(crate) fn stop_search(console: &Console, url: &PageUrl) {
+    let segments = url.segments();
     let name = segments.get(1).map(String::as_str).unwrap_or_default();
     if let Ok(topic) = console
         .caller()
@@ -46,7 +46,7 @@ pub(crate) fn stop_search(console: &Console, address: &PageAddress) {
         .for_operation(Operation::Read)
         .find_cached(TopicKey::Name(name))
     {
-        let query = parse_query(&topic, address);
+        let query = parse_query(&topic, url);
         console.searches().stop(console.caller(), &query);
     }
 }
@@ -81,13 +81,13 @@ async fn poll_search(
 pub(crate) async fn page(
     console: &Console,
     name: &str,
-    address: &PageAddress,
+    url: &PageUrl,
     visit: Visit,
 ) -> Result<Page, NotFound> {
     let topics = console.caller().topics().for_operation(Operation::Read);
     let topic = topics.find_cached(TopicKey::Name(name));
     let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
-    let query = parse_query(&topic, address);
+    let query = parse_query(&topic, url);
     let filter = Filter::parse(&query.filter);
     let columns = filter
         .as_ref()
@@ -101,7 +101,7 @@ pub(crate) async fn page(
             // The histogram is not updated while the page is open.
             let progress = if visit == Visit::Load {
                 let (progress, markup) =
-                    join(search, histogram::render(console, &query, address)).await;
+                    join(search, histogram::render(console, &query, url)).await;
                 histogram = markup;
                 progress
             } else {
@@ -120,7 +120,7 @@ pub(crate) async fn page(
 
     // The selected record does not change while the page is open.
     let selected_record = match visit {
-        Visit::Load => record::selected(console, &topic, address).await,
+        Visit::Load => record::selected(console, &topic, url).await,
         Visit::Live => None,
     };
 
@@ -128,12 +128,12 @@ pub(crate) async fn page(
     let body = html! {
         (frame(console, &topic, TopicTab::Messages))
         section.panel {
-            (search_form(&topic, &query, console.caller().metadata().transactions().are_used()))
+            (search_form(&topic, &query, console.caller().metadata().transactions().were_ever_used()))
             @if let Some(error) = &error { p.more.bad role="alert" { (with_code(&sentence(error))) } }
             @if let Some(histogram) = &histogram { (histogram) }
-            (regions.add("found", "", &search_status(&query, &progress, visit, address)))
+            (regions.add("found", "", &search_status(&query, &progress, visit, url)))
             div.split.one-record[selected_record.is_some()] {
-                (regions.add("records", "", &result_table(&progress, &columns, address)))
+                (regions.add("records", "", &result_table(&progress, &columns, url)))
                 @if let Some(record) = &selected_record { (record) }
             }
         }
@@ -181,19 +181,14 @@ fn search_form(topic: &Topic, query: &SearchQuery, has_transactions: bool) -> Ma
 }
 
 /// Renders the progress of the search.
-fn search_status(
-    query: &SearchQuery,
-    progress: &Progress,
-    visit: Visit,
-    address: &PageAddress,
-) -> Markup {
+fn search_status(query: &SearchQuery, progress: &Progress, visit: Visit, url: &PageUrl) -> Markup {
     let is_following = query.from == SearchStart::Now;
     let hit_count = progress.hits.len();
     let records = counted(hit_count as u64, "record", "records");
 
     // A search ends at its limit although more records may match. The text then says which records are shown.
     let count = match (hit_count >= query.limit(), query.from) {
-        (false, _) => format!("{} found", grouped(hit_count as u64)),
+        (false, _) => format!("{} found", with_commas(hit_count as u64)),
         (true, SearchStart::Oldest) => format!("The oldest {records}"),
         (true, _) => format!("The newest {records}"),
     };
@@ -209,7 +204,7 @@ fn search_status(
             @if is_following {
                 b { "Following" }
                 span.q { (read) " since this page was opened" }
-                @if progress.dropped > 0 { span.q { (grouped(progress.dropped)) " older records are not shown" } }
+                @if progress.dropped > 0 { span.q { (with_commas(progress.dropped)) " older records are not shown" } }
             } @else {
                 b { (count) }
                 @if !progress.is_done { progress max="100" value=(percent) aria-label="Searched" {} }
@@ -220,26 +215,26 @@ fn search_status(
                         @if query.from == SearchStart::Newest { ", back to " } @else { ", up to " }
                         (time(reached))
                     }
-                    @if !progress.is_done { "; " (grouped(speed as u64)) " per second" }
+                    @if !progress.is_done { "; " (with_commas(speed as u64)) " per second" }
                 }
             }
             @if let Some(before) = query.before {
-                span { "Before " (time(before)) ". " a href=(address.with("before", None)) { "Show the newest" } }
+                span { "Before " (time(before)) ". " a href=(url.with("before", None)) { "Show the newest" } }
             }
             @if let Some(error) = &progress.error { span.bad { (with_code(&sentence(error))) } }
             // The Stop button needs the script, so it is added only by live updates.
             @if !progress.is_done && visit == Visit::Live {
-                button type="button" data-post={ "/search/stop?page=" (address.encoded()) } { "Stop" }
+                button type="button" data-post={ "/search/stop?page=" (url.encoded()) } { "Stop" }
             }
-            @if hit_count > 0 && !is_following { a href=(download_link(query, address)) download { "Download" } }
+            @if hit_count > 0 && !is_following { a href=(download_link(query, url)) download { "Download" } }
             @if query.before.is_none() { span.r.q { "Equivalent command: " span.m { (command(query)) } } }
         }
     }
 }
 
 /// Returns the URL that downloads the results of the page's search.
-fn download_link(query: &SearchQuery, address: &PageAddress) -> String {
-    let page = address.with("record", None);
+fn download_link(query: &SearchQuery, url: &PageUrl) -> String {
+    let page = url.with("record", None);
     let parameters = page
         .split_once('?')
         .map_or("", |(_, parameters)| parameters);
@@ -266,10 +261,10 @@ fn command(query: &SearchQuery) -> String {
     command
 }
 
-fn result_table(progress: &Progress, columns: &[String], address: &PageAddress) -> Markup {
-    let selected_position = address.get("record");
+fn result_table(progress: &Progress, columns: &[String], url: &PageUrl) -> Markup {
+    let selected_position = url.get("record");
     let total = progress.hits.len();
-    let row_limit = if address.get("rows") == Some("all") {
+    let row_limit = if url.get("rows") == Some("all") {
         total
     } else {
         MAX_ROWS
@@ -289,14 +284,14 @@ fn result_table(progress: &Progress, columns: &[String], address: &PageAddress) 
                 tr.open[selected_position == Some(&position)].aborted[row.is_aborted] title=[row.is_aborted.then_some("Its transaction was aborted")] {
                     td.m { (time(row.time)) }
                     td.n { (row.partition) }
-                    td.n.m { a href=(address.with("record", Some(&position))) { (grouped(row.offset.get())) } }
+                    td.n.m { a href=(url.with("record", Some(&position))) { (with_commas(row.offset.get())) } }
                     td.m { (row.key) }
                     @for value in &row.columns { td { (value) } }
                     td.m.v { @match &row.value { Some(value) => (value), None => span.q { "tombstone" } } }
                 }
             } }
         } }
-            @if total > row_limit { p.more { a href=(address.with("rows", Some("all"))) { "Show all " (total) } } }
+            @if total > row_limit { p.more { a href=(url.with("rows", Some("all"))) { "Show all " (total) } } }
         }
     }
 }

@@ -3,7 +3,7 @@
 use maud::{Markup, html};
 use quorate_insight::Drain;
 use quorate_metadata::MetadataImage;
-use quorate_types::words::{grouped, node_list, sentence};
+use quorate_types::words::{node_list, sentence, with_commas};
 
 use crate::console::Console;
 use crate::format::{since, size};
@@ -28,10 +28,10 @@ pub(super) async fn panel(console: &Console, image: &MetadataImage, rows: usize)
                 td.n { (since(progress.since)) }
                 td {
                     (progress.reason)
-                    @if let Some(reason) = &progress.waits { " " span.q { "waiting: " (reason) } }
+                    @if let Some(reason) = &progress.wait_reason { " " span.q { "waiting: " (reason) } }
                 }
             } } }
         } } }
-        @if moves.0.len() > rows { p.more.q { "Showing " (rows) " of " (grouped(moves.0.len() as u64)) " moves." } }
+        @if moves.0.len() > rows { p.more.q { "Showing " (rows) " of " (with_commas(moves.0.len() as u64)) " moves." } }
     } } }
 }

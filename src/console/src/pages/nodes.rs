@@ -9,11 +9,11 @@ use quorate_insight::{Disk, NodeReport, Storage, Subject};
 use quorate_metadata::{Broker, BrokerMark, BrokerState, MetadataImage};
 use quorate_quorum::{QuorumDescription, QuorumMember};
 use quorate_types::NodeId;
-use quorate_types::words::{counted, duration, grouped, sentence};
+use quorate_types::words::{counted, duration, sentence, with_commas};
 use tokio::time::timeout;
 
 use super::{NotFound, moves, parts};
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::{since, size, time, with_code};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
@@ -129,11 +129,11 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
                         @if controller == Some(broker.node) { " " span.q { "controller" } }
                     }
                     td { (broker_state(console, image, broker)) }
-                    td.n { (grouped(node_counts.leads.into())) }
+                    td.n { (with_commas(node_counts.leads.into())) }
                     td.n {
                         @let in_sync = node_counts.replicas - node_counts.out_of_sync;
-                        @if node_counts.out_of_sync == 0 { (grouped(in_sync.into())) }
-                        @else { span.bad { (grouped(in_sync.into())) " of " (grouped(node_counts.replicas.into())) } }
+                        @if node_counts.out_of_sync == 0 { (with_commas(in_sync.into())) }
+                        @else { span.bad { (with_commas(in_sync.into())) " of " (with_commas(node_counts.replicas.into())) } }
                     }
                     td.n { (storage.map_or_else(|| "–".to_owned(), |storage| size(storage.logs))) }
                     td { @match storage { Some(storage) => (disk(storage, full_in(reports, broker.node))), None => span.q { "–" } } }
@@ -172,7 +172,7 @@ fn quorum_table(quorum: &QuorumDescription) -> Markup {
 
     let term = quorum.term;
     html! {
-        header { h2 { "Metadata quorum" } span.q { "term " (term) ", " (grouped(newest)) " entries" } }
+        header { h2 { "Metadata quorum" } span.q { "term " (term) ", " (with_commas(newest)) " entries" } }
         div.scroll { table {
             thead { tr { th { "Node" } th { "Role" } th { "Address" } th.n { "Lag" } } }
             tbody {
@@ -183,11 +183,7 @@ fn quorum_table(quorum: &QuorumDescription) -> Markup {
     }
 }
 
-pub(crate) async fn page(
-    console: &Console,
-    node: &str,
-    address: &PageAddress,
-) -> Result<Page, NotFound> {
+pub(crate) async fn page(console: &Console, node: &str, url: &PageUrl) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
     let broker = node.parse().ok().and_then(|id| image.broker(id));
     let broker = broker.ok_or_else(|| NotFound(format!("There is no node {node}.")))?;
@@ -197,7 +193,7 @@ pub(crate) async fn page(
     let findings = console.insight().findings(&image).await;
     let findings: Vec<_> = findings
         .into_iter()
-        .filter(|finding| finding.subject == subject || finding.also.contains(&node))
+        .filter(|finding| finding.subject == subject || finding.other_nodes.contains(&node))
         .collect();
     let reports = console.insight().reports().await;
     let report = reports.get(&node);
@@ -215,7 +211,7 @@ pub(crate) async fn page(
             (regions.add("recent", "panel", &history(console, &subject)))
         }
         @if let Some(report) = report {
-            (regions.add("settings", "panel", &settings(&report.settings, address)))
+            (regions.add("settings", "panel", &settings(&report.settings, url)))
         }
     };
     Ok(Page::new(format!("Node {node}"), Tab::Nodes, regions, body))
@@ -240,7 +236,7 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
             }
             (row("Leader of", html! { (counted(counts.leads.into(), "partition", "partitions")) }))
             (row("Replicas", html! {
-                (grouped(counts.replicas.into()))
+                (with_commas(counts.replicas.into()))
                 @if counts.out_of_sync > 0 { ", " span.bad { (counts.out_of_sync) " not in sync" } }
             }))
             (row("Client address", html! { span.m { (broker.client) } }))
@@ -254,8 +250,8 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
 }
 
 /// Renders a node's explicit settings with their sources. With `?settings=all`, it also lists the defaults.
-fn settings(settings: &BTreeMap<String, Setting>, address: &PageAddress) -> Markup {
-    let shows_all = address.get("settings") == Some("all");
+fn settings(settings: &BTreeMap<String, Setting>, url: &PageUrl) -> Markup {
+    let shows_all = url.get("settings") == Some("all");
     let is_shown = |key: &&Key| settings.contains_key(key.name) || (shows_all && !key.hidden);
     let keys = KEYS.iter().filter(is_shown);
     let node_settings = keys.map(|key| (key.name, key.default, key.help));
@@ -269,8 +265,8 @@ fn settings(settings: &BTreeMap<String, Setting>, address: &PageAddress) -> Mark
         header {
             h2 { "Settings" }
             span.q { (settings.len()) " set" }
-            @if shows_all { a.r href=(address.with("settings", None)) { "Hide defaults" } }
-            @else { a.r href=(address.with("settings", Some("all"))) { "All settings" } }
+            @if shows_all { a.r href=(url.with("settings", None)) { "Hide defaults" } }
+            @else { a.r href=(url.with("settings", Some("all"))) { "All settings" } }
         }
         div.scroll { table.set { tbody { @for (name, default, help) in rows { tr {
             td { span.m { (name) } }

@@ -8,7 +8,7 @@ use quorate_types::words::counted;
 use super::parts::{incident, list_findings, start_missing};
 use super::topics::{self, Columns, TopicRow};
 use super::{figures, moves, nodes};
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::layout::{Page, Regions, Tab, heading};
 
@@ -17,12 +17,12 @@ const MAX_INCIDENTS: usize = 8;
 /// The number of topics that are shown.
 const MAX_TOPICS: usize = 8;
 
-pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
+pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
     let insight = console.insight();
     let image = console.caller().metadata();
     let findings = insight.findings(&image).await;
     let reports = insight.reports().await;
-    let span = figures::span(console, address);
+    let span = figures::span(console, url);
     let history = insight.history(HistoryQuery::of_nodes(span)).await;
 
     let latest = insight.history(HistoryQuery::latest()).await;
@@ -39,7 +39,7 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         Some(missing) => start_missing(console, &missing).await,
         None => html! {},
     };
-    let actions = html! { (start_button) (figures::ranges(address, span)) };
+    let actions = html! { (start_button) (figures::ranges(url, span)) };
     let moves_panel = moves::panel(console, &image, MAX_TOPICS).await;
 
     let mut regions = Regions::default();

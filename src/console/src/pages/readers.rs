@@ -139,14 +139,14 @@ fn drawn(readers: &[Reader]) -> impl DoubleEndedIterator<Item = (usize, &Reader)
     first.filter(|(_, reader)| !reader.ages.is_empty())
 }
 
-pub(super) fn are_drawn(readers: &[Reader]) -> bool {
+pub(super) fn should_draw(readers: &[Reader]) -> bool {
     drawn(readers).next().is_some()
 }
 
 /// Renders the legend that maps marker shapes to groups.
 pub(super) fn legend(readers: &[Reader]) -> Markup {
     html! {
-        @if are_drawn(readers) { span.legend {
+        @if should_draw(readers) { span.legend {
             "Oldest unread record of"
             @for (index, reader) in drawn(readers) { span {
                 svg width="12" height="22" aria-hidden="true" { (shape(index, 6.0)) }

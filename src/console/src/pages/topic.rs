@@ -10,13 +10,13 @@ use quorate_config::{TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_insight::{Explanation, Insight};
 use quorate_metadata::{ClusterEvent, MetadataImage, Registration, Topic};
-use quorate_types::words::{counted, duration, grouped, sentence};
+use quorate_types::words::{counted, duration, sentence, with_commas};
 use quorate_types::{NodeId, Offset, PartitionId, TopicPartition};
 
 use super::NotFound;
 use super::readers::{self, Reader, readers};
 use super::topic_frame::{TopicTab, frame};
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::format::{error_sentence, size, time, with_code};
 use crate::layout::{Page, Regions, Tab, replica_legend, replica_on};
@@ -70,7 +70,7 @@ struct PartitionRow {
 struct TopicView<'a> {
     image: &'a MetadataImage,
     topic: &'a Topic,
-    address: &'a PageAddress,
+    url: &'a PageUrl,
     nodes: Vec<NodeId>,
     /// The nodes that are down, although the metadata still lists them as active.
     down: Vec<NodeId>,
@@ -111,11 +111,7 @@ async fn pause(console: &Console, topic: &Topic, row: &PartitionRow) -> Option<D
     Some(Duration::from_millis(u64::try_from(millis).ok()?))
 }
 
-pub(crate) async fn page(
-    console: &Console,
-    name: &str,
-    address: &PageAddress,
-) -> Result<Page, NotFound> {
+pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result<Page, NotFound> {
     let caller = console.caller();
     let topic = caller.topics().find_cached(TopicKey::Name(name));
     let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
@@ -135,7 +131,7 @@ pub(crate) async fn page(
     let logs = rows.iter().filter_map(|row| Some((row.number, row.log?)));
     let readers = readers(console, &topic, &logs.collect()).await;
 
-    let open = address.get("open").and_then(|open| open.parse().ok());
+    let open = url.get("open").and_then(|open| open.parse().ok());
     let open = open.map(PartitionId::new);
     let pause = match rows.iter().find(|row| Some(row.number) == open) {
         Some(row) => pause(console, &topic, row).await,
@@ -145,7 +141,7 @@ pub(crate) async fn page(
     let view = TopicView {
         image: &image,
         topic: &topic,
-        address,
+        url,
         nodes: image.brokers().keys().copied().collect(),
         down: console.insight().silent_nodes(),
         rows,
@@ -191,7 +187,7 @@ fn listed_partitions(image: &MetadataImage, topic: &Topic) -> Vec<PartitionId> {
 impl TopicView<'_> {
     fn partitions(&self, console: &Console) -> Markup {
         let has_columns = self.nodes.len() <= MAX_COLUMNS;
-        let has_readers = readers::are_drawn(&self.readers);
+        let has_readers = readers::should_draw(&self.readers);
         let replica_columns = if has_columns { self.nodes.len() } else { 1 };
         // Five columns are always present: the partition, its start and end offsets, its size and its oldest record.
         let width = replica_columns + 5 + usize::from(has_readers);
@@ -235,9 +231,7 @@ impl TopicView<'_> {
     fn row(&self, row: &PartitionRow, is_open: bool, has_columns: bool) -> Markup {
         let registration = &row.registration;
         let number = row.number.to_string();
-        let link = self
-            .address
-            .with("open", (!is_open).then_some(number.as_str()));
+        let link = self.url.with("open", (!is_open).then_some(number.as_str()));
 
         html! {
             tr.open[is_open] {
@@ -256,14 +250,14 @@ impl TopicView<'_> {
                 }
                 @match &row.log {
                     Some(log) => {
-                        td.n.m.q { (grouped(log.log_start.get())) }
-                        td.n.m { (grouped(log.high_watermark.get())) }
+                        td.n.m.q { (with_commas(log.log_start.get())) }
+                        td.n.m { (with_commas(log.high_watermark.get())) }
                         td.n { (size(log.size)) }
                         td.n { @if let Some(oldest) = log.oldest { (time(oldest)) } }
                     }
                     None => { td.n.q { "–" } td.n.q { "–" } td.n.q { "–" } td.n {} }
                 }
-                @if readers::are_drawn(&self.readers) { (readers::axis(&self.readers, row.number)) }
+                @if readers::should_draw(&self.readers) { (readers::axis(&self.readers, row.number)) }
             }
         }
     }
@@ -286,7 +280,7 @@ impl TopicView<'_> {
             @if let Some(explanation) = &explanation { b { "Partition " (row.number) " " (explanation.summary) "." } }
             @if let Some(pause) = self.pause {
                 @let length = match pause.as_secs() {
-                    0..10 => format!("{} ms", grouped(pause.as_millis() as u64)),
+                    0..10 => format!("{} ms", with_commas(pause.as_millis() as u64)),
                     _ => duration(pause),
                 };
                 p.q { "The timestamps of the records just before and after the last leader change are " (length) " apart." }
@@ -313,7 +307,7 @@ impl TopicView<'_> {
         let is_complete = rows_with_log.count() == self.topic.partitions as usize;
         let lag = |reader: &Reader| {
             if is_complete {
-                grouped(reader.lag)
+                with_commas(reader.lag)
             } else {
                 "–".to_owned()
             }

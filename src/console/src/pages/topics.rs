@@ -4,10 +4,10 @@ use maud::{Markup, html};
 use quorate_config::ConsoleMode;
 use quorate_insight::{ClusterHistory, HistoryQuery, PartitionCounts, Quantity};
 use quorate_metadata::{MetadataImage, Topic};
-use quorate_types::words::{counted, grouped};
+use quorate_types::words::{counted, with_commas};
 use quorate_types::{PartitionId, TopicName, TopicPartition};
 
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::chart::spark;
 use crate::console::Console;
 use crate::format::{format_sample, size};
@@ -56,7 +56,7 @@ pub(crate) enum Columns<'a> {
     /// A sparkline of the writes in the last hour.
     Hour(&'a ClusterHistory),
     /// All sortable columns. Contains the page's address, for the links that change the order.
-    Orders(&'a PageAddress),
+    Orders(&'a PageUrl),
 }
 
 /// A topic in a list. Unknown measurements are NaN.
@@ -80,7 +80,7 @@ fn row(
     latest: &ClusterHistory,
 ) -> TopicRow {
     let first = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
-    let last = |quantity| latest.part.last(&quantity);
+    let last = |quantity| latest.combined.last(&quantity);
     TopicRow {
         name: topic.name.clone(),
         partitions: topic.partitions,
@@ -135,7 +135,7 @@ pub(crate) fn sorted(
 
 /// Renders the worst state among a topic's partitions.
 pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
-    let format_count = |count: u32| grouped(count.into());
+    let format_count = |count: u32| with_commas(count.into());
     match counts {
         counts if counts.offline > 0 => state(
             Severity::Bad,
@@ -154,11 +154,11 @@ pub(crate) fn partitions_state(counts: &PartitionCounts) -> Markup {
 }
 
 /// Renders the column headers for [`ORDERS`], each as a link that sorts the list.
-fn titles(address: &PageAddress) -> Markup {
-    let sorted_by = address.get("sort").unwrap_or(DEFAULT_ORDER);
+fn titles(url: &PageUrl) -> Markup {
+    let sorted_by = url.get("sort").unwrap_or(DEFAULT_ORDER);
     html! { @for (name, title, _) in ORDERS {
         th.n aria-sort=[(name == sorted_by).then_some("descending")] {
-            a href=(address.with("sort", Some(name))) { (title) }
+            a href=(url.with("sort", Some(name))) { (title) }
         }
     } }
 }
@@ -172,7 +172,7 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
 
     let sparkline = |history: &ClusterHistory, row: &TopicRow| {
         let samples = history
-            .part
+            .combined
             .samples(&Quantity::TopicRecords(row.name.clone()));
         spark(
             samples,
@@ -186,33 +186,33 @@ pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) 
                 th { "Topic" } th { "State" } th.n { "Partitions" }
                 @match columns {
                     Columns::Hour(_) => { th { "Last hour" } th.n { "Records/s" } th.n { "Lag" } }
-                    Columns::Orders(address) => { th.n { "Replicas" } (titles(address)) }
+                    Columns::Orders(url) => { th.n { "Replicas" } (titles(url)) }
                 }
             } }
             tbody { @for row in rows { tr {
                 td { a href={ "/topics/" (segment(row.name.as_str())) } { (row.name) } }
                 td { (partitions_state(&row.counts)) }
-                td.n { (grouped(row.partitions.into())) }
+                td.n { (with_commas(row.partitions.into())) }
                 @match columns {
                     Columns::Hour(history) => td { (sparkline(history, row)) },
                     Columns::Orders(_) => { td.n { (row.replicas) } td.n { (format_sample(row.size, size)) } }
                 }
-                td.n { (format_sample(row.records, grouped)) }
-                td.n { (format_sample(row.lag, grouped)) }
+                td.n { (format_sample(row.records, with_commas)) }
+                td.n { (format_sample(row.lag, with_commas)) }
             } } }
         } }
     }
 }
 
-pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
+pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
     let image = console.caller().metadata();
-    let search = address.get("q").unwrap_or_default();
+    let search = url.get("q").unwrap_or_default();
     let query = HistoryQuery {
         sizes: true,
         ..HistoryQuery::latest()
     };
     let latest = console.insight().history(query).await;
-    let order = address.get("sort").unwrap_or(DEFAULT_ORDER);
+    let order = url.get("sort").unwrap_or(DEFAULT_ORDER);
     let rows = sorted(console, &image, search, &latest, order);
 
     let total = image.topics().len();
@@ -221,12 +221,12 @@ pub(crate) async fn page(console: &Console, address: &PageAddress) -> Page {
         @if console.config().mode == ConsoleMode::On { a.btn href="/create-topic" { "Create a topic" } }
         form action="/topics" {
             input type="search" name="q" value=(search) aria-label="Filter by name" placeholder="Filter by name";
-            @if let Some(order) = address.get("sort") { input type="hidden" name="sort" value=(order); }
+            @if let Some(order) = url.get("sort") { input type="hidden" name="sort" value=(order); }
         }
     };
     let mut regions = Regions::default();
     let list = html! {
-        (table(console, &rows, Columns::Orders(address)))
+        (table(console, &rows, Columns::Orders(url)))
         @if rows.len() == MAX_ROWS { p.more.q { "Showing the first " (MAX_ROWS) " topics, those with problems first. Filter by name to find others." } }
     };
 

@@ -24,6 +24,18 @@ impl Gateway {
         (Arc::clone(image.security()), mode)
     }
 
+    /// The security settings in this node's image.
+    pub fn security_settings(&self) -> Arc<Security> {
+        let (settings, _) = self.security();
+        settings
+    }
+
+    /// The effective security mode.
+    pub fn security_mode(&self) -> Mode {
+        let (_, mode) = self.security();
+        mode
+    }
+
     /// Waits until this node's image includes every change that was committed before `since`, which defaults to now.
     /// Concurrent callers share one confirmation, and confirmations are rate-limited.
     ///
@@ -174,7 +186,7 @@ impl Caller {
     /// Writes an error to the audit log if it is an authentication or authorization failure (SEC-28).
     pub fn note_refusal(&self, error: &RequestError) {
         if error.code.is_access_refused() {
-            let (security, _) = self.gateway.security();
+            let security = self.gateway.security_settings();
             self.gateway
                 .access()
                 .audit

@@ -84,7 +84,7 @@ impl CallerConnection<'_> {
     pub fn arrive(self) -> Result<Option<Tenant>, RequestError> {
         if !self.peer.is_internal {
             let gateway = &self.caller.gateway;
-            let (security, _) = gateway.security();
+            let security = gateway.security_settings();
             let audit = &gateway.access().audit;
             audit.record_client(&security, self.caller.login());
         }

@@ -67,7 +67,7 @@ impl Logins {
             },
             Some((certificate, role)) => {
                 let fingerprint = certificate.fingerprint.clone();
-                match anonymous.certified(
+                match anonymous.with_certificate(
                     &certificate.subject,
                     &certificate.name,
                     fingerprint,
@@ -110,7 +110,7 @@ impl Logins {
 
     /// Whether the client may send a password or token itself, as opposed to a SCRAM proof (SEC-15).
     pub fn accepts_plain_secrets(&self) -> bool {
-        self.connection.is_encrypted || self.gateway.security().0.policy.is_tls_optional
+        self.connection.is_encrypted || self.gateway.security_settings().policy.is_tls_optional
     }
 
     /// Writes a failed login to the audit log, and returns its error.
@@ -149,7 +149,7 @@ impl Logins {
 
         let (security, mode) = self.gateway.security();
         let is_valid = |login: &Login| security.admit(mode, login, || self.gateway.time()).is_ok();
-        if let Some(login) = peer.remembered(&header).filter(is_valid) {
+        if let Some(login) = peer.cached_login(&header).filter(is_valid) {
             return Ok(login);
         }
 
@@ -273,7 +273,7 @@ impl Logins {
 
     /// The user's keys and version for each SCRAM mechanism. Kafka's API can set a different password for each.
     fn password_keys(&self, user: &Principal) -> [(ScramKeys, RaftIndex); 2] {
-        let (security, _) = self.gateway.security();
+        let security = self.gateway.security_settings();
         ScramMechanism::ALL.map(|mechanism| security.keys_of(user, mechanism))
     }
 
@@ -310,7 +310,7 @@ impl Logins {
         };
 
         if let Some(_slot) = slot {
-            let guard = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing).lock_owned()).await;
+            let guard = timeout(CHECK_TIMEOUT, Arc::clone(&access.hashing_lock).lock_owned()).await;
             let guard = guard.map_err(busy_error)?;
 
             // Clients with the same outdated password may all have arrived before the first one was checked.
@@ -401,7 +401,7 @@ impl Logins {
         // the response time does not reveal which users exist.
         let _unconfirmed = timeout(SALT_TIMEOUT, self.gateway.confirm_permissions(None)).await;
 
-        let (keys, version) = self.gateway.security().0.keys_of(&user, mechanism);
+        let (keys, version) = self.gateway.security_settings().keys_of(&user, mechanism);
         let nonce = quorate_auth::draw_password(rand::random());
         let (challenge, response) = request.challenge(keys.clone(), &nonce);
         let login = ScramLogin {
@@ -428,7 +428,7 @@ impl Logins {
         } = login;
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let has_changed = || {
-            let (security, _) = self.gateway.security();
+            let security = self.gateway.security_settings();
             let (current_keys, current_version) = security.keys_of(&user, keys.mechanism);
             current_keys != keys || current_version != version
         };
@@ -464,7 +464,7 @@ impl Logins {
     #[boxed]
     pub async fn by_token(&self, token: &Secret) -> Result<Login, RequestError> {
         self.check_encrypted().await?;
-        let issuer = || self.gateway.security().0.issuer.clone();
+        let issuer = || self.gateway.security_settings().issuer.clone();
 
         let old_issuer = issuer();
         let mut outcome = self.check_token(token).await?;
@@ -479,7 +479,7 @@ impl Logins {
     }
 
     async fn check_token(&self, token: &Secret) -> Result<Result<Login, TokenError>, RequestError> {
-        let Some((issuer, version)) = self.gateway.security().0.issuer.clone() else {
+        let Some((issuer, version)) = self.gateway.security_settings().issuer.clone() else {
             let why = "this cluster does not accept tokens; configure an issuer with `quorate security tokens`";
             return Ok(Err(TokenError::Invalid(why)));
         };

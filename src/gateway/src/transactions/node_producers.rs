@@ -93,7 +93,7 @@ impl<'a> Transactions<'a> {
         };
         init.name = writer.unwrap_or_else(|| {
             init.client = format!("clients of node {me}");
-            pool.take_own(me, &init.tenant)
+            pool.take_node_producer(me, &init.tenant)
         });
 
         Ok(NodeProducer {
@@ -234,7 +234,7 @@ impl Drop for NodeProducer {
     fn drop(&mut self) {
         if self.init.name.as_str().starts_with(NODE_PREFIX) {
             let pool = &self.client.gateway.access().producers;
-            pool.release_own(self.init.tenant.clone(), self.init.name.clone());
+            pool.release_node_producer(self.init.tenant.clone(), self.init.name.clone());
         }
     }
 }

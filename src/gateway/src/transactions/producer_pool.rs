@@ -48,7 +48,7 @@ impl ProducerPool {
     ///
     /// A producer is charged to the tenant that initialized it. One that another tenant has used must therefore be
     /// initialized again, and is the last choice.
-    pub(crate) fn take_own(&self, node: NodeId, tenant: &Tenant) -> TransactionalId {
+    pub(crate) fn take_node_producer(&self, node: NodeId, tenant: &Tenant) -> TransactionalId {
         let mut state = self.state.lock();
         if let Some(index) = state.free.iter().rposition(|(last, _)| last == tenant) {
             return state.free.remove(index).1;
@@ -62,8 +62,8 @@ impl ProducerPool {
             .expect("numbers make a valid name")
     }
 
-    /// Returns a producer that was taken with [`Self::take_own`] to the pool.
-    pub(crate) fn release_own(&self, tenant: Tenant, name: TransactionalId) {
+    /// Returns a producer that was taken with [`Self::take_node_producer`] to the pool.
+    pub(crate) fn release_node_producer(&self, tenant: Tenant, name: TransactionalId) {
         let mut state = self.state.lock();
         assert!(
             state.free.iter().all(|(_, idle)| *idle != name),
@@ -103,9 +103,9 @@ mod tests {
         assert_eq!(permits.len(), 180);
         assert!(pool.permits.try_acquire(&bob, 1).is_some());
 
-        let name = pool.take_own(node, &eve);
-        pool.release_own(eve.clone(), name.clone());
-        assert_ne!(pool.take_own(node, &bob), name);
-        assert_eq!(pool.take_own(node, &eve), name);
+        let name = pool.take_node_producer(node, &eve);
+        pool.release_node_producer(eve.clone(), name.clone());
+        assert_ne!(pool.take_node_producer(node, &bob), name);
+        assert_eq!(pool.take_node_producer(node, &eve), name);
     }
 }

@@ -70,7 +70,7 @@ pub struct Join {
 
 impl Join {
     /// The approximate number of bytes that the coordinator holds while the request waits.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn pending_request_bytes(&self) -> usize {
         let protocols = self.protocols.iter();
         let protocols = protocols.map(|(name, metadata)| ITEM_MEMORY + name.len() + metadata.len());
         MEMBER_MEMORY
@@ -80,7 +80,7 @@ impl Join {
     }
 
     /// The bytes that the member counts against `group-max-bytes`, whichever of its assignors the group chooses.
-    pub(crate) fn size(&self) -> usize {
+    pub(crate) fn max_member_bytes(&self) -> usize {
         let metadata = self.protocols.iter().map(|(_, metadata)| metadata.len());
         let id = self.member.as_ref().unwrap_or(&self.new_id);
         self.profile.size(id, metadata.max().unwrap_or(0))

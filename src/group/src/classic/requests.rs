@@ -102,7 +102,7 @@ impl ClassicState {
         let mut session = ClassicSession::joining(&join, cx.now);
         session.join = Some(PendingJoin {
             request,
-            memory: join.memory(),
+            memory: join.pending_request_bytes(),
             join,
             is_proposed: false,
         });
@@ -321,7 +321,7 @@ impl ClassicState {
 
         // Members that have not rejoined yet count toward the limit too. Otherwise, a new member could take the space of
         // a member that is slow to rejoin.
-        let bytes = others().map(|session| session.bytes).sum::<usize>() + join.size();
+        let bytes = others().map(|session| session.bytes).sum::<usize>() + join.max_member_bytes();
         let current_bytes: usize = self.sessions.values().map(|session| session.bytes).sum();
         let limit = cx.timing.max_classic_bytes;
         // If the limit was lowered, a group that already exceeds it keeps its members.

@@ -14,7 +14,7 @@ use crate::events::{Action, Context, GroupError, RequestId};
 
 impl Coordinator {
     /// Handles a request from a member of a classic group. It is answered exactly once, now or later.
-    pub fn classic(
+    pub fn handle_classic_request(
         &mut self,
         cx: &Context<'_>,
         request: RequestId,
@@ -63,7 +63,7 @@ impl Coordinator {
         let group = image.group(&id).map(|group| &**group);
         if let ClassicRequest::Join(join) = &event {
             self.check_joinable(&join.tenant, group, |members| members.classic().is_some())?;
-            self.check_memory(&join.tenant, join.memory())?;
+            self.check_memory(&join.tenant, join.pending_request_bytes())?;
             self.set_client(&id, &join.tenant);
         }
 

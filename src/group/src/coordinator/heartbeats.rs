@@ -100,7 +100,7 @@ impl Coordinator {
             return Ok(());
         }
 
-        session.away = will_return;
+        session.will_return = will_return;
         if will_return {
             let result = Ok(self.timing.answer(member));
             out.push(Action::Answer { request, result });
@@ -166,7 +166,7 @@ impl Coordinator {
             .and_then(|instance| member_with_instance(members?, instance));
         if let Some(former) = predecessor {
             let session = state.sessions.get(former);
-            if session.is_none_or(|session| !session.away) {
+            if session.is_none_or(|session| !session.will_return) {
                 return Err(GroupError::UnreleasedInstance);
             }
             state.pending.removed.insert(former.clone());

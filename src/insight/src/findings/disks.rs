@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_metadata::{DiskState, EventKind, MetadataImage};
-use quorate_types::words::{counted, duration, grouped, nodes};
+use quorate_types::words::{counted, duration, nodes, with_commas};
 use quorate_types::{NodeId, Timestamp};
 
 use super::{Evidence, RECENT_MS, Severity};
@@ -85,7 +85,7 @@ impl Evidence<'_> {
         };
         let finding = self.add(severity, Subject::Node(*first), what, why, advice);
         finding.since = since;
-        finding.also = others.to_vec();
+        finding.other_nodes = others.to_vec();
     }
 
     /// Reports the disk if it will be full within a day.
@@ -96,7 +96,7 @@ impl Evidence<'_> {
             0..60 => "is about to fill up".to_owned(),
             _ => format!("will be full in {}", duration(left)),
         };
-        let megabytes = |bytes: u64| format!("{} MB", grouped(bytes.div_ceil(1_000_000)));
+        let megabytes = |bytes: u64| format!("{} MB", with_commas(bytes.div_ceil(1_000_000)));
 
         let (what, why, advice) = if let Some(left) = soon(disk.full_in()) {
             let what = format!("The disk of {names} {}", when(left));

@@ -42,7 +42,7 @@ fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Find
     Some(Finding {
         severity: Severity::Warning,
         subject: Subject::Topic(names.first()?.clone()),
-        also: Vec::new(),
+        other_nodes: Vec::new(),
         transaction: Some(key),
         what: format!("Transaction {name} is blocking read_committed consumers"),
         since: Some(Timestamp::from_millis(
@@ -68,7 +68,7 @@ impl Insight {
         let running = image
             .brokers()
             .values()
-            .filter(|broker| !broker.is_gone() && image.transactions().are_used());
+            .filter(|broker| !broker.is_gone() && image.transactions().were_ever_used());
         let requests = running.map(async |broker| {
             let request = async {
                 if broker.node == state.me {
@@ -103,7 +103,7 @@ impl Insight {
 
     /// Updates the transaction gauges for the partitions that this node leads.
     pub(crate) async fn measure_transactions(&self) {
-        if self.state.quorum.image().transactions().are_used()
+        if self.state.quorum.image().transactions().were_ever_used()
             && let Ok(Some(open)) =
                 timeout(REQUEST_TIMEOUT, self.state.broker.open_transactions()).await
         {

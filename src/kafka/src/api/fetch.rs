@@ -12,7 +12,7 @@ use quorate_record::AbortedTransaction;
 use quorate_types::{ErrorCode, Isolation, NodeId, Offset, RequestError, TopicId};
 
 use crate::api::produce::{current_leader, node_endpoints, throttle_time};
-use crate::api::{for_each, isolation, leader_epoch};
+use crate::api::{isolation, leader_epoch, map_concurrently};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -29,6 +29,9 @@ const MAX_BYTES: usize = 64 << 20;
 const OLD_MAX_BYTES: usize = 16 << 20;
 /// The first version whose clients understand record batches.
 const BATCHES_FROM: i16 = 4;
+/// The first version with an isolation level in the request, and with the last stable offset and the aborted
+/// transactions in the response.
+const TRANSACTIONS_FROM: i16 = 4;
 
 struct FetchRequest<'a> {
     limits: FetchLimits,
@@ -64,7 +67,7 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
             _ => OLD_MAX_BYTES,
         },
     };
-    let level = isolation(if version >= BATCHES_FROM {
+    let level = isolation(if version >= TRANSACTIONS_FROM {
         request.i8()?
     } else {
         0
@@ -142,7 +145,7 @@ fn decode_partition(
             current_epoch,
             last_fetched_epoch,
             seen_epoch: None,
-            ignores_losses: true,
+            skip_data_loss_check: true,
             isolation,
         },
     })
@@ -185,7 +188,7 @@ pub(crate) async fn handle(
         .iter()
         .flat_map(|topic| repeat(topic).zip(&topic.partitions))
         .collect();
-    let lookups = for_each(&partitions, |(topic, partition)| {
+    let lookups = map_concurrently(&partitions, |(topic, partition)| {
         find(session, topic, partition)
     })
     .await;
@@ -209,8 +212,9 @@ pub(crate) async fn handle(
         _ => RecordFormat::MessageSets,
     };
     let conversions = &session.shared.conversions;
+    // The reader skips batches in which the client would find no record, such as those that compaction has emptied.
     let mut fetched = session
-        .skipped
+        .reader
         .read(&mut session.fetch_set, limits, format, conversions)
         .await;
 
@@ -248,9 +252,9 @@ pub(crate) async fn handle(
             .map(|(_, partition)| partition.position.offset)
             .zip(&mut results)
             .collect();
-        let format = if version < 2 { 0 } else { 1 };
+        let magic = if version < 2 { 0 } else { 1 };
         memory = conversions
-            .message_sets(&caller.logs().fetch_memory(), format, with_offsets)
+            .message_sets(&caller.logs().fetch_memory(), magic, with_offsets)
             .await;
     }
 
@@ -354,7 +358,7 @@ impl FetchResponse<'_> {
 
         out.i16(code);
         out.i64(high_watermark);
-        if version >= BATCHES_FROM {
+        if version >= TRANSACTIONS_FROM {
             out.i64(
                 fetched
                     .as_ref()
@@ -368,7 +372,7 @@ impl FetchResponse<'_> {
                     .map_or(-1, |fetched| fetched.log_start.to_signed()),
             );
         }
-        if version >= BATCHES_FROM {
+        if version >= TRANSACTIONS_FROM {
             let aborted = fetched
                 .as_ref()
                 .and_then(|fetched| fetched.aborted.as_deref());

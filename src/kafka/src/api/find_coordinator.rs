@@ -5,7 +5,7 @@ use kafka_protocol::messages::{BrokerId, FindCoordinatorResponse};
 use quorate_auth::Operation;
 use quorate_types::{Endpoint, ErrorCode, NodeId, RequestError};
 
-use crate::api::{for_each, group_id_or_empty, text};
+use crate::api::{group_id_or_empty, map_concurrently, text};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
     };
     request.tags()?;
 
-    let lookups = for_each(&keys, |key| find(session, kind, key)).await;
+    let lookups = map_concurrently(&keys, |key| find(session, kind, key)).await;
     let coordinators = keys.iter().zip(lookups).map(|(key, lookup)| {
         let coordinator = Coordinator::default().with_key(text(key));
         match lookup {

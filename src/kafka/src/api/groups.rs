@@ -18,7 +18,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, TopicPartition};
 
-use crate::api::{distinct, for_each, text};
+use crate::api::{distinct, map_concurrently, text};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -129,7 +129,7 @@ pub(crate) async fn describe(
     request.tags()?;
 
     let image = session.caller.fresh_metadata().await;
-    let authorizations = for_each(&ids, |name| {
+    let authorizations = map_concurrently(&ids, |name| {
         session.caller.groups().authorize(Operation::Describe, name)
     })
     .await;

@@ -10,7 +10,7 @@ use quorate_gateway::{OffsetLookup, TopicKey};
 use quorate_types::{ErrorCode, Isolation, LeaderEpoch, RequestError, Timestamp};
 
 use crate::api::{
-    duplicate_error, duplicates, for_each, isolation, leader_epoch, topic_name, with_topics,
+    duplicate_error, duplicates, isolation, leader_epoch, map_concurrently, topic_name, with_topics,
 };
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
@@ -71,7 +71,7 @@ pub(crate) async fn handle(
     // and rejects every partition that is listed twice.
     let searches = queries.iter().filter(|(_, query)| query.is_search());
     let repeated = duplicates(searches.map(|(name, query)| (*name, query.partition)));
-    let mut results = for_each(&queries, async |(name, query)| {
+    let mut results = map_concurrently(&queries, async |(name, query)| {
         if repeated.contains(&(*name, query.partition)) {
             return Err(duplicate_error());
         }

@@ -19,7 +19,7 @@ use quorate_types::{
 use tokio::time::sleep;
 
 use crate::all_topics::ResponseKey;
-use crate::api::{for_each, text, topic_name, uuid};
+use crate::api::{map_concurrently, text, topic_name, uuid};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::{Body, encode};
@@ -103,7 +103,7 @@ pub(crate) async fn handle(
     session.caller.topics().wait_for_new_leaders().await;
     let may_create = requested.may_create && session.shared.auto_create_topics;
     let topics = requested.topics.as_deref().unwrap_or_default();
-    let lookups = for_each(topics, |topic| {
+    let lookups = map_concurrently(topics, |topic| {
         find(session, topic, may_create).map_ok(Box::new)
     })
     .await;

@@ -9,7 +9,7 @@ use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_types::{LeaderEpoch, Offset, RequestError};
 
-use crate::api::{for_each, leader_epoch, topic_name, with_topics};
+use crate::api::{leader_epoch, map_concurrently, topic_name, with_topics};
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -43,7 +43,7 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let queries = with_topics(&topics);
-    let mut results = for_each(&queries, |(name, query)| look_up(session, name, query))
+    let mut results = map_concurrently(&queries, |(name, query)| look_up(session, name, query))
         .await
         .into_iter();
 

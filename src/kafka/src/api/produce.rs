@@ -17,7 +17,7 @@ use quorate_types::{
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
 
-use crate::api::for_each;
+use crate::api::map_concurrently;
 use crate::batch_order::{BatchOrder, TrackedBatch};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::frames::{Frames, ReadError};
@@ -119,7 +119,7 @@ pub(crate) async fn begin(
                 .map(move |partition| (topic, partition))
         })
         .collect();
-    let mut prepared = for_each(&partitions, |(topic, (number, records))| {
+    let mut prepared = map_concurrently(&partitions, |(topic, (number, records))| {
         prepare(session, version, &request, topic, *number, records.clone())
     })
     .await;
@@ -135,7 +135,7 @@ pub(crate) async fn begin(
         let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
         // If the partition does not know the producer, only its oldest outstanding batch may start at any sequence.
         if let Ok(prepared) = prepared
-            && batch.is_some_and(|batch| batch.is_oldest)
+            && batch.is_some_and(|batch| batch.is_oldest_in_flight)
         {
             prepared.call.first_sequence = FirstSequence::Any;
         }

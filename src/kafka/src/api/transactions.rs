@@ -15,7 +15,7 @@ use quorate_gateway::{KeptClient, TopicKey};
 use quorate_metadata::EndTransaction;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, RequestError, TransactionKey};
 
-use crate::api::{for_each, topic_name, with_topics};
+use crate::api::{map_concurrently, topic_name, with_topics};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -69,7 +69,7 @@ pub(crate) async fn add_partitions(
     .await;
 
     let partitions = with_topics(&topics);
-    let mut checks = for_each(&partitions, async |(topic, number)| {
+    let mut checks = map_concurrently(&partitions, async |(topic, number)| {
         verified_key.clone()?;
         session
             .find_partition(Operation::Write, TopicKey::Name(topic), **number)

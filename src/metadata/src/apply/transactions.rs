@@ -507,7 +507,7 @@ impl PendingImage<'_> {
     /// nothing about the new leader's log (TX-11).
     pub(crate) fn invalidate_settlements(&mut self) {
         let transactions = &mut self.image.transactions;
-        if transactions.are_used() && transactions.last_election != self.at.index {
+        if transactions.were_ever_used() && transactions.last_election != self.at.index {
             transactions.last_election = self.at.index;
             transactions.settled.clear();
         }
@@ -518,7 +518,7 @@ impl PendingImage<'_> {
     /// because no log needs them anymore (TX-11).
     pub(crate) fn note_settled(&mut self, node: NodeId, settled: RaftIndex) -> Outcome {
         let transactions = &mut self.image.transactions;
-        if !transactions.are_used()
+        if !transactions.were_ever_used()
             || !(transactions.last_election..self.at.index).contains(&settled)
         {
             return Outcome::refused(

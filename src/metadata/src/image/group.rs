@@ -266,7 +266,7 @@ impl Group {
 
     /// Whether a member subscribed to the topic before it was created. The group then reads the
     /// topic from the start, even if it reads other topics from the end.
-    pub fn waited_for(&self, topic: &Topic) -> bool {
+    pub fn subscribed_before_creation(&self, topic: &Topic) -> bool {
         let mut members = self
             .members
             .consumer()

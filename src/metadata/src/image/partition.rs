@@ -195,7 +195,7 @@ impl Registration {
 
     /// Whether the unclean election at `epoch` is already recorded as having lost the offsets from
     /// `from` to `to`.
-    pub fn records_loss(&self, epoch: LeaderEpoch, from: Offset, to: Offset) -> bool {
+    pub fn has_recorded_loss(&self, epoch: LeaderEpoch, from: Offset, to: Offset) -> bool {
         let last = self.losses.last();
         last.is_some_and(|loss| loss.epoch == epoch && loss.covers(from, to))
     }

@@ -297,7 +297,7 @@ impl Transactions {
     }
 
     /// Whether the cluster has ever had a transactional producer.
-    pub fn are_used(&self) -> bool {
+    pub fn were_ever_used(&self) -> bool {
         self.next_number > 0
     }
 

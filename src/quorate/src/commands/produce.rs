@@ -26,7 +26,7 @@ use crate::commands::produce::tally::Tally;
 use crate::commands::transaction;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::Global;
-use crate::output::{self, grouped};
+use crate::output::{self, with_commas};
 use crate::stop::Stop;
 
 /// The maximum time to wait for acknowledgments after a signal.
@@ -274,7 +274,7 @@ fn check_complete(
         let what = match tally.failed {
             1 => format!("{name} was not acknowledged"),
             count => {
-                let count = grouped(count);
+                let count = with_commas(count);
                 format!("{count} records were not acknowledged, starting with {name}")
             }
         };

@@ -14,7 +14,7 @@ use crate::commands::produce::input::{common_headers, record_name, too_large, wr
 use crate::commands::produce::record_input::{self, InputError};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
-use crate::output::{self, Column, counted, grouped};
+use crate::output::{self, Column, counted, with_commas};
 use crate::stop::Stop;
 
 /// The maximum number of partitions that a table row lists by name.
@@ -120,7 +120,7 @@ pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome
             words::duration(Duration::from_millis(transaction.timeout_ms.into()))
         }),
         Column::number("HELD BACK", |transaction| {
-            grouped(
+            with_commas(
                 transaction
                     .partitions
                     .iter()

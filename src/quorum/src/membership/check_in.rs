@@ -140,7 +140,7 @@ fn locations(core: &Core, candidate: &Candidate) -> BTreeSet<Location> {
     let location = |address: String, directory| Location {
         address,
         directory,
-        is_claim: false,
+        is_from_check_in: false,
     };
     let image = core.view.image();
     let mut locations = BTreeSet::from_iter(core.claims.lock().locations(&image, candidate.node));

@@ -68,7 +68,7 @@ pub(crate) struct Identity {
     pub(crate) id: RaftId,
     pub(crate) cluster: Option<ClusterId>,
     /// The member has neither a log nor a vote.
-    pub(crate) pristine: bool,
+    pub(crate) is_pristine: bool,
     /// The member does not vote, because its data directory is an older copy of itself, such as a restored backup.
     pub(crate) older_copy: bool,
     pub(crate) incarnation: Incarnation,
@@ -255,7 +255,7 @@ impl Peers {
         Ok(Identity {
             id: raft_id(reply.id)?,
             cluster: cluster_id(reply.cluster_id.as_deref())?,
-            pristine: reply.pristine,
+            is_pristine: reply.pristine,
             older_copy: reply.older_copy,
             incarnation: Incarnation {
                 start: reply.incarnation_start,

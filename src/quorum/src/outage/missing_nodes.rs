@@ -39,7 +39,7 @@ impl MissingNodes {
 
     /// Sets whether a missing controller may be frozen or cut off instead of stopped.
     #[must_use]
-    pub fn hanging(self, may_be_frozen: bool) -> Self {
+    pub fn with_may_be_frozen(self, may_be_frozen: bool) -> Self {
         Self {
             may_be_frozen,
             ..self
@@ -130,7 +130,7 @@ impl QuorumHandle {
         missing.map(|missing| MissingNodes {
             foreign: outage.foreign,
             wrong_directory,
-            ..missing.hanging(outage.may_be_frozen)
+            ..missing.with_may_be_frozen(outage.may_be_frozen)
         })
     }
 
@@ -181,6 +181,6 @@ mod tests {
         }
         let frozen = MissingNodes::new(vec![NodeId::new(1), NodeId::new(2)], 3, 3);
         let text = "2 of 3 nodes are not responding. Start or resume one of them";
-        assert_eq!(frozen.unwrap().hanging(true).describe(), text);
+        assert_eq!(frozen.unwrap().with_may_be_frozen(true).describe(), text);
     }
 }

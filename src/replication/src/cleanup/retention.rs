@@ -20,7 +20,7 @@ pub(crate) struct Expired {
     /// When the next records expire by age, if they do.
     pub(crate) next: Option<Timestamp>,
     /// Whether further records have expired but are not committed yet.
-    pub(crate) is_uncommitted: bool,
+    pub(crate) has_more_uncommitted: bool,
 }
 
 /// The minimum interval between checks by age, unless `retention.ms` is shorter. Corresponds to Kafka's
@@ -94,14 +94,14 @@ pub(crate) fn find_expired(
             return Expired {
                 before,
                 next,
-                is_uncommitted: false,
+                has_more_uncommitted: false,
             };
         }
         if end > committed_end {
             return Expired {
                 before,
                 next: None,
-                is_uncommitted: true,
+                has_more_uncommitted: true,
             };
         }
         before = end;
@@ -110,7 +110,7 @@ pub(crate) fn find_expired(
     Expired {
         before,
         next: None,
-        is_uncommitted: false,
+        has_more_uncommitted: false,
     }
 }
 
@@ -194,7 +194,7 @@ mod tests {
         let end = Offset::new(newest.len() as u64 * 10);
         let time = now.map(Timestamp::from_millis);
         let found = find_expired(&segments(newest), end, end, &settings, time);
-        assert!(!found.is_uncommitted);
+        assert!(!found.has_more_uncommitted);
         (found.before.get(), found.next.map_or(-1, Timestamp::millis))
     }
 
@@ -225,7 +225,7 @@ mod tests {
         let old = segments(&[1, 1, 1]);
         let now = Some(Timestamp::from_millis(i64::MAX));
         let found = find_expired(&old, end, committed, &TopicSettings::default(), now);
-        assert_eq!((found.before.get(), found.is_uncommitted), (20, true));
+        assert_eq!((found.before.get(), found.has_more_uncommitted), (20, true));
     }
 
     #[test]

@@ -28,7 +28,7 @@ impl ReplicaFollower {
 
     /// Makes a reset wait until the quorum knows that this replica is becoming a copy (OPS-8). Returns `None` if the
     /// log may be reset now. Otherwise the follower backs off, and the caller must return the outcome.
-    fn wait_for_copy_report<D: Dir>(
+    fn defer_reset_until_reported<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         log: &PartitionLog<D>,
@@ -65,7 +65,7 @@ impl ReplicaFollower {
             self.back_off(timing, cx.now);
             return MessageOutcome::Done;
         }
-        if let Some(outcome) = self.wait_for_copy_report(cx, log, timing) {
+        if let Some(outcome) = self.defer_reset_until_reported(cx, log, timing) {
             return outcome;
         }
 
@@ -154,7 +154,7 @@ impl ReplicaFollower {
             .filter(|epoch| Some(*epoch) > log.last_record_epoch());
         if let Some(unclean_epoch) = unclean_epoch
             && truncate_to < log.log_end()
-            && !registration.records_loss(unclean_epoch, truncate_to, log.log_end())
+            && !registration.has_recorded_loss(unclean_epoch, truncate_to, log.log_end())
         {
             let report = ReportDataLoss {
                 partition,
@@ -185,7 +185,7 @@ impl ReplicaFollower {
             (lacks_older && !is_injected(Bug::KeepCompacted)).then_some(Offset::ZERO)
         };
         if new_start.is_some()
-            && let Some(outcome) = self.wait_for_copy_report(cx, log, timing)
+            && let Some(outcome) = self.defer_reset_until_reported(cx, log, timing)
         {
             return outcome;
         }

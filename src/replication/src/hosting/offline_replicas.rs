@@ -20,7 +20,7 @@ struct OfflineReplica {
     reason: String,
     report: Report,
     /// The newest leader epoch at which the quorum named this replica leader although it is offline.
-    elected_at: Option<LeaderEpoch>,
+    elected_in_epoch: Option<LeaderEpoch>,
 }
 
 impl OfflineReplica {
@@ -68,7 +68,7 @@ impl OfflineReplicas {
             can_retry,
             reason: String::new(),
             report: Report::Due,
-            elected_at: None,
+            elected_in_epoch: None,
         });
 
         replica.can_retry = can_retry;
@@ -108,11 +108,11 @@ impl OfflineReplicas {
         let Some(replica) = self.replicas.get_mut(id) else {
             return false;
         };
-        if replica.can_retry || replica.elected_at >= Some(epoch) {
+        if replica.can_retry || replica.elected_in_epoch >= Some(epoch) {
             return false;
         }
 
-        replica.elected_at = Some(epoch);
+        replica.elected_in_epoch = Some(epoch);
         replica.report = Report::Due;
         true
     }

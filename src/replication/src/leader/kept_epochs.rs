@@ -22,9 +22,9 @@ pub struct ClientConnection {
     /// Higher for a connection that was opened later.
     number: u64,
     /// The client was still using the connection when this node had applied this metadata entry.
-    live_at: RaftIndex,
+    last_live_index: RaftIndex,
     /// The entry that this node had applied when the connection last delivered records of a transaction.
-    produced_at: RaftIndex,
+    last_produce_index: RaftIndex,
     /// The last transaction that was announced on this connection.
     announced: Option<TransactionKey>,
 }
@@ -33,7 +33,7 @@ impl ClientConnection {
     /// Records that the client has announced a transaction on this connection. `image` need not show that yet.
     pub fn on_announced(&mut self, key: TransactionKey, image: &MetadataImage) {
         self.announced = Some(key);
-        self.live_at = image.applied().index;
+        self.last_live_index = image.applied().index;
     }
 
     /// Whether `image` shows the producer's open transaction as the one that was announced on this connection.
@@ -92,8 +92,8 @@ impl KeptEpochs {
         self.connection_count += 1;
         ClientConnection {
             number: self.connection_count,
-            live_at: image.applied().index,
-            produced_at: RaftIndex::ZERO,
+            last_live_index: image.applied().index,
+            last_produce_index: RaftIndex::ZERO,
             announced: None,
         }
     }
@@ -112,7 +112,7 @@ impl KeptEpochs {
             return Err(KeptEpochError::Superseded);
         }
         newest.records = request.connection.number;
-        request.connection.produced_at = request.image.applied().index;
+        request.connection.last_produce_index = request.image.applied().index;
 
         begun_transaction(producer)
     }
@@ -133,7 +133,7 @@ impl KeptEpochs {
         let has_used_other_node = producer.offset_routes.iter().any(|route| {
             route.shard == shard
                 && route.node != request.node
-                && route.at > request.connection.live_at
+                && route.at > request.connection.last_live_index
         });
         let newest = self.newest_connections(&request);
         let has_used_newer_connection = request.connection.number < newest.offsets;
@@ -156,11 +156,11 @@ impl KeptEpochs {
     ) -> Result<EndTransaction, KeptEpochError> {
         let producer = current_instance(request.image, request.named)?;
         let key = producer.transaction_to_end();
-        let mut live_at = request.connection.live_at;
+        let mut last_live_index = request.connection.last_live_index;
         if commits {
             // A client commits only when its records are acknowledged, so it sent the commit after the last of them
             // arrived.
-            live_at = live_at.max(request.connection.produced_at);
+            last_live_index = last_live_index.max(request.connection.last_produce_index);
         }
         let was_announced_here = request.connection.announced == Some(key);
 
@@ -173,8 +173,9 @@ impl KeptEpochs {
             // connection can hold an abandoned commit or abort only if the client has retried such a request after the
             // connection was last known to be in use.
             let is_failover =
-                announcement.coordinator.is_none() && live_at >= producer.end_retried_at;
-            if live_at < announcement.at && !is_failover && !is_injected(Bug::AnyConnection) {
+                announcement.coordinator.is_none() && last_live_index >= producer.end_retried_at;
+            if last_live_index < announcement.at && !is_failover && !is_injected(Bug::AnyConnection)
+            {
                 return Err(self.ask_for_repeat(request));
             }
         }

@@ -117,7 +117,7 @@ impl ReplicaLeader {
         timing: &Timing,
         out: &mut Vec<Action<D>>,
     ) -> Result<(), LogError> {
-        while let Some(id) = self.transactions.unchecked.pop_first() {
+        while let Some(id) = self.transactions.unchecked_producers.pop_first() {
             let Some(transaction) = self.close_if_decided(cx, log, id)? else {
                 continue;
             };

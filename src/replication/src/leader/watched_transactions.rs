@@ -13,7 +13,7 @@ use quorate_types::{Bug, ProducerId, TransactionKey, is_injected};
 pub(crate) struct WatchedTransactions {
     pub(crate) times: BTreeMap<ProducerId, TransactionTimes>,
     /// The producers whose transaction status the next [`Replica::settle`](crate::Replica::settle) must look up.
-    pub(crate) unchecked: BTreeSet<ProducerId>,
+    pub(crate) unchecked_producers: BTreeSet<ProducerId>,
     /// A lower bound for all [`TransactionTimes::abort_at`].
     pub(crate) next_abort: Option<Duration>,
 }
@@ -35,7 +35,7 @@ impl WatchedTransactions {
 
         let transactions = log.producers().open_transactions();
         Self {
-            unchecked: transactions
+            unchecked_producers: transactions
                 .map(|transaction| transaction.key.producer())
                 .collect(),
             ..Self::default()
@@ -45,7 +45,7 @@ impl WatchedTransactions {
     /// Records that a batch of this transaction was appended.
     pub(crate) fn on_append(&mut self, key: TransactionKey) {
         if !self.times.contains_key(&key.producer()) {
-            self.unchecked.insert(key.producer());
+            self.unchecked_producers.insert(key.producer());
         }
     }
 

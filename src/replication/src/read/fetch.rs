@@ -17,7 +17,7 @@ pub struct FetchPosition {
     /// lost records that the caller has read or would read next (R7).
     pub seen_epoch: Option<LeaderEpoch>,
     /// Set for Kafka's clients, which have no error for lost records. They only learn where their history diverges.
-    pub ignores_losses: bool,
+    pub skip_data_loss_check: bool,
     /// Whether the read ends at the last stable offset or at the high watermark.
     pub isolation: Isolation,
 }

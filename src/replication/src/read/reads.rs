@@ -121,7 +121,7 @@ impl ReadView {
     }
 
     /// The offset at which reads with this isolation level end.
-    pub fn end_for(&self, isolation: Isolation) -> Offset {
+    pub fn readable_end(&self, isolation: Isolation) -> Offset {
         match isolation {
             Isolation::Committed => self.last_stable,
             Isolation::Uncommitted => self.high_watermark,
@@ -131,7 +131,7 @@ impl ReadView {
     /// The offset against which consumer lag is measured. It is where reads end, moved back past any trailing
     /// transaction markers and aborted records (TX-7).
     pub fn lag_end(&self, isolation: Isolation) -> Offset {
-        let end = self.end_for(isolation);
+        let end = self.readable_end(isolation);
         if end > self.last_stable {
             // The records of an open transaction count toward the lag.
             return end;
@@ -143,7 +143,7 @@ impl ReadView {
     ///
     /// # Errors
     /// Those of [`Self::check_leading`], [`FetchError::DataLoss`] or [`FetchError::OutOfRange`].
-    pub fn readable<H: Deref<Target = ReadHistory>>(
+    pub fn next_read<H: Deref<Target = ReadHistory>>(
         &self,
         position: &FetchPosition,
         history: impl FnOnce() -> H,
@@ -157,7 +157,7 @@ impl ReadView {
         let mut up_to = if is_injected(Bug::ReadUncommitted) {
             log_end
         } else {
-            self.end_for(position.isolation)
+            self.readable_end(position.isolation)
         };
 
         if last_epoch.is_some() || self.unclean.is_some() {
@@ -170,7 +170,7 @@ impl ReadView {
             };
 
             if let Some((unclean_epoch, _)) = self.unclean
-                && !position.ignores_losses
+                && !position.skip_data_loss_check
                 && !is_injected(Bug::HideLosses)
             {
                 if let Some(reader_epoch) = position.seen_epoch.max(last_epoch) {
@@ -234,7 +234,9 @@ impl ReadView {
         let offset = match (position, record) {
             (OffsetPosition::Earliest, _) => Some(self.log_start),
             (_, Some((offset, _))) => Some(offset),
-            (OffsetPosition::Latest, None) => Some(self.latest()?.min(self.end_for(isolation))),
+            (OffsetPosition::Latest, None) => {
+                Some(self.latest()?.min(self.readable_end(isolation)))
+            }
             (OffsetPosition::RecordsEnd, None) => Some(self.latest()?.min(self.lag_end(isolation))),
             // No record was found. That is final only if the leader knows its high watermark, because a new leader may
             // have committed records above the one that it has now.
@@ -420,10 +422,10 @@ mod tests {
             let position = FetchPosition {
                 offset: Offset::new(offset),
                 last_fetched_epoch: Some(LeaderEpoch::new(6)),
-                ignores_losses: true,
+                skip_data_loss_check: true,
                 ..FetchPosition::default()
             };
-            view.readable(&position, || &past)
+            view.next_read(&position, || &past)
         };
 
         assert_eq!(readable(100), Ok(Readable::UpTo(Offset::new(110))));

@@ -74,7 +74,7 @@ impl<D: Dir> Replica<D> {
         let expiry_at = expired
             .next
             .map(|at| cx.now + check_delay(at, time, retention_ms));
-        let retry_at = expired.is_uncommitted.then(|| cx.now + RETRY_DELAY);
+        let retry_at = expired.has_more_uncommitted.then(|| cx.now + RETRY_DELAY);
         self.retention.next = [self.retention.next, expiry_at, retry_at]
             .into_iter()
             .flatten()

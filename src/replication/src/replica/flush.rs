@@ -14,6 +14,15 @@ use crate::replica::{Replica, Role};
 /// this much time.
 pub(crate) const PAGE_CACHE_FLUSH: Duration = Duration::from_millis(50);
 
+/// Whether a truncation must wait for a report of the records that it would lose.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LossReport {
+    /// The metadata image does not show the loss yet, so the truncation must wait.
+    Pending,
+    /// There is no loss to report, or the image already shows it.
+    NotNeeded,
+}
+
 impl<D: Dir> Replica<D> {
     /// Starts a flush if there is something to flush and none is running.
     pub(crate) fn start_flush(&mut self, now: Duration, out: &mut Vec<Action<D>>) {
@@ -31,7 +40,8 @@ impl<D: Dir> Replica<D> {
 
         let work = self.log.take_file_work(now).into_iter();
         out.extend(work.map(Action::FileWork));
-        // A follower reads its own log regularly only to compact it. Any other follower log can leave the page cache (S71).
+        // Evict a follower's log from the page cache, because nothing reads it regularly (S71). Compacted logs are the
+        // exception: compaction reads them.
         let is_compacted = self
             .view
             .as_ref()
@@ -66,7 +76,7 @@ impl<D: Dir> Replica<D> {
             return self.on_disk_failure(cx, &error.to_string(), out);
         }
         if let Role::Follower(follower) = &mut self.role
-            && let Err(error) = follower.follow_positions(&mut self.log)
+            && let Err(error) = follower.apply_leader_watermarks(&mut self.log)
         {
             self.on_disk_failure(cx, &error.to_string(), out);
         }
@@ -74,8 +84,8 @@ impl<D: Dir> Replica<D> {
 
     /// Stops appending and acknowledging after a failed write or sync, and reports the failure to the quorum (R13).
     ///
-    /// A failed sync is never retried. The log is not truncated while the replica can still be elected, so that the
-    /// records that it acknowledged from the page cache remain there, even for the next process.
+    /// A failed sync is never retried. While the replica can be elected, its log is not truncated: acknowledged records
+    /// may exist only in the page cache, which survives a restart of the process.
     pub(crate) fn on_disk_failure(
         &mut self,
         cx: &Context<'_>,
@@ -102,9 +112,10 @@ impl<D: Dir> Replica<D> {
         out.push(Action::PublishHistory);
     }
 
-    /// Decides whether a replica takes a role again although it has a damaged segment and is still in the ISR or ELR. It
-    /// does so only if it was elected leader: then no other replica has all records, so it serves those that it can
-    /// read. Otherwise it reports the damage again.
+    /// For a replica with a damaged segment that is still in the ISR or ELR: returns whether it may resume, as leader.
+    ///
+    /// It may only if it was elected. No other replica has all records then, so it serves those that it can read. If it
+    /// was not elected, it reports the damage again.
     fn resume_if_elected(&mut self, now: Duration, is_elected: bool) -> bool {
         if is_elected {
             self.damaged_from = None;
@@ -144,8 +155,8 @@ impl<D: Dir> Replica<D> {
             }
 
             if is_elected && !registration.fsync_established {
-                // Without `fsync_established`, acknowledged records may be unflushed, and the truncation would lose
-                // them. Another replica must lead, or this one after a restart.
+                // Unless all acknowledged records are known to be fsynced (`fsync_established`), the truncation could
+                // lose some of them. Another replica must lead, or this one after a restart.
                 self.decline_leadership(cx.now, registration, "its disk failed");
                 return false;
             }
@@ -156,7 +167,9 @@ impl<D: Dir> Replica<D> {
             if !is_reported || !registration.fsync_established {
                 return false;
             }
-        } else if self.wait_for_loss_report(cx.now, registration, truncate_to) {
+        } else if self.report_loss_if_needed(cx.now, registration, truncate_to)
+            == LossReport::Pending
+        {
             return false;
         }
 
@@ -189,28 +202,29 @@ impl<D: Dir> Replica<D> {
     }
 
     /// Reports the records from `truncate_to` onward as lost if they may have been acknowledged before an unclean
-    /// election (R7). Returns whether the truncation must wait for the image to show that loss.
-    fn wait_for_loss_report(
+    /// election (R7).
+    fn report_loss_if_needed(
         &mut self,
         now: Duration,
         registration: &Registration,
         truncate_to: Offset,
-    ) -> bool {
+    ) -> LossReport {
         let Some(unclean_epoch) = registration.unclean_epoch else {
-            return false;
+            return LossReport::NotNeeded;
         };
         let log_end = self.log.log_end();
         let has_unreported_loss = Some(unclean_epoch) > self.log.last_record_epoch()
             && truncate_to < log_end
-            && !registration.records_loss(unclean_epoch, truncate_to, log_end);
+            && !registration.has_recorded_loss(unclean_epoch, truncate_to, log_end);
         if !has_unreported_loss {
-            return false;
+            return LossReport::NotNeeded;
         }
 
+        // Report at most once per metadata image.
         if let Some(view) = &self.view
-            && self.loss_reported_at < Some(view.applied)
+            && self.loss_reported_in_image < Some(view.applied)
         {
-            self.loss_reported_at = Some(view.applied);
+            self.loss_reported_in_image = Some(view.applied);
             let report = ReportDataLoss {
                 partition: self.id,
                 node: self.me,
@@ -221,7 +235,7 @@ impl<D: Dir> Replica<D> {
             };
             self.report_loss(now, report);
         }
-        true
+        LossReport::Pending
     }
 
     /// Stops the replica if only a restart can repair its log. Otherwise the truncation is retried later, and the
@@ -246,6 +260,7 @@ impl<D: Dir> Replica<D> {
                     partition = %self.log.name(), %error,
                     "only a restart can repair the log; stopping the replica"
                 );
+                // `Role::Damaged` lasts until a restart, whereas `Role::Failed` would retry the recovery.
                 self.role = Role::Damaged;
                 self.report_damaged(cx.now, &error.to_string());
             }
@@ -308,6 +323,7 @@ impl<D: Dir> Replica<D> {
             error!(partition = %self.log.name(), why, "the replica is damaged, so another replica must lead");
             self.leave_role(out);
             self.disk_backoff.on_failure(cx.now);
+            // Truncating the segment repairs the log without a restart, so the role is `Failed` and not `Damaged`.
             self.role = Role::Failed(self.leader_epoch().unwrap_or(LeaderEpoch::ZERO));
         } else {
             error!(

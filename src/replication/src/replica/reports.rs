@@ -138,7 +138,9 @@ impl<D: Dir> Replica<D> {
         };
 
         let last_loss_epoch = registration.losses.last().map(|loss| loss.epoch);
-        if last_loss_epoch >= Some(unclean_epoch) || self.loss_reported_at >= Some(view.applied) {
+        if last_loss_epoch >= Some(unclean_epoch)
+            || self.loss_reported_in_image >= Some(view.applied)
+        {
             return;
         }
 
@@ -164,7 +166,7 @@ impl<D: Dir> Replica<D> {
             to: None,
         };
         if self.quorum_report.is_none() {
-            self.loss_reported_at = Some(view.applied);
+            self.loss_reported_in_image = Some(view.applied);
             self.report_loss(cx.now, report);
         }
     }

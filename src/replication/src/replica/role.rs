@@ -32,7 +32,7 @@ impl<D: Dir> Replica<D> {
         }
 
         let epoch = view.registration.leader_epoch;
-        let serving = view.serving || is_injected(Bug::ResumeOldEpoch);
+        let is_serving = view.is_serving || is_injected(Bug::ResumeOldEpoch);
         if let Role::Failed(failed_epoch) = self.role
             && !self.try_recover(cx, failed_epoch, &view.registration)
         {
@@ -44,18 +44,18 @@ impl<D: Dir> Replica<D> {
                 let registration = &view.registration;
                 // When the damage was first reported, this replica was the last ISR member and had to stay. Report it
                 // again, because another replica may have returned since and could lead now.
-                if serving
+                if is_serving
                     && registration.leader == Some(self.me)
                     && self.quorum_report.is_none()
-                    && self.elected_damaged_at != Some(epoch)
+                    && self.elected_damaged_in_epoch != Some(epoch)
                 {
-                    self.elected_damaged_at = Some(epoch);
+                    self.elected_damaged_in_epoch = Some(epoch);
                     self.report_damaged(cx.now, "it is damaged but was elected leader");
                 }
                 return;
             }
             Role::Leader(leader)
-                if leader.epoch == epoch && leader.view.my_epoch == view.my_epoch && serving =>
+                if leader.epoch == epoch && leader.view.my_epoch == view.my_epoch && is_serving =>
             {
                 if old_view.is_none_or(|old| old.registration.losses != view.registration.losses) {
                     out.push(Action::PublishHistory);
@@ -66,7 +66,7 @@ impl<D: Dir> Replica<D> {
             Role::Follower(follower)
                 if follower.epoch == epoch
                     && follower.view.my_epoch == view.my_epoch
-                    && serving =>
+                    && is_serving =>
             {
                 follower.pace.on_view(&follower.view, &view);
                 follower.view = view;
@@ -78,8 +78,8 @@ impl<D: Dir> Replica<D> {
 
         self.leave_role(out);
         match view.registration.leader {
-            Some(leader) if serving && leader == self.me => self.become_leader(cx, view, out),
-            Some(leader) if serving && view.registration.has_replica(self.me) => {
+            Some(leader) if is_serving && leader == self.me => self.become_leader(cx, view, out),
+            Some(leader) if is_serving && view.registration.has_replica(self.me) => {
                 let is_new_epoch =
                     old_view.is_none_or(|old| old.registration.leader_epoch != epoch);
                 if is_injected(Bug::TruncateToHw) && is_new_epoch {
@@ -153,7 +153,7 @@ impl<D: Dir> Replica<D> {
         if is_epoch_used && !is_injected(Bug::ResumeOldEpoch) {
             error!(partition = %self.log.name(), %epoch, "cannot lead: the log already contains this or a later leader epoch");
             self.role = Role::Damaged;
-            self.elected_damaged_at = Some(epoch);
+            self.elected_damaged_in_epoch = Some(epoch);
             return self.report_damaged(cx.now, "its log contains a leader epoch that is too high");
         }
 

@@ -93,9 +93,9 @@ fn quantity(series: &v1::HistorySeries) -> Option<Quantity> {
 }
 
 pub(crate) fn history(history: &ClusterHistory, span: HistorySpan) -> v1::History {
-    let entries = history.part.series.iter();
+    let entries = history.combined.series.iter();
     v1::History {
-        end: history.part.end,
+        end: history.combined.end,
         step_seconds: u32::try_from(span.step()).unwrap_or_default(),
         series: entries
             .map(|(quantity, samples)| series(quantity, samples))
@@ -148,12 +148,15 @@ mod tests {
             Quantity::GroupBehind(group),
         ];
         let original = ClusterHistory {
-            part: HistoryPart {
+            combined: HistoryPart {
                 end: 9,
                 series: quantities.map(|quantity| (quantity, vec![1.0, 2.5])).into(),
             },
             missing: Vec::new(),
         };
-        assert_eq!(part(history(&original, HistorySpan::Hour)), original.part);
+        assert_eq!(
+            part(history(&original, HistorySpan::Hour)),
+            original.combined
+        );
     }
 }

@@ -293,7 +293,7 @@ impl Forward for Peers {
             partition: partition.id.partition.to_signed(),
             current_leader_epoch: lookup.current_epoch.map(LeaderEpoch::to_signed),
             position: Some(position),
-            unconfirmed: !lookup.is_confirmed,
+            unconfirmed: !lookup.needs_leader_confirmation,
             isolation: isolation_to_proto(lookup.isolation),
         };
 

@@ -183,7 +183,7 @@ impl GrpcServices {
         // A topic is new if the group subscribed to it before it was created.
         let is_new = |id: &&TopicId| {
             let group_and_topic = image.group(&group).zip(image.topic(**id));
-            group_and_topic.is_some_and(|(group, topic)| group.waited_for(topic))
+            group_and_topic.is_some_and(|(group, topic)| group.subscribed_before_creation(topic))
         };
         let new_topics = requested.keys().filter(is_new);
 

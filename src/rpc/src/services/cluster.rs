@@ -212,7 +212,7 @@ impl Cluster for GrpcServices {
             self.insight().history(query).await
         } else {
             Arc::new(ClusterHistory {
-                part: self.insight().history_here(&query),
+                combined: self.insight().history_here(&query),
                 missing: Vec::new(),
             })
         };

@@ -52,7 +52,7 @@ fn partition_move(progress: MoveProgress) -> v1::PartitionMove {
         since_ms: progress.since.millis(),
         bytes: progress.bytes,
         copied_bytes: progress.copied_bytes,
-        waits: progress.waits,
+        waits: progress.wait_reason,
     }
 }
 
@@ -61,7 +61,7 @@ fn drain(drain: Drain) -> v1::Drain {
         node_id: drain.node.get(),
         mark: broker_mark(drain.mark).into(),
         replicas: drain.replicas,
-        stuck: drain.stuck,
+        stuck: drain.stuck_replicas,
         obstacles: drain.obstacles,
         is_voter: drain.is_voter,
     }
@@ -100,7 +100,7 @@ impl Replicas for GrpcServices {
         let targets: Vec<_> = targets.collect();
         let options = ReassignOptions {
             force: request.force,
-            allows_down: false,
+            allow_down_brokers: false,
             dry_run: request.dry_run,
             keeps_factor: false,
         };

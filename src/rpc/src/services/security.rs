@@ -175,7 +175,7 @@ impl GrpcServices {
             .into_iter()
             .collect::<Result<(), _>>()?;
 
-        let is_on = self.gateway().security().1 == Mode::On;
+        let is_on = self.gateway().security_mode() == Mode::On;
         let tls = &self.gateway().config().tls;
         for change in &changes {
             match change {

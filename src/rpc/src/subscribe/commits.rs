@@ -31,8 +31,8 @@ const ATTEMPT_TIMEOUT_MS: u32 = 10_000;
 
 pub(super) type PartitionOffsets = Vec<(TopicPartition, OffsetAndEpoch)>;
 
-/// The most recent transaction of a member. Later commits wait for it: if it fails, they must not move the offsets past
-/// the records whose results it should have written.
+/// The most recent transaction of a member. Later commits wait for it. If it fails, its output was not written, so they
+/// must not commit offsets that skip its input records.
 #[derive(Clone)]
 pub(super) struct MemberTransaction {
     /// The request, until the transaction begins. Until then, later commits are merged into it.
@@ -47,7 +47,7 @@ impl MemberTransaction {
 
     /// Merges the writes and offsets of a later commit into this transaction. Returns `false` if the transaction has
     /// already begun, would become too large, or belongs to another epoch of the member.
-    fn absorb(&self, later: &mut v1::ProduceTransactionRequest) -> bool {
+    fn try_merge(&self, later: &mut v1::ProduceTransactionRequest) -> bool {
         let mut waiting = self.waiting.lock();
         let Some(request) = waiting.as_mut() else {
             return false;
@@ -78,7 +78,7 @@ impl MemberTransaction {
 /// The result of the checks that this node can make on a commit without the coordinator.
 pub(super) struct CheckedCommit {
     /// Offsets for the coordinator, in the order of the request.
-    pub(super) accepted: PartitionOffsets,
+    pub(super) locally_valid: PartitionOffsets,
     pub(super) refused: Vec<v1::RefusedOffset>,
 }
 
@@ -146,35 +146,33 @@ pub(super) fn commit_with_writes(
         ..v1::ProduceTransactionRequest::default()
     };
 
-    let outcome = match last_transaction
-        .as_ref()
-        .filter(|transaction| transaction.absorb(&mut request))
+    let outcome = if let Some(transaction) = last_transaction.as_ref()
+        && transaction.try_merge(&mut request)
     {
-        Some(transaction) => transaction.outcome.clone(),
-        None => {
-            let waiting = Arc::new(Mutex::new(Some(request)));
-            let services = services.clone();
-            let caller = caller.clone();
-            let previous = last_transaction.take();
-            let request_slot = Arc::clone(&waiting);
-            let transaction = async move {
-                if let Some(previous) = previous {
-                    previous.outcome.await?;
-                }
-                let request = request_slot.lock().take().unwrap_or_default();
-                services
-                    .produce_in_transaction(request, &caller)
-                    .await
-                    .map(drop)
-            };
+        transaction.outcome.clone()
+    } else {
+        let waiting = Arc::new(Mutex::new(Some(request)));
+        let services = services.clone();
+        let caller = caller.clone();
+        let previous = last_transaction.take();
+        let request_slot = Arc::clone(&waiting);
+        let transaction = async move {
+            if let Some(previous) = previous {
+                previous.outcome.await?;
+            }
+            let request = request_slot.lock().take().unwrap_or_default();
+            services
+                .produce_in_transaction(request, &caller)
+                .await
+                .map(drop)
+        };
 
-            let outcome = transaction.boxed().shared();
-            *last_transaction = Some(MemberTransaction {
-                waiting,
-                outcome: outcome.clone(),
-            });
-            outcome
-        }
+        let outcome = transaction.boxed().shared();
+        *last_transaction = Some(MemberTransaction {
+            waiting,
+            outcome: outcome.clone(),
+        });
+        outcome
     };
 
     let answer = v1::subscribe_response::Committed {
@@ -184,7 +182,7 @@ pub(super) fn commit_with_writes(
     let result = CommitResult {
         answer,
         bytes,
-        committed: validation.accepted,
+        committed: validation.locally_valid,
     };
     Ok(outcome.map(|outcome| outcome.map(|()| result)).boxed())
 }
@@ -211,7 +209,7 @@ fn send_commit(
 }
 
 /// Commits the offsets that the client requested. If the whole request fails, each of its offsets is reported as
-/// rejected.
+/// refused.
 pub(super) fn commit_for_client(
     services: &GrpcServices,
     caller: &Caller,
@@ -223,7 +221,7 @@ pub(super) fn commit_for_client(
 ) -> BoxFuture<'static, Result<CommitResult, ErrorInfo>> {
     let bytes = commit.encoded_len();
     let CheckedCommit {
-        mut accepted,
+        locally_valid,
         mut refused,
     } = validation;
     let v1::subscribe_request::Commit {
@@ -248,16 +246,17 @@ pub(super) fn commit_for_client(
         if let Some(previous) = previous {
             previous.outcome.await?;
         }
+        let mut committed = locally_valid;
         if let Some(response) = response {
-            let rejections = match response.await {
+            let refused_by_coordinator = match response.await {
                 Ok(response) => response.refused,
                 Err(error) => offsets
                     .iter()
                     .map(|offset| refused_offset(offset, error.code))
                     .collect(),
             };
-            accepted = acknowledged(accepted, &offsets, &rejections);
-            refused.extend(rejections);
+            committed = without_refused(committed, &offsets, &refused_by_coordinator);
+            refused.extend(refused_by_coordinator);
         }
 
         let answer = v1::subscribe_response::Committed {
@@ -267,26 +266,27 @@ pub(super) fn commit_for_client(
         Ok(CommitResult {
             answer,
             bytes,
-            committed: accepted,
+            committed,
         })
     })
 }
 
-/// Returns the offsets that the coordinator did not reject.
-fn acknowledged(
-    accepted: PartitionOffsets,
-    offsets: &[v1::OffsetToCommit],
-    refused: &[v1::RefusedOffset],
+/// Returns the entries of `locally_valid` that the coordinator did not refuse. `sent` lists the same offsets in the same
+/// order, in the form in which they were sent to the coordinator.
+fn without_refused(
+    locally_valid: PartitionOffsets,
+    sent: &[v1::OffsetToCommit],
+    refused_by_coordinator: &[v1::RefusedOffset],
 ) -> PartitionOffsets {
-    let rejected_partitions: BTreeSet<_> = refused
+    let refused_partitions: BTreeSet<_> = refused_by_coordinator
         .iter()
         .map(|offset| (&offset.topic, offset.partition))
         .collect();
-    accepted
+    locally_valid
         .into_iter()
-        .zip(offsets)
-        .filter(|(_, offset)| !rejected_partitions.contains(&(&offset.topic, offset.partition)))
-        .map(|(next, _)| next)
+        .zip(sent)
+        .filter(|(_, offset)| !refused_partitions.contains(&(&offset.topic, offset.partition)))
+        .map(|(entry, _)| entry)
         .collect()
 }
 
@@ -326,7 +326,7 @@ pub(super) fn commit_progress(
     let response = send_commit(services, caller, options, member, offsets, max_time);
     Some(Box::pin(async move {
         match timeout(max_time, response).await {
-            // Rejected offsets are not committed again, because the member has lost their partitions.
+            // Refused offsets are not committed again, because the member has lost their partitions.
             Ok(Ok(_)) => next_offsets,
             Ok(Err(error)) if !error.code.is_retriable() => next_offsets,
             _ => Vec::new(),
@@ -360,15 +360,15 @@ mod tests {
             waiting: Arc::new(Mutex::new(Some(commit(1, 0, 5)))),
             outcome: std::future::pending().boxed().shared(),
         };
-        assert!(transaction.absorb(&mut commit(1, 1, 6)));
-        assert!(transaction.absorb(&mut commit(1, 0, 7)));
-        assert!(!transaction.absorb(&mut commit(2, 0, 8)));
+        assert!(transaction.try_merge(&mut commit(1, 1, 6)));
+        assert!(transaction.try_merge(&mut commit(1, 0, 7)));
+        assert!(!transaction.try_merge(&mut commit(2, 0, 8)));
         let begun = transaction.waiting.lock().take().unwrap();
         let merged = begun.offsets.unwrap();
         let offsets = merged.offsets.iter().map(|it| (it.partition, it.offset));
         assert!(offsets.eq([(1, Some(6)), (0, Some(7))]));
         assert_eq!((begun.writes.len(), merged.commit_seq), (3, Some(7)));
-        assert!(!transaction.absorb(&mut commit(1, 0, 9)));
+        assert!(!transaction.try_merge(&mut commit(1, 0, 9)));
     }
 
     #[test]
@@ -384,8 +384,9 @@ mod tests {
             (at, (Offset::new(5), None))
         };
         let refused = [refused_offset(&commit(1), ErrorCode::PartitionNotOwned)];
-        let accepted = vec![place(0), place(1), place(2)];
-        let committed = acknowledged(accepted, &[commit(0), commit(1), commit(2)], &refused);
+        let locally_valid = vec![place(0), place(1), place(2)];
+        let committed =
+            without_refused(locally_valid, &[commit(0), commit(1), commit(2)], &refused);
         assert_eq!(committed, [place(0), place(2)]);
     }
 }

@@ -89,7 +89,8 @@ impl PartitionReaders {
             // If the group subscribed before the topic was created, all of the topic's records are new to it.
             let is_new = |topic| {
                 let group_and_topic = image.group(&group).zip(image.topic(topic));
-                group_and_topic.is_some_and(|(group, topic)| group.waited_for(topic))
+                group_and_topic
+                    .is_some_and(|(group, topic)| group.subscribed_before_creation(topic))
             };
 
             let start_of = |assigned: AssignmentKey| match (committed.get(&assigned.0), start) {

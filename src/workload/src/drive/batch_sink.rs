@@ -54,7 +54,7 @@ impl BatchSink {
 impl Sink for BatchSink {
     type Delivery = Delivery;
 
-    fn next_partition(&mut self) -> usize {
+    fn next_queue(&mut self) -> usize {
         if self.remaining == 0 {
             self.current = (self.current + 1) % self.partitions;
             self.remaining = self.run_length;
@@ -63,7 +63,7 @@ impl Sink for BatchSink {
         self.current as usize
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         self.partitions as usize
     }
 

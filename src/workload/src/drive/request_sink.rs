@@ -133,7 +133,7 @@ impl RequestSink {
 impl Sink for RequestSink {
     type Delivery = oneshot::Receiver<Result<(), String>>;
 
-    fn next_partition(&mut self) -> usize {
+    fn next_queue(&mut self) -> usize {
         let request_count = usize::try_from(self.next_id).unwrap_or(0);
         match &self.stream {
             Some(stream) if !stream.led_partitions.is_empty() => {
@@ -143,7 +143,7 @@ impl Sink for RequestSink {
         }
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         self.partitions as usize
     }
 

@@ -36,11 +36,11 @@ impl PendingDelivery for FakeDelivery {
 impl Sink for StallingSink {
     type Delivery = FakeDelivery;
 
-    fn next_partition(&mut self) -> usize {
+    fn next_queue(&mut self) -> usize {
         0
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         1
     }
 
@@ -84,7 +84,7 @@ async fn an_open_loop_counts_a_stall_for_every_record_scheduled_during_it() {
             in_send,
         };
         let (tally, stats) = run(vec![sink], OPEN, 10_000).await;
-        assert_eq!((tally.acknowledged, tally.failed), (500, 0));
+        assert_eq!((tally.succeeded, tally.failed), (500, 0));
         // 200 records are scheduled during the stall, half of them in its first half.
         let longest = tally.latencies.percentiles().max_ms.unwrap();
         assert!(longest >= 199.0, "{longest}");
@@ -109,7 +109,7 @@ async fn a_closed_loop_counts_a_stall_once_and_keeps_its_in_flight_limit() {
     };
     let plan = Plan { rate: None, ..OPEN };
     let (tally, stats) = run(vec![sink], plan, 8).await;
-    assert_eq!(tally.acknowledged, 500);
+    assert_eq!(tally.succeeded, 500);
     let slow = tally.latencies.over(Duration::from_millis(90));
     // At most the eight in flight, and a few more if the machine itself stalls.
     assert!((1..=50).contains(&slow), "{slow}");
@@ -122,11 +122,11 @@ struct FailingSink(u64);
 impl Sink for FailingSink {
     type Delivery = FakeDelivery;
 
-    fn next_partition(&mut self) -> usize {
+    fn next_queue(&mut self) -> usize {
         usize::try_from(self.0 % 2).unwrap()
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         2
     }
 
@@ -161,7 +161,7 @@ async fn a_stopped_load_counts_incomplete_records_as_failed() {
     };
     let (loaded, ()) = tokio::join!(load, stop);
     let (tally, _) = loaded.unwrap();
-    assert_eq!(tally.acknowledged + tally.failed, 20);
+    assert_eq!(tally.succeeded + tally.failed, 20);
     // The refused record, the failed one, the one that never completes, and those after it in its
     // partition.
     assert!(tally.failed >= 3, "{tally:?}");
@@ -174,11 +174,11 @@ struct RefusingSink(u64);
 impl Sink for RefusingSink {
     type Delivery = FakeDelivery;
 
-    fn next_partition(&mut self) -> usize {
+    fn next_queue(&mut self) -> usize {
         0
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         1
     }
 
@@ -199,6 +199,6 @@ async fn the_rest_of_a_refused_senders_schedule_counts_as_failed() {
         ..OPEN
     };
     let (tally, _) = run(vec![RefusingSink(0)], plan, 100).await;
-    assert_eq!((tally.acknowledged, tally.failed), (9, 91));
+    assert_eq!((tally.succeeded, tally.failed), (9, 91));
     assert_eq!(tally.first_error, Some(ClientError::Closed.to_string()));
 }

@@ -87,7 +87,7 @@ pub async fn end_to_end(
     let (producer_tally, stats) = drive(sinks, &schedule, &payload, max_in_flight, monitor).await?;
 
     // A failed record may still have been written, so more records can arrive than were acknowledged.
-    let acknowledged = producer_tally.acknowledged + producer_tally.warm_up;
+    let acknowledged = producer_tally.succeeded + producer_tally.warm_up;
     let all_consumed = async {
         while consumed_records.count.load(Ordering::SeqCst) < acknowledged {
             consumed_records.changed.notified().await;
@@ -157,7 +157,7 @@ async fn record_arrivals(
         for sent_at in values.filter_map(|value| stamp.read(value)) {
             count += 1;
             if sent_at >= measure_from {
-                tally.acknowledged += 1;
+                tally.succeeded += 1;
                 tally
                     .latencies
                     .record(now.saturating_duration_since(sent_at));

@@ -168,7 +168,7 @@ pub(crate) async fn report(
     });
 
     let mut report = Report {
-        records: tally.acknowledged,
+        records: tally.succeeded,
         warm_up_records: tally.warm_up,
         failed: tally.failed,
         first_error: tally.first_error,
@@ -180,6 +180,6 @@ pub(crate) async fn report(
         nodes_cpu_seconds,
         ..Report::default()
     };
-    report.set_rates(tally.acknowledged * record_bytes as u64, elapsed);
+    report.set_rates(tally.succeeded * record_bytes as u64, elapsed);
     report
 }

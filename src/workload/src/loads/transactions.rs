@@ -23,6 +23,15 @@ use crate::report::{LoadFailed, Report};
 /// Further records are not measured.
 const MAX_PENDING: usize = 1_000_000;
 
+/// One of the two events between which a record's read delay is measured. They can arrive in either order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RecordEvent {
+    /// The commit response of the record's transaction has arrived.
+    Committed,
+    /// The consumer has received the record.
+    Read,
+}
+
 /// Measures the time from the commit response until a read-committed consumer receives the records.
 #[derive(Default)]
 struct ReadDelays {
@@ -32,14 +41,16 @@ struct ReadDelays {
 }
 
 impl ReadDelays {
-    /// Notes that a record was read (`was_read`), or else that its commit response arrived. The second of these two
-    /// events determines the delay, which is zero if the record was read before the commit response arrived.
-    fn note(&mut self, number: u64, was_read: bool) {
+    /// Handles an event of the record with this number. The record's second event determines the delay, which is zero
+    /// if the record was read before the commit response arrived.
+    fn on_event(&mut self, number: u64, event: RecordEvent) {
         match self.pending.remove(&number) {
-            Some(commit_time) if was_read => self.latencies.record(commit_time.elapsed()),
+            Some(commit_time) if event == RecordEvent::Read => {
+                self.latencies.record(commit_time.elapsed());
+            }
             Some(_) => self.latencies.record(Default::default()),
             None if self.pending.len() < MAX_PENDING => {
-                self.pending.extend([(number, Instant::now())])
+                self.pending.insert(number, Instant::now());
             }
             None => {}
         }
@@ -67,13 +78,13 @@ impl PendingDelivery for JoinHandle<Result<(), ClientError>> {
 impl Sink for TransactionSink {
     type Delivery = JoinHandle<Result<(), ClientError>>;
 
-    // `drive` expects the deliveries of one "partition" to complete in order, but transactions complete in any order.
-    // Each transaction in flight therefore gets its own "partition", which is only a delivery queue.
-    fn next_partition(&mut self) -> usize {
+    // The deliveries in one queue must complete in order, but transactions complete in any order. Each transaction in
+    // flight therefore gets its own queue.
+    fn next_queue(&mut self) -> usize {
         (self.next / u64::from(self.writes)) as usize % self.in_flight
     }
 
-    fn partition_count(&self) -> usize {
+    fn queue_count(&self) -> usize {
         self.in_flight
     }
 
@@ -119,8 +130,7 @@ impl Sink for TransactionSink {
         Ok(tokio::spawn(async move {
             client.produce_transaction(&request).await?;
             if let Some(mut delays) = delays.as_ref().map(|delays| delays.lock()) {
-                let was_read = false;
-                numbers.for_each(|number| delays.note(number, was_read));
+                numbers.for_each(|number| delays.on_event(number, RecordEvent::Committed));
             }
             Ok(())
         }))
@@ -140,8 +150,7 @@ async fn record_arrivals(mut consumer: Consumer, delays: Arc<Mutex<ReadDelays>>)
             .iter()
             .filter_map(|record| record.key.as_deref()?.first_chunk());
         let mut delays = delays.lock();
-        let was_read = true;
-        keys.for_each(|key| delays.note(u64::from_be_bytes(*key), was_read));
+        keys.for_each(|key| delays.on_event(u64::from_be_bytes(*key), RecordEvent::Read));
     }
 }
 
@@ -183,6 +192,7 @@ pub async fn transactions(
         delays: delays.clone(),
     };
     let mut report = run(vec![sink], options, find_processes(clients).await?, monitor).await?;
+    // `readable` holds the percentiles of the read delay: the time from the commit response until the read.
     report.readable = delays.map(|delays| delays.lock().latencies.percentiles());
 
     // If this fails, the group expires like any other.

@@ -11,7 +11,7 @@ use quorate_types::{NodeId, RequestError, TopicName};
 use tokio::time::sleep;
 
 use crate::actions::refusal;
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::error_sentence;
 
@@ -21,11 +21,7 @@ const SELF_STOP_DELAY: Duration = Duration::from_millis(100);
 const PAGE: &str = "/failover";
 
 /// Checks that the caller may perform an action.
-async fn authorize(
-    console: &Console,
-    action: &str,
-    form: &PageAddress,
-) -> Result<(), RequestError> {
+async fn authorize(console: &Console, action: &str, form: &PageUrl) -> Result<(), RequestError> {
     let failover = console.failover();
     if action == "stop-writing" && failover.were_writes_started_by(console.caller()).await {
         return Ok(());
@@ -44,7 +40,7 @@ async fn authorize(
 }
 
 /// Performs an action, and returns the URL to redirect to.
-async fn perform(console: &Console, action: &str, form: &PageAddress) -> Result<String, String> {
+async fn perform(console: &Console, action: &str, form: &PageUrl) -> Result<String, String> {
     let failover = console.failover();
     match action {
         "write" => {
@@ -95,7 +91,7 @@ pub(crate) async fn act(
     Path(action): Path<String>,
     body: Bytes,
 ) -> Response {
-    let form = PageAddress::parse(&format!("?{}", String::from_utf8_lossy(&body)));
+    let form = PageUrl::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     if let Err(error) = authorize(&console, &action, &form).await {
         return refusal(&console, &error_sentence(error.code, &error.message), PAGE);
     }

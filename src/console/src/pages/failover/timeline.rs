@@ -8,7 +8,7 @@ use quorate_metadata::Registration;
 use quorate_types::{NodeId, PartitionId};
 
 use super::{View, ms};
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::layout::{replica_on, truncated};
 
 /// The width of the time axis in SVG units.
@@ -78,7 +78,7 @@ fn longest_pause(times: &[u64], fault: u64, now: u64) -> Option<(u64, u64)> {
 }
 
 impl View<'_> {
-    pub(super) fn diagram(&self, address: &PageAddress, has_fault: bool) -> Markup {
+    pub(super) fn diagram(&self, url: &PageUrl, has_fault: bool) -> Markup {
         let writes = self.report.writes.as_ref();
         let longest = self
             .fault
@@ -104,8 +104,8 @@ impl View<'_> {
                             @if writes.is_some() { "Each line is an acknowledged write" }
                             @if has_fault {
                                 span.seg {
-                                    a href=(address.with("view", None)) aria-current=[self.fault.map(|_| "true")] { "Last failover" }
-                                    a href=(address.with("view", Some("live"))) aria-current=[self.fault.is_none().then_some("true")] { "Live" }
+                                    a href=(url.with("view", None)) aria-current=[self.fault.map(|_| "true")] { "Last failover" }
+                                    a href=(url.with("view", Some("live"))) aria-current=[self.fault.is_none().then_some("true")] { "Live" }
                                 }
                             }
                         }

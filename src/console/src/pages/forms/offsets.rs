@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use maud::{Markup, html};
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
-use quorate_types::words::{counted, grouped};
+use quorate_types::words::{counted, with_commas};
 use quorate_types::{GroupId, PartitionId};
 
 use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
@@ -83,9 +83,9 @@ fn change_table(mut changes: Vec<OffsetChange>, from: &str, to: &str) -> Markup 
             thead { tr { th { "Partition" } th.n { (from) } th.n { (to) } th.n { "Records" } } }
             tbody { @for change in &changes { tr {
                 td { (change.partition) }
-                td.n.m { (grouped(change.from.get())) }
-                td.n.m { (grouped(change.to.get())) }
-                td.n { (grouped(change.from.get().abs_diff(change.to.get()))) }
+                td.n.m { (with_commas(change.from.get())) }
+                td.n.m { (with_commas(change.to.get())) }
+                td.n { (with_commas(change.from.get().abs_diff(change.to.get()))) }
             } } }
         } }
         @if total > MAX_ROWS { p.q { "and " (total - MAX_ROWS) " more partitions" } }

@@ -12,7 +12,7 @@ use quorate_metadata::Topic;
 use quorate_types::words::sentence;
 
 use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::form::{Form, FormError};
 use crate::format::with_code;
@@ -21,24 +21,24 @@ use crate::pages::NotFound;
 use crate::pages::topic::{NO_LIMIT, setting_value};
 use crate::pages::topic_frame::{TopicTab, frame};
 
-/// Lists all settings of a topic, or renders the form for the setting that the address selects.
+/// Lists all settings of a topic, or renders the form for the setting that the URL selects.
 pub(super) fn page(
     console: &Console,
     name: &str,
-    address: &PageAddress,
+    url: &PageUrl,
     form: &Form,
 ) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
     let settings: Vec<_> = TopicSettings::effective(&topic.config).collect();
     let selection = settings
         .iter()
-        .find(|(setting, ..)| address.get("change") == Some(setting.name));
+        .find(|(setting, ..)| url.get("change") == Some(setting.name));
     let may_change = console.config().mode == ConsoleMode::On;
 
     let body = html! {
         (frame(console, &topic, TopicTab::Settings))
         @match selection {
-            Some((setting, value, _)) => (change(&topic, setting, value, address, form)),
+            Some((setting, value, _)) => (change(&topic, setting, value, url, form)),
             None => section.panel { div.scroll { table.set {
                 thead { tr { th { "Setting" } th { "Value" } th { "Description" } th {} } }
                 tbody { @for (setting, value, is_set) in &settings { tr {
@@ -48,7 +48,7 @@ pub(super) fn page(
                         @if *is_set { b { (text) } } @else { (text) }
                     }
                     td.d { (with_code(&sentence(setting.help))) " Default: " (setting_value(&setting.kind, setting.default)) "." }
-                    td { @if may_change { a.act href=(address.with("change", Some(setting.name))) aria-label={ "Change " (setting.name) } { "Change" } } }
+                    td { @if may_change { a.act href=(url.with("change", Some(setting.name))) aria-label={ "Change " (setting.name) } { "Change" } } }
                 } } }
             } } }
         }
@@ -105,15 +105,15 @@ fn to_input(kind: &TopicValue, value: &str) -> String {
     }
 }
 
-/// Asks for a new value, or previews the change if the address contains a valid one.
+/// Asks for a new value, or previews the change if the URL contains a valid one.
 fn change(
     topic: &Topic,
     setting: &TopicSetting,
     value: &str,
-    address: &PageAddress,
+    url: &PageUrl,
     form: &Form,
 ) -> Markup {
-    let Some(text) = address.get("to") else {
+    let Some(text) = url.get("to") else {
         return value_form(setting, value, form);
     };
 
@@ -123,7 +123,7 @@ fn change(
         Ok(_valid) => preview(topic, setting, value, &to, form),
         Err(invalid) => {
             let error = FormError::at("to", invalid.reason);
-            value_form(setting, value, &Form::refused(address.clone(), error))
+            value_form(setting, value, &Form::refused(url.clone(), error))
         }
     }
 }

@@ -18,7 +18,7 @@ use quorate_record::record_as_json;
 use quorate_types::{Offset, PartitionId};
 
 use super::query::parse_query;
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::error_sentence;
 use crate::quotas::within_quota;
@@ -89,8 +89,8 @@ async fn next_lines(
 /// The response contains the search's results in full, in the format of `quorate consume --format json`, sorted by
 /// partition and offset. The download fails if one of them can no longer be read.
 pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -> Response {
-    let address = PageAddress::of(&uri);
-    let segments = address.segments();
+    let url = PageUrl::of(&uri);
+    let segments = url.segments();
     let name = segments.get(1).map(String::as_str).unwrap_or_default();
     let topic = match console
         .caller()
@@ -108,7 +108,7 @@ pub(crate) async fn download(Extension(console): Extension<Console>, uri: Uri) -
     };
 
     let searches = console.searches();
-    let Some(mut positions) = searches.positions(console.caller(), &parse_query(&topic, &address))
+    let Some(mut positions) = searches.positions(console.caller(), &parse_query(&topic, &url))
     else {
         return refuse(
             StatusCode::NOT_FOUND,

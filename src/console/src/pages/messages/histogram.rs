@@ -10,7 +10,7 @@ use quorate_types::words::counted;
 use quorate_types::{Offset, PartitionId, Timestamp};
 use tokio::time::timeout;
 
-use crate::address::PageAddress;
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::time;
 use crate::search::SearchQuery;
@@ -54,18 +54,14 @@ async fn count(
 pub(super) async fn render(
     console: &Console,
     query: &SearchQuery,
-    address: &PageAddress,
+    url: &PageUrl,
 ) -> Option<Markup> {
-    timeout(TIMEOUT, count_all(console, query, address))
+    timeout(TIMEOUT, count_all(console, query, url))
         .await
         .ok()?
 }
 
-async fn count_all(
-    console: &Console,
-    query: &SearchQuery,
-    address: &PageAddress,
-) -> Option<Markup> {
+async fn count_all(console: &Console, query: &SearchQuery, url: &PageUrl) -> Option<Markup> {
     let caller = console.caller();
     let topic = caller
         .topics()
@@ -112,11 +108,11 @@ async fn count_all(
     Some(draw(
         &totals,
         edges,
-        &PageAddress::parse(&address.with("from", None)),
+        &PageUrl::parse(&url.with("from", None)),
     ))
 }
 
-fn draw(totals: &[u64], edges: &[Timestamp], address: &PageAddress) -> Markup {
+fn draw(totals: &[u64], edges: &[Timestamp], url: &PageUrl) -> Markup {
     let max_total = totals.iter().copied().max().unwrap_or_default().max(1);
     let width = totals.len() as u64 * BAR_WIDTH;
     let oldest = edges[0];
@@ -130,7 +126,7 @@ fn draw(totals: &[u64], edges: &[Timestamp], address: &PageAddress) -> Markup {
                     @let height = (total * HEIGHT).div_ceil(max_total);
                     @let text = counted(*total, "record", "records");
                     @let before = edges[index + 1].millis().to_string();
-                    a href=(address.with("before", Some(&before))) aria-label=(text) {
+                    a href=(url.with("before", Some(&before))) aria-label=(text) {
                         title { (text) }
                         rect.all x=(index as u64 * BAR_WIDTH) width=(BAR_WIDTH) height=(HEIGHT) {}
                         rect.count x=(index as u64 * BAR_WIDTH + 1) y=(HEIGHT - height) width=(BAR_WIDTH - 2) height=(height) {}

@@ -6,10 +6,10 @@ use std::fmt::Write;
 use maud::{Markup, html};
 use quorate_metadata::Topic;
 use quorate_record::Record;
-use quorate_types::words::grouped;
+use quorate_types::words::with_commas;
 use quorate_types::{Offset, PartitionId};
 
-use crate::address::{PageAddress, segment};
+use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::format::{size, time};
 use crate::records::{pick, read_batch};
@@ -20,7 +20,7 @@ const MAX_SHOWN: usize = 64 << 10;
 /// The maximum number of headers that are shown.
 const MAX_SHOWN_HEADERS: usize = 200;
 
-/// Parses a record's partition and offset as they appear in an address, such as `3-1817661184`.
+/// Parses a record's partition and offset as they appear in a URL, such as `3-1817661184`.
 pub(crate) fn parse_position(text: &str) -> Option<(PartitionId, Offset)> {
     let (partition, offset) = text.split_once('-')?;
     Some((
@@ -136,19 +136,15 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
     views
 }
 
-/// Renders the record that the address selects, if any.
-pub(super) async fn selected(
-    console: &Console,
-    topic: &Topic,
-    address: &PageAddress,
-) -> Option<Markup> {
-    let text = address.get("record")?;
+/// Renders the record that the URL selects, if any.
+pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) -> Option<Markup> {
+    let text = url.get("record")?;
     let (partition, offset) = parse_position(text)?;
-    let close = html! { a.btn href=(address.with("record", None)) aria-label="Close" { "×" } };
+    let close = html! { a.btn href=(url.with("record", None)) aria-label="Close" { "×" } };
     let Some(record) = read(console, topic, partition, offset).await else {
         return Some(html! {
             aside.one aria-label="The selected record" {
-                h2 { "Partition " (partition) ", offset " (grouped(offset.get())) span.r { (close) } }
+                h2 { "Partition " (partition) ", offset " (with_commas(offset.get())) span.r { (close) } }
                 p.q { "The record no longer exists, or its partition has no leader." }
             }
         });
@@ -158,7 +154,7 @@ pub(super) async fn selected(
     let views = value.map(views).unwrap_or_default();
     let selected_view = views
         .iter()
-        .find(|(name, _)| address.get("as") == Some(name))
+        .find(|(name, _)| url.get("as") == Some(name))
         .or(views.first());
     let bytes = record.key.as_deref().map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len);
     let copy_link = format!(
@@ -168,7 +164,7 @@ pub(super) async fn selected(
 
     Some(html! {
         aside.one aria-label="The selected record" {
-            h2 { "Partition " (partition) ", offset " (grouped(offset.get())) span.r { (close) } }
+            h2 { "Partition " (partition) ", offset " (with_commas(offset.get())) span.r { (close) } }
             dl {
                 dt { "Time" } dd { (time(record.timestamp)) }
                 dt { "Key" } dd.m { @match record.key.as_deref() { Some(key) => (preview(key, 500)), None => span.q { "none" } } }
@@ -178,7 +174,7 @@ pub(super) async fn selected(
                             (preview(header.key.as_bytes(), 200)) ": " (header.value.as_deref().map(|value| preview(value, 200)).unwrap_or_default()) br;
                         }
                         @if record.headers.len() > MAX_SHOWN_HEADERS {
-                            span.q { "and " (grouped((record.headers.len() - MAX_SHOWN_HEADERS) as u64)) " more" }
+                            span.q { "and " (with_commas((record.headers.len() - MAX_SHOWN_HEADERS) as u64)) " more" }
                         }
                     }
                 }
@@ -188,7 +184,7 @@ pub(super) async fn selected(
                 None => p.q { "The record is a tombstone: its value is null." },
                 Some((name, text)) => {
                     nav.tabs aria-label="Shown as" { @for (other, _) in &views {
-                        a href=(address.with("as", Some(other))) aria-current=[(other == name).then_some("true")] { (other) }
+                        a href=(url.with("as", Some(other))) aria-current=[(other == name).then_some("true")] { (other) }
                     } }
                     pre { (text) }
                 }

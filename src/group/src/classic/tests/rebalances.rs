@@ -72,7 +72,7 @@ impl World {
         let request = RequestId(self.requests);
         let node = self.coordinator();
         self.with(node, |coordinator, cx, out| {
-            coordinator.classic(cx, request, event, out);
+            coordinator.handle_classic_request(cx, request, event, out);
         });
         request
     }

@@ -12,7 +12,7 @@ use quorate_types::{ErrorCode, RequestError, TopicId};
 use tokio::time::timeout;
 
 use crate::api::admin::describe_configs::topic_settings;
-use crate::api::{duplicate_error, duplicates, for_each, nodes, text, topic_name, uuid};
+use crate::api::{duplicate_error, duplicates, map_concurrently, nodes, text, topic_name, uuid};
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -104,7 +104,7 @@ pub(crate) async fn handle(
         .request_timeout(timeout_ms)
         .max(MIN_TIMEOUT);
     let has_too_many_partitions = has_too_many_partitions(session, &topics);
-    let creations = for_each(&topics, |topic| async {
+    let creations = map_concurrently(&topics, |topic| async {
         if has_too_many_partitions {
             let why = format!(
                 "a request can create at most {MAX_PARTITIONS} partitions; send fewer topics per request"

@@ -10,7 +10,7 @@ use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, Offset, RequestError};
 
-use crate::api::{for_each, topic_name, with_topics};
+use crate::api::{map_concurrently, topic_name, with_topics};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -37,7 +37,7 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let partitions = with_topics(&topics);
-    let mut outcomes = for_each(&partitions, |(name, (index, before))| {
+    let mut outcomes = map_concurrently(&partitions, |(name, (index, before))| {
         delete(session, name, *index, *before, timeout)
     })
     .await

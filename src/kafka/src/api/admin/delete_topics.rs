@@ -7,7 +7,7 @@ use quorate_metadata::Topic;
 use quorate_types::{ErrorCode, RequestError, TopicId};
 
 use crate::api::{
-    duplicate_error, duplicates, for_each, text, topic_name, unknown_topic_error, uuid,
+    duplicate_error, duplicates, map_concurrently, text, topic_name, unknown_topic_error, uuid,
 };
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
@@ -28,7 +28,7 @@ pub(crate) async fn handle(
     request.tags()?;
 
     let repeated = duplicates(topics.iter().copied());
-    let outcomes = for_each(&topics, |topic| async {
+    let outcomes = map_concurrently(&topics, |topic| async {
         if repeated.contains(topic) {
             return Err(duplicate_error());
         }

@@ -69,7 +69,7 @@ pub(crate) async fn alter(
     // Kafka starts a move even if the target is down or low on disk space. The copy then waits (OPS-9).
     let options = ReassignOptions {
         force: true,
-        allows_down: true,
+        allow_down_brokers: true,
         keeps_factor: !may_change_factor,
         ..ReassignOptions::default()
     };

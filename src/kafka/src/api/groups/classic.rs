@@ -168,8 +168,8 @@ async fn join_or_leave(
     };
     tokio::select! {
         biased;
-        () = closed, if is_new_member => groups.classic(leave).await,
-        answer = groups.classic(ClassicRequest::Join(Box::new(join))) => answer,
+        () = closed, if is_new_member => groups.handle_classic_request(leave).await,
+        answer = groups.handle_classic_request(ClassicRequest::Join(Box::new(join))) => answer,
     }
 }
 
@@ -289,7 +289,7 @@ pub(crate) async fn sync(
         }
     });
     let answer = match sync {
-        Ok(sync) => session.caller.groups().classic(sync).await,
+        Ok(sync) => session.caller.groups().handle_classic_request(sync).await,
         Err(error) => Err(error),
     };
 
@@ -332,7 +332,11 @@ pub(crate) async fn heartbeat(
     let answer = match caller {
         Ok(caller) => {
             let heartbeat = ClassicRequest::Heartbeat(caller);
-            session.caller.groups().classic(heartbeat).await
+            session
+                .caller
+                .groups()
+                .handle_classic_request(heartbeat)
+                .await
         }
         Err(error) => Err(error),
     };
@@ -370,7 +374,7 @@ pub(crate) async fn leave(
             })
         };
         let answer = match leave_request() {
-            Ok(leave) => session.caller.groups().classic(leave).await,
+            Ok(leave) => session.caller.groups().handle_classic_request(leave).await,
             Err(error) => Err(error),
         };
 

@@ -140,7 +140,7 @@ fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>,
 }
 
 async fn authorize(session: &Session, operation: Operation) -> Result<(), RequestError> {
-    if session.gateway().security().1 == Mode::Off
+    if session.gateway().security_mode() == Mode::Off
         && session.caller.login().method == LoginMethod::None
     {
         let why = "while security is off, only an authenticated super user can manage ACLs";

@@ -164,12 +164,12 @@ fn the_last_known_leader_is_elected_uncleanly_if_isr_and_elr_are_empty() {
     assert!(
         cluster
             .p0()
-            .records_loss(epoch, Offset::new(36), Offset::new(70))
+            .has_recorded_loss(epoch, Offset::new(36), Offset::new(70))
     );
     assert!(
         !cluster
             .p0()
-            .records_loss(epoch, Offset::new(36), Offset::new(71))
+            .has_recorded_loss(epoch, Offset::new(36), Offset::new(71))
     );
 }
 

@@ -11,7 +11,7 @@ use tokio::time::interval;
 use crate::client::client_failure;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::OutputFormat;
-use crate::output::{self, counted, grouped};
+use crate::output::{self, counted, with_commas};
 
 /// Time between updates of the progress line.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ pub(crate) async fn show_progress(monitor: Arc<Monitor>, bar: ProgressBar) {
         bar.set_position(monitor.done());
         let failures = monitor.failed();
         if failures > 0 {
-            bar.set_message(format!(", {} failed", grouped(failures)));
+            bar.set_message(format!(", {} failed", with_commas(failures)));
         }
         bar.tick();
     }
@@ -83,7 +83,7 @@ fn check_complete(report: &Report) -> Outcome {
     if report.failed > 0 {
         let reason = report.first_error.clone();
         return Err(Failure::new(
-            format!("{} records failed", grouped(report.failed)),
+            format!("{} records failed", with_commas(report.failed)),
             reason.unwrap_or_else(|| "the reason is unknown".to_owned()),
         ));
     }
@@ -124,16 +124,16 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
 
     let warm_up = match report.warm_up_records {
         0 => "no warm-up".to_owned(),
-        records => format!("{} more during warm-up, not counted", grouped(records)),
+        records => format!("{} more during warm-up, not counted", with_commas(records)),
     };
     let is_transactions = bench == "transactions";
     let unit = if is_transactions { bench } else { "records" };
     row(
         unit,
-        format!("{} measured; {warm_up}", grouped(report.records)),
+        format!("{} measured; {warm_up}", with_commas(report.records)),
     )?;
 
-    let rate = grouped(report.records_per_second as u64);
+    let rate = with_commas(report.records_per_second as u64);
     let seconds = report.seconds;
     let bytes = if is_transactions {
         String::new()
@@ -179,7 +179,7 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
     if let Some(failover) = &report.failover {
         print_failover(failover, row)?;
     }
-    row("failed", grouped(report.failed))
+    row("failed", with_commas(report.failed))
 }
 
 fn print_latencies(bench: &str, report: &Report, row: impl Fn(&str, String) -> Outcome) -> Outcome {
@@ -232,14 +232,14 @@ fn print_failover(failover: &FailoverReport, row: impl Fn(&str, String) -> Outco
         row("gaps", "none, because no leader changed".to_owned())?;
     }
 
-    let checked = grouped(failover.checked);
+    let checked = with_commas(failover.checked);
     let verdict = match failover.violations {
         0 => {
             format!("all {checked} acknowledged records are in the log, exactly once and in order")
         }
         violations => format!(
             "{} VIOLATIONS in {checked} acknowledged records",
-            grouped(violations)
+            with_commas(violations)
         ),
     };
     row("check", verdict)?;

@@ -34,7 +34,7 @@ fn cell(node: &v1::BrokerShare, nodes: &[v1::BrokerShare], index: usize) -> Stri
 
     let is_replica_count = index == 0;
     let text = if is_replica_count {
-        output::grouped(amount)
+        output::with_commas(amount)
     } else {
         ByteSize(amount).to_string()
     };

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::client_failure;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
-use crate::output::{self, Column, counted, grouped};
+use crate::output::{self, Column, counted, with_commas};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time between two progress lines.
@@ -57,7 +57,7 @@ pub(crate) async fn run(global: &Global, client: &Client, topic: Option<String>)
     if move_list.count as usize > move_list.moves.len() {
         output::notice(format!(
             "only the first moves are shown; there are {} in total",
-            grouped(move_list.count.into())
+            with_commas(move_list.count.into())
         ));
     }
     Ok(())

@@ -15,7 +15,7 @@ use crate::commands::partition::args::{MoveOptions, ReassignArgs};
 use crate::commands::partition::moves;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
-use crate::output::{self, counted, grouped};
+use crate::output::{self, counted, with_commas};
 use crate::stop::Stop;
 
 /// The maximum number of targets in one request.
@@ -169,10 +169,10 @@ fn unsubmitted_message(
     verdict: &str,
 ) -> String {
     let next = &targets[submitted_count];
-    let remaining = grouped((targets.len() - submitted_count) as u64);
+    let remaining = with_commas((targets.len() - submitted_count) as u64);
     format!(
         "{remaining} of {} reassignments {verdict}, starting with {}-{}",
-        grouped(targets.len() as u64),
+        with_commas(targets.len() as u64),
         next.topic,
         next.partition
     )

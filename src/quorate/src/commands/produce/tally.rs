@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::commands::produce::args::{AcksArg, ProduceArgs};
 use crate::failure::Outcome;
 use crate::global_args::{Global, OutputFormat};
-use crate::output::{self, counted, grouped};
+use crate::output::{self, counted, with_commas};
 
 /// The number of records with each outcome.
 #[derive(Default)]
@@ -52,10 +52,10 @@ impl Tally {
     /// Formats the tally, such as `10 records acknowledged in 0.10 s (100 records/s), each on 3 replicas, …`.
     fn in_words(&self, acks: AcksArg, elapsed: Duration) -> String {
         let seconds = elapsed.as_secs_f64();
-        let rate = grouped((self.acknowledged as f64 / seconds.max(1e-9)) as u64);
+        let rate = with_commas((self.acknowledged as f64 / seconds.max(1e-9)) as u64);
         let mut records = counted(self.sent(), "record", "records");
         if self.acknowledged < self.sent() {
-            records = format!("{} of {records}", grouped(self.acknowledged));
+            records = format!("{} of {records}", with_commas(self.acknowledged));
         }
 
         if acks == AcksArg::Zero {

@@ -120,7 +120,7 @@ pub(crate) struct PartitionReader {
     /// The time at which the last response was returned, until the client asks for the next one.
     sent_at: Option<Instant>,
     /// Whether the client knows the start offset.
-    is_announced: bool,
+    has_sent_response: bool,
     /// The high watermark of the last fetch. Records below it can be read without waiting.
     high_watermark: Offset,
     /// Shared by the partitions of the stream.
@@ -163,7 +163,7 @@ impl PartitionReader {
             max_fetch_bytes,
             ready: VecDeque::new(),
             sent_at: None,
-            is_announced: false,
+            has_sent_response: false,
             high_watermark: Offset::ZERO,
             read_permits: Arc::clone(read_permits),
             has_permit_per_partition: false,
@@ -181,7 +181,7 @@ impl PartitionReader {
             self.release_permits();
             match result {
                 Ok(()) => {
-                    self.is_announced = true;
+                    self.has_sent_response = true;
                     return Ok(self.next);
                 }
                 Err(error) if error.code.is_retriable() && self.topic_exists() => {
@@ -201,7 +201,7 @@ impl PartitionReader {
         loop {
             if let Some((response, last_epoch)) = self.ready.pop_front() {
                 self.sent_at = Some(Instant::now());
-                self.is_announced = true;
+                self.has_sent_response = true;
                 let permits = if self.ready.is_empty() {
                     std::mem::take(&mut self.fetch_permits)
                 } else {
@@ -215,7 +215,7 @@ impl PartitionReader {
             }
 
             self.release_permits();
-            if self.is_announced && self.until.is_some_and(|end| self.next >= end) {
+            if self.has_sent_response && self.until.is_some_and(|end| self.next >= end) {
                 return Ok(None);
             }
 
@@ -303,7 +303,7 @@ impl PartitionReader {
     async fn fetch_next(&mut self) -> Result<(), ErrorInfo> {
         self.find_start().await?;
         // The first fetch does not wait for records, because its response announces the start offset.
-        let should_wait = self.is_announced && self.next >= self.high_watermark;
+        let should_wait = self.has_sent_response && self.next >= self.high_watermark;
         if self.has_permit_per_partition || !should_wait {
             self.acquire_read_permit().await;
         }
@@ -318,7 +318,7 @@ impl PartitionReader {
             current_epoch: None,
             last_fetched_epoch: self.last_epoch,
             seen_epoch: self.seen_epoch,
-            ignores_losses: false,
+            skip_data_loss_check: false,
             isolation: self.isolation,
         };
         let limits = FetchLimits {
@@ -368,7 +368,7 @@ impl PartitionReader {
     /// reservation, because the rest would be dropped and read again.
     fn is_memory_scarce(&self) -> bool {
         let bytes = usize::try_from(self.fetch_bytes).unwrap_or(usize::MAX);
-        self.caller.logs().fetch_memory().is_scarce(bytes)
+        self.caller.logs().fetch_memory().is_memory_scarce(bytes)
     }
 
     /// Fetches, and builds responses if there is a read permit.
@@ -388,7 +388,7 @@ impl PartitionReader {
             next: self.next,
             until: self.until,
             as_batches: self.as_batches,
-            is_announced: self.is_announced,
+            has_sent_response: self.has_sent_response,
             last_epoch: self.last_epoch,
             max_ready_bytes: max_ready_bytes(self.fetch_bytes),
             response_limit: self.response_limit,

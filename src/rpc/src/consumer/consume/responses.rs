@@ -63,7 +63,7 @@ pub(super) struct ResponseBuilder {
     pub(super) until: Option<Offset>,
     pub(super) as_batches: bool,
     /// Whether the client has had a response for this partition.
-    pub(super) is_announced: bool,
+    pub(super) has_sent_response: bool,
     /// The epoch of the record before `next`, if it is known.
     pub(super) last_epoch: Option<LeaderEpoch>,
     /// Maximum bytes of decoded records that may wait for the client.
@@ -137,7 +137,7 @@ impl ResponseBuilder {
                 responses.next = fetched.next;
                 responses.last_epoch = fetched.last_epoch;
             }
-            if !self.is_announced || responses.next > self.next {
+            if !self.has_sent_response || responses.next > self.next {
                 let empty = v1::ConsumeResponse {
                     next_offset: responses.next.to_signed(),
                     ..template
@@ -204,14 +204,15 @@ impl ResponseBuilder {
         // into the budget are copied out, and the rest are fetched again.
         let caller = self.caller.clone();
         let budget = caller.logs().fetch_memory();
-        let is_scarce = fetched_bytes > UNRESERVED_BYTES && budget.is_scarce(fetched_bytes);
-        let copies_all_records = is_scarce || batches.iter().all(is_compressed);
+        let is_memory_scarce =
+            fetched_bytes > UNRESERVED_BYTES && budget.is_memory_scarce(fetched_bytes);
+        let copies_all_records = is_memory_scarce || batches.iter().all(is_compressed);
 
         // Copied and decompressed records need memory of their own.
         let has_reservation = reservation.is_some();
         let (limit, mut memory) = if has_reservation {
             (self.max_ready_bytes, reservation)
-        } else if is_scarce || batches.iter().any(is_compressed) {
+        } else if is_memory_scarce || batches.iter().any(is_compressed) {
             budget.try_reserve(self.max_ready_bytes)
         } else {
             (MAX_READY_BYTES, None)
@@ -228,7 +229,7 @@ impl ResponseBuilder {
             let end = batch.end_offset();
             let size = batch.size();
             let is_compressed = is_compressed(&batch);
-            let copy_records = is_scarce || is_compressed;
+            let copy_records = is_memory_scarce || is_compressed;
             let Some(chunks) = self
                 .decode(batch, copy_records, remaining, is_first_batch)
                 .await?

@@ -94,7 +94,7 @@ impl Call {
         &mut self,
         mut commit: v1::subscribe_request::Commit,
     ) -> Result<(v1::subscribe_request::Commit, CheckedCommit), ErrorInfo> {
-        let mut accepted = Vec::new();
+        let mut locally_valid = Vec::new();
         let mut rejections = Vec::new();
         let mut accepted_offsets = Vec::with_capacity(commit.offsets.len());
 
@@ -124,7 +124,7 @@ impl Call {
                 Ok((partition, next)) => {
                     offset.topic_id = Some(partition.topic_id.as_bytes().to_vec().into());
                     accepted_offsets.push(offset);
-                    accepted.push((partition, next));
+                    locally_valid.push((partition, next));
                 }
                 Err(code) => rejections.push(refused_offset(&offset, code)),
             }
@@ -134,7 +134,7 @@ impl Call {
         Ok((
             commit,
             CheckedCommit {
-                accepted,
+                locally_valid,
                 refused: rejections,
             },
         ))
