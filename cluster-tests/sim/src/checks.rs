@@ -1,5 +1,6 @@
 //! Running the checkers of a partition after every step that touches it.
 
+pub(crate) mod compacted_reader;
 mod final_answers;
 mod latest_values;
 pub(crate) mod monitor;

@@ -108,9 +108,10 @@ fn check_file(path: &str, text: &str, findings: &mut Findings) {
 }
 
 impl FileVisitor<'_> {
-    /// Tests are in modules with `test` in their name.
+    /// Tests are in modules with the word `test` or `tests` in their name.
     fn is_test(&self) -> bool {
-        self.module.iter().any(|name| name.contains("test"))
+        let mut words = self.module.iter().flat_map(|name| name.split('_'));
+        words.any(|word| word == "test" || word == "tests")
     }
 
     fn check_function(&mut self, signature: &syn::Signature, body: &syn::Block) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_replication::{FetchPosition, Status};
 use quorate_types::{LeaderEpoch, NodeId};
 
-use crate::checks::latest_values::LatestValues;
+use crate::checks::compacted_reader::LatestValues;
 use crate::checks::observation::{AckedBatch, ObservedReplica, UncleanElection};
 use crate::checks::originals::Originals;
 use crate::invariants::i27_settings_protect::SettingsProtect;

@@ -13,7 +13,7 @@ mod coordinator;
 mod delivery;
 mod describe;
 mod faults;
-mod member;
+pub(crate) mod member;
 mod offsets;
 mod plan;
 mod shell;

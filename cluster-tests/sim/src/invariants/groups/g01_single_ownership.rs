@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use quorate_types::TopicPartition;
 
-use crate::groups::Seat;
+use crate::groups::member::Seat;
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
 const NAME: &str = "single ownership";
