@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate::{LocalCluster, LocalClusterOptions, NodePlan, NodeState};
 use quorate_client::{Client, ClientError, ClientOptions};
-use quorate_config::{Key, Layers, NodeSettings};
+use quorate_config::{Layers, NodeSettings, SettingDefinition};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::produce_request::Payload;
@@ -341,7 +341,7 @@ pub fn buffer_bound(flags: &[&str]) -> u64 {
     let needed = required.map(|(name, value)| (name, value.to_owned()));
     let given = flags.chunks(2).map(|pair| {
         let name = pair[0].strip_prefix("--").expect("a flag");
-        let key = Key::find(name).expect("a flag of the server");
+        let key = SettingDefinition::find(name).expect("a flag of the server");
         (key.name, pair[1].to_owned())
     });
     let minimal = Layers::default().flags(needed);

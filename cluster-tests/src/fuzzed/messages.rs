@@ -66,9 +66,12 @@ pub fn messages(bytes: &[u8]) {
         decode(bytes);
     }
     if let Ok(request) = v1::ProduceRequest::decode(bytes) {
-        let _refused = quorate_wire::acks(request.acks);
+        let _refused = quorate_wire::acks_from_proto(request.acks);
         let id = request.topic_id.as_deref().unwrap_or_default();
-        assert_eq!(quorate_wire::topic_id(id).is_ok(), id.len() == 16);
+        assert_eq!(
+            quorate_wire::topic_id_from_proto(id).is_ok(),
+            id.len() == 16
+        );
     }
     if let Ok(request) = v1::HeartbeatRequest::decode(bytes) {
         let legal = |name: &str, max_len: usize| {
@@ -76,10 +79,16 @@ pub fn messages(bytes: &[u8]) {
             bounded && !name.contains(|c: char| c.is_control())
         };
         let (group, member) = (&request.group, &request.member_id);
-        assert_eq!(quorate_wire::group_id(group).is_ok(), legal(group, 4_096));
-        assert_eq!(quorate_wire::member_id(member).is_ok(), legal(member, 249));
+        assert_eq!(
+            quorate_wire::group_id_from_proto(group).is_ok(),
+            legal(group, 4_096)
+        );
+        assert_eq!(
+            quorate_wire::member_id_from_proto(member).is_ok(),
+            legal(member, 249)
+        );
         let profile = request.profile.unwrap_or_default();
-        let _refused = quorate_wire::subscription(&profile.topics);
-        let _refused = quorate_wire::assignor(profile.assignor);
+        let _refused = quorate_wire::subscription_from_proto(&profile.topics);
+        let _refused = quorate_wire::assignor_from_proto(profile.assignor);
     }
 }

@@ -8,7 +8,7 @@ pub struct CertificateReport {
     /// The common name.
     pub name: String,
     /// The expiration time. If the node also has a public certificate for clients, this is the earlier of the two.
-    pub ends: Timestamp,
+    pub expires_at: Timestamp,
     /// The SHA-256 fingerprint.
     pub fingerprint: String,
 }
@@ -25,7 +25,7 @@ pub struct SeenClient {
     /// Whether the client used TLS.
     pub is_encrypted: bool,
     /// The time of its last request.
-    pub last: Timestamp,
+    pub last_seen_at: Timestamp,
 }
 
 /// A request that a node rejected within the last hour, or would have rejected if security were on.
@@ -42,7 +42,7 @@ pub struct SeenRefusal {
     /// How often it happened.
     pub count: u64,
     /// When it last happened.
-    pub last: Timestamp,
+    pub last_seen_at: Timestamp,
 }
 
 /// The security state of one node.

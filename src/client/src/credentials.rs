@@ -75,7 +75,7 @@ impl Credentials {
         Self {
             transport: Transport::Node(tls.clone()),
             delegation: Some(Arc::new(Delegation {
-                login: quorate_wire::forwarded_login(login),
+                login: quorate_wire::encode_forwarded_login(login),
                 internal_addresses: internal,
             })),
         }

@@ -14,7 +14,7 @@ use quorate_record::{
     BatchBuilder, Compression, ProducerTag, StickyPartitioner, partition_for_key,
 };
 use quorate_types::{Sequence, TransactionKey};
-use quorate_wire::transaction_key;
+use quorate_wire::transaction_key_from_proto;
 use tokio::runtime::Handle;
 
 use crate::admin::Resend;
@@ -192,7 +192,7 @@ impl Client {
 }
 
 fn parse_key(id: i64, epoch: i32) -> Result<TransactionKey, ClientError> {
-    transaction_key(id, epoch).map_err(|error| ClientError::Protocol(error.to_string()))
+    transaction_key_from_proto(id, epoch).map_err(|error| ClientError::Protocol(error.to_string()))
 }
 
 impl TransactionalProducer {

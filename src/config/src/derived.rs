@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::key::{Key, Setting, SettingKind};
+use crate::key::{SettingDefinition, SettingKind, SettingValue};
 use crate::units::{parse_bytes, parse_duration};
 
 /// A setting whose default is a fraction of another setting.
@@ -86,16 +86,21 @@ pub(crate) fn base_setting(name: &str) -> Option<&'static str> {
 }
 
 /// Adds the default of each derived setting that is not set explicitly.
-pub(crate) fn derive(settings: &mut BTreeMap<&'static str, Setting>) {
+pub(crate) fn derive(settings: &mut BTreeMap<&'static str, SettingValue>) {
     for derived in &DERIVED {
-        let default = Key::find(derived.name)
-            .zip(settings.get(derived.base))
-            .and_then(|(key, base)| derived.value(&key.kind, &base.value));
-        if let Some(value) = default {
-            settings.entry(derived.name).or_insert_with(|| Setting {
-                value,
-                source: "default".to_owned(),
-            });
+        let (Some(key), Some(base)) = (
+            SettingDefinition::find(derived.name),
+            settings.get(derived.base),
+        ) else {
+            continue;
+        };
+        if let Some(value) = derived.value(&key.kind, &base.value) {
+            settings
+                .entry(derived.name)
+                .or_insert_with(|| SettingValue {
+                    value,
+                    source: "default".to_owned(),
+                });
         }
     }
 }

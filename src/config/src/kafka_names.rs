@@ -68,14 +68,14 @@ pub(crate) fn equivalent(name: &str) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Key, TopicSettings};
+    use crate::{SettingDefinition, TopicSettings};
 
     #[test]
     fn each_of_kafkas_names_leads_to_a_setting() {
         for (kafkas, ours) in NAMES {
             let mut topic = TopicSettings::names();
             assert!(
-                Key::find(ours).is_some() || topic.any(|name| name == ours),
+                SettingDefinition::find(ours).is_some() || topic.any(|name| name == ours),
                 "{kafkas}: {ours}"
             );
         }

@@ -42,8 +42,8 @@ pub enum SettingKind {
 
 /// The definition of a node setting.
 #[derive(Debug, Clone)]
-pub struct Key {
-    /// The name in the config file and on the command line. [`Self::variable`] gives the environment variable.
+pub struct SettingDefinition {
+    /// The name in the config file and on the command line. [`Self::env_var_name`] gives the environment variable.
     pub name: &'static str,
     /// The type and range of its value.
     pub kind: SettingKind,
@@ -57,16 +57,16 @@ pub struct Key {
 
 /// The effective value of a setting.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Setting {
+pub struct SettingValue {
     /// The value, in the notation of the config file.
     pub value: String,
     /// Its source: `default`, a file and line, a variable or a flag.
     pub source: String,
 }
 
-impl Key {
+impl SettingDefinition {
     /// Returns the name of the environment variable: `QUORATE_DATA_DIR` for `data-dir`.
-    pub fn variable(&self) -> String {
+    pub fn env_var_name(&self) -> String {
         format!("QUORATE_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
@@ -85,7 +85,7 @@ impl SettingKind {
             if range.contains(&number) {
                 Ok(self.format(number))
             } else {
-                Err(format!("must be from {self}"))
+                Err(format!("must be from {}", self.describe_range(range)))
             }
         };
 
@@ -120,9 +120,19 @@ impl SettingKind {
             Self::Bytes(range) => within(range, parse_bytes(value)?),
             Self::Count(range) => match value.parse() {
                 Ok(number) => within(range, number),
-                Err(_) => Err(format!("must be a whole number, from {self}")),
+                Err(_) => Err(format!(
+                    "must be a whole number, from {}",
+                    self.describe_range(range)
+                )),
             },
         }
+    }
+
+    /// Formats a range with its unit, as "LOW to HIGH".
+    fn describe_range(&self, range: &RangeInclusive<u64>) -> String {
+        let low = self.format(*range.start());
+        let high = self.format(*range.end());
+        format!("{low} to {high}")
     }
 
     /// Formats a number with its unit: milliseconds as a duration, and bytes as a size.
@@ -164,9 +174,7 @@ impl SettingKind {
 impl fmt::Display for SettingKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(range) = self.range() {
-            let low = self.format(*range.start());
-            let high = self.format(*range.end());
-            return write!(f, "{low} to {high}");
+            return f.write_str(&self.describe_range(range));
         }
         match self {
             Self::Word(words) => f.write_str(&words.join(" or ")),

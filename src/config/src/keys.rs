@@ -8,15 +8,15 @@ use quorate_types::{Endpoint, NodeId};
 
 use crate::fields::{ConsoleMode, settings};
 use crate::kafka_listener::KafkaListener;
-use crate::key::{Key, Setting, SettingKind as Kind};
+use crate::key::{SettingDefinition, SettingKind as Kind, SettingValue};
 
 const fn key(
     name: &'static str,
     help: &'static str,
     kind: Kind,
     default: Option<&'static str>,
-) -> Key {
-    Key {
+) -> SettingDefinition {
+    SettingDefinition {
         name,
         kind,
         default,
@@ -32,8 +32,8 @@ const fn hidden(
     help: &'static str,
     kind: Kind,
     default: Option<&'static str>,
-) -> Key {
-    Key {
+) -> SettingDefinition {
+    SettingDefinition {
         hidden: true,
         ..key(name, help, kind, default)
     }
@@ -52,12 +52,12 @@ settings! {
     /// The settings of one node.
     NodeSettings {
         /// The node settings and topic defaults that were set explicitly, by name. All others have their default values.
-        explicit: BTreeMap<String, Setting>,
+        explicit: BTreeMap<String, SettingValue>,
         /// Defaults for topics that are created through this node.
         topic_defaults: BTreeMap<String, String>,
     }
     /// Every setting of a node, in the order in which the help and `--print-config` show them.
-    KEYS: Key;
+    KEYS: SettingDefinition;
 
     /// ID of this node: a number of 1 or more that is unique in the cluster
     node_id: NodeId = key("node-id", Kind::Node, None);
@@ -194,7 +194,7 @@ settings! {
     dev_socket: Option<PathBuf> = hidden("dev-socket", Kind::Path, None);
 }
 
-impl Key {
+impl SettingDefinition {
     /// Finds a setting by its name.
     pub fn find(name: &str) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name == name)
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn the_error_for_an_invalid_value_names_the_valid_ones() {
-        let check = |name: &str, value: &str| Key::find(name).unwrap().check(value);
+        let check = |name: &str, value: &str| SettingDefinition::find(name).unwrap().check(value);
         assert_eq!(
             check("produce-timeout", "10h").unwrap_err(),
             "must be from 10ms to 5m"
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_node_may_listen_on_all_addresses_but_not_advertise_them() {
-        let check = |name: &str, value: &str| Key::find(name).unwrap().check(value);
+        let check = |name: &str, value: &str| SettingDefinition::find(name).unwrap().check(value);
         for (listens, reached) in [
             ("listen", "advertise"),
             ("internal-listen", "internal-advertise"),

@@ -9,7 +9,7 @@ use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider, Source};
 use toml::Spanned;
 
-use crate::key::{Key, Setting};
+use crate::key::{SettingDefinition, SettingValue};
 use crate::keys::KEYS;
 use crate::topic::TopicSettings;
 use crate::{derived, kafka_names};
@@ -73,7 +73,7 @@ impl ConfigError {
 
     /// Creates the error for an invalid value of the setting `name`.
     pub(crate) fn value(place: &str, name: &str, value: &str, why: &str) -> Self {
-        let key = Key::find(name);
+        let key = SettingDefinition::find(name);
 
         let mut hints = Vec::new();
         if let Some(default) = key.and_then(|key| key.default) {
@@ -97,16 +97,16 @@ impl ConfigError {
 #[derive(Debug, Clone)]
 pub struct Layers {
     figment: Figment,
-    topic: BTreeMap<String, Setting>,
+    topic: BTreeMap<String, SettingValue>,
 }
 
 /// The merged settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolved {
     /// A node's settings by name.
-    pub node: BTreeMap<&'static str, Setting>,
+    pub node: BTreeMap<&'static str, SettingValue>,
     /// The defaults for new topics that the file sets, by their Kafka names.
-    pub topic: BTreeMap<String, Setting>,
+    pub topic: BTreeMap<String, SettingValue>,
 }
 
 /// A layer with a single setting, so that figment keeps the source of each value.
@@ -150,7 +150,7 @@ impl Default for Layers {
 
 impl Layers {
     fn set(mut self, name: &str, value: &str, place: String) -> Result<Self, ConfigError> {
-        let Some(key) = Key::find(name) else {
+        let Some(key) = SettingDefinition::find(name) else {
             return Err(ConfigError::unknown(place, name));
         };
         let value = key
@@ -200,7 +200,7 @@ impl Layers {
                 let config = BTreeMap::from([(name.clone(), text_value.clone())]);
                 TopicSettings::parse(&config)
                     .map_err(|invalid| ConfigError::new(&place, invalid.to_string()))?;
-                let setting = Setting {
+                let setting = SettingValue {
                     value: text_value,
                     source: place,
                 };
@@ -278,7 +278,7 @@ impl Layers {
                 _ => "default".to_owned(),
             };
             let value = value.into_string().unwrap_or_default();
-            node.insert(key.name, Setting { value, source });
+            node.insert(key.name, SettingValue { value, source });
         }
 
         derived::derive(&mut node);
@@ -372,7 +372,7 @@ mod tests {
             .unwrap()
             .resolve();
         let setting = |name: &str| {
-            let Setting { value, source } = &resolved.node[name];
+            let SettingValue { value, source } = &resolved.node[name];
             (value.as_str(), source.as_str())
         };
         assert_eq!(setting("rack"), ("a", "q.toml:1"));

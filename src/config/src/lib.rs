@@ -23,7 +23,7 @@ mod units;
 pub use cluster::{BalanceMode, ClusterSettings};
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
 pub use kafka_listener::KafkaListener;
-pub use key::{Key, Setting, SettingKind};
+pub use key::{SettingDefinition, SettingKind, SettingValue};
 pub use keys::{KEYS, MAX_GROUP_BYTES, NodeSettings};
 pub use layers::{ConfigError, Layers, Resolved};
 pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, MIN_WINDOW_BYTES, OTHER_REQUEST_BYTES};

@@ -8,7 +8,7 @@ use quorate_types::{Endpoint, NodeId};
 
 use crate::fields::{HOST_NAME, RawValues};
 use crate::kafka_listener::NO_LISTENER;
-use crate::key::{Key, Setting};
+use crate::key::{SettingDefinition, SettingValue};
 use crate::keys::NodeSettings;
 use crate::layers::{ConfigError, Layers, Resolved};
 use crate::units::parse_duration;
@@ -72,7 +72,9 @@ const ORDER: [(&str, &str); 3] = [
 ];
 
 fn missing(name: &str) -> ConfigError {
-    let variable = Key::find(name).map(Key::variable).unwrap_or_default();
+    let variable = SettingDefinition::find(name)
+        .map(SettingDefinition::env_var_name)
+        .unwrap_or_default();
     ConfigError {
         place: name.to_owned(),
         what: "must be set".to_owned(),
@@ -82,7 +84,7 @@ fn missing(name: &str) -> ConfigError {
     }
 }
 
-fn check_order(node: &BTreeMap<&'static str, Setting>) -> Result<(), ConfigError> {
+fn check_order(node: &BTreeMap<&'static str, SettingValue>) -> Result<(), ConfigError> {
     for (first, second) in ORDER {
         let (Some(first_setting), Some(second_setting)) = (node.get(first), node.get(second))
         else {

@@ -207,9 +207,9 @@ async fn abort_transaction(console: &Console, form: &PageUrl) -> Result<(), Form
         .get("epoch")
         .and_then(|text| text.parse().ok())
         .map(ProducerEpoch::new);
-    let (producer, epoch) = id
-        .zip(epoch)
-        .ok_or("the form does not specify a transaction")?;
+    let (Some(producer), Some(epoch)) = (id, epoch) else {
+        return Err("the form does not specify a transaction".into());
+    };
 
     Ok(console
         .caller()

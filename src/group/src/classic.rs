@@ -372,7 +372,7 @@ impl ClassicState {
     }
 
     /// Treats a proposed generation as if it were stored. Only the injected bug `ReuseGeneration` does this.
-    pub(crate) fn show_early(
+    pub(crate) fn apply_before_commit(
         &mut self,
         cx: &ClassicContext<'_>,
         change: ClassicChange,

@@ -235,7 +235,11 @@ impl Coordinator {
     ///
     /// # Errors
     /// [`GroupError::NotCoordinator`], [`GroupError::CutOff`].
-    pub fn check(&self, cx: &Context<'_>, id: &GroupId) -> Result<CoordinatorEpoch, GroupError> {
+    pub fn ensure_is_coordinator(
+        &self,
+        cx: &Context<'_>,
+        id: &GroupId,
+    ) -> Result<CoordinatorEpoch, GroupError> {
         let epoch = self
             .shards
             .get(&group_shard(id))

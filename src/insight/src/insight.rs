@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_auth::SecurityReport;
 use quorate_balance::Loads;
 use quorate_broker::{Broker, PartitionTransaction};
-use quorate_config::Setting;
+use quorate_config::SettingValue;
 use quorate_controller::LoadSource;
 use quorate_metadata::MetadataImage;
 use quorate_quorum::QuorumHandle;
@@ -51,7 +51,7 @@ pub(crate) struct InsightState {
     pub(crate) quorum: QuorumHandle,
     pub(crate) others: Arc<dyn OtherNodes>,
     /// The settings that were set explicitly for this node.
-    pub(crate) settings: BTreeMap<String, Setting>,
+    pub(crate) settings: BTreeMap<String, SettingValue>,
     pub(crate) security: Box<dyn Fn() -> SecurityReport + Send + Sync>,
     pub(crate) started: Timestamp,
     pub(crate) reports: Mutex<CachedReports>,
@@ -74,7 +74,7 @@ impl Insight {
         broker: Broker,
         quorum: QuorumHandle,
         others: Arc<dyn OtherNodes>,
-        settings: BTreeMap<String, Setting>,
+        settings: BTreeMap<String, SettingValue>,
         security: impl Fn() -> SecurityReport + Send + Sync + 'static,
     ) -> Self {
         let incidents = Arc::<Mutex<Incidents>>::default();

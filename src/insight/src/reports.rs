@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_auth::SecurityReport;
-use quorate_config::Setting;
+use quorate_config::SettingValue;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
@@ -43,7 +43,7 @@ pub struct NodeReport {
     /// Its disk, if the file system reports a size.
     pub storage: Option<Storage>,
     /// Its explicitly configured settings, by name. All others have their defaults.
-    pub settings: BTreeMap<String, Setting>,
+    pub settings: BTreeMap<String, SettingValue>,
     /// Its certificate and its callers.
     pub security: SecurityReport,
 }

@@ -180,7 +180,8 @@ async fn begin_request<R: AsyncRead + Unpin>(
             return Err(CloseReason::Unsupported { key, version });
         }
         frames.rest().await?;
-        drop(end_request(frames, session)?);
+        let receive_permit = end_request(frames, session)?;
+        drop(receive_permit);
         let reply = Reply::Response(api_versions::unsupported());
         return Ok(in_flight(ready(reply).boxed(), Instant::now()));
     }

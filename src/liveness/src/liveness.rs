@@ -111,10 +111,10 @@ impl Liveness {
         out: &mut Vec<Action>,
     ) -> HeartbeatAnswer {
         let image = Arc::clone(&self.image);
-        let Some((broker, session)) = image
-            .broker(heartbeat.node)
-            .zip(self.sessions.get_mut(&heartbeat.node))
-        else {
+        let Some(broker) = image.broker(heartbeat.node) else {
+            return HeartbeatAnswer::default();
+        };
+        let Some(session) = self.sessions.get_mut(&heartbeat.node) else {
             return HeartbeatAnswer::default();
         };
         // Ignore a heartbeat from another process of the node, or from a registration that this image does not show yet.

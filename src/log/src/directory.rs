@@ -151,19 +151,19 @@ impl DataDirectory {
     }
 
     /// The broker epoch of the last run, if that ended with a clean shutdown (R9).
-    pub fn clean_epoch(&self) -> Option<BrokerEpoch> {
-        self.directory_state.clean_epoch()
+    pub fn clean_shutdown_epoch(&self) -> Option<BrokerEpoch> {
+        self.directory_state.clean_shutdown_epoch()
     }
 
-    /// The *seen index*: the last metadata log position that had been recorded in the directory when it was opened. It
-    /// reveals a directory that was restored from a backup. `None` if the directory must be accepted without that check
-    /// (R9).
-    pub fn seen(&self) -> Option<RaftIndex> {
-        self.directory_state.seen()
+    /// The *seen index*: the metadata log index that [`Self::note_seen`] last saved here, as read at startup. A restored
+    /// backup has a lower index than the cluster expects. `None` means that this comparison is skipped, because the
+    /// `seen-index` file is missing: an operator removes it to have an older copy accepted (R9).
+    pub fn seen_index_at_open(&self) -> Option<RaftIndex> {
+        self.directory_state.seen_index_at_open()
     }
 
-    /// Whether the directory turned out to be an outdated copy, such as a restored backup, and was therefore given a
-    /// new directory ID after its logs were written (R9).
+    /// Whether the logs here were written under an earlier directory ID, which was replaced because the directory was an
+    /// outdated copy, such as a restored backup (R9).
     pub fn was_older_copy(&self) -> bool {
         self.directory_state.was_older_copy()
     }
@@ -258,8 +258,8 @@ impl DataDirectory {
     ///
     /// # Errors
     /// A disk error.
-    pub fn write_clean(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
-        self.directory_state.write_clean(epoch)
+    pub fn mark_clean_shutdown(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
+        self.directory_state.mark_clean_shutdown(epoch)
     }
 
     /// The partitions with a directory here. Directories with other names are ignored.
@@ -274,8 +274,10 @@ impl DataDirectory {
     /// deletion.
     pub fn remove_deleted_after(&self, grace: Duration) {
         match RemovalThread::start(self.dir(), grace) {
-            // If a thread is already running, it is kept, and the new one exits.
-            Ok(removal) => drop(self.removal.set(removal)),
+            Ok(thread) => {
+                // If a thread is already running, it is kept, and the new one exits.
+                let _ = self.removal.set(thread);
+            }
             Err(error) => {
                 warn!(%error, "cannot start a thread to remove deleted partitions, so they remain on disk");
             }

@@ -73,9 +73,10 @@ pub struct Connection {
     log_limit: Arc<LogLimit>,
     /// The number of bytes of [`HEADER_END`] that the input has matched so far.
     header_end_bytes_matched: usize,
-    open: OpenConnection,
-    /// `None` once the connection was displaced.
-    displaced: Option<Displaced>,
+    /// This connection's place in the port's connection quota.
+    quota_slot: OpenConnection,
+    /// Resolves when the node closes the connection, to make room or because its login has ended. `None` after that.
+    close_signal: Option<Displaced>,
     /// The Tokio runtime to which the connection should move, once the server has chosen one (S25).
     pub(crate) new_runtime: Arc<OnceLock<Handle>>,
     has_moved: bool,
@@ -95,8 +96,8 @@ impl Connection {
             idle_timer: Box::pin(sleep_until(now + limits.first_byte)),
             log_limit,
             header_end_bytes_matched: 0,
-            open: accepted.open,
-            displaced: Some(accepted.displaced),
+            quota_slot: accepted.open,
+            close_signal: Some(accepted.displaced),
             new_runtime: Arc::default(),
             has_moved: false,
             window_permit: None,
@@ -158,20 +159,20 @@ impl Connection {
     /// Tells the port's quota that this connection has sent a request, if the first request's headers are complete.
     fn report_request_if_complete(&self) {
         if self.header_end_bytes_matched == HEADER_END.len() {
-            self.open.on_request();
+            self.quota_slot.on_request();
         }
     }
 
     /// Fails once the node has closed the connection. Both reads and writes check this, because a stalled client can
     /// leave the server blocked in a read or in a write.
     fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if let Some(displaced) = &mut self.displaced
-            && Pin::new(displaced).poll(cx).is_pending()
+        if let Some(close_signal) = &mut self.close_signal
+            && Pin::new(close_signal).poll(cx).is_pending()
         {
             return Ok(());
         }
 
-        self.displaced = None;
+        self.close_signal = None;
         let why =
             "the connection was closed because its login has ended, or to make room for a new one";
         Err(io::Error::new(io::ErrorKind::ConnectionAborted, why))
@@ -213,8 +214,8 @@ impl AsyncRead for Connection {
         self.check_open(cx)?;
         self.move_to_new_runtime()?;
 
-        // A request protects the connection from being displaced only once the peer has logged in. The login wakes
-        // this task, so report any earlier request again.
+        // The quota ignores requests from a peer that has not logged in. Report on every poll, so that a request sent
+        // before the login protects the connection from eviction afterward (logging in wakes this task).
         self.report_request_if_complete();
 
         let before = buffer.filled().len();

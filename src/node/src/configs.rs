@@ -61,7 +61,7 @@ pub(crate) fn quorum_config(
         directory: directory.directory_id(),
         incarnation: directory.incarnation(),
         cluster_id: directory.cluster_id(),
-        seen: directory.seen(),
+        seen: directory.seen_index_at_open(),
         path: settings.data_dir.join("metadata"),
         controllers: settings.controllers.clone(),
         advertise: settings.internal_advertise.clone(),

@@ -482,7 +482,7 @@ impl Node {
         let write_marker = tokio::task::spawn_blocking(move || {
             // The marker is written after the last flush, so it proves to the next start that every record is on disk.
             if let Some(epoch) = clean_epoch
-                && let Err(error) = directory.write_clean(epoch)
+                && let Err(error) = directory.mark_clean_shutdown(epoch)
             {
                 error!(%error, "could not write the clean-shutdown marker, so the logs will be checked at the next start");
             }

@@ -236,7 +236,7 @@ impl TlsManager {
                 why: failure.why,
                 is_trial: false,
                 count: failure.count,
-                last: failure.last,
+                last_seen_at: failure.last,
             }));
 
         if let Some([certificate, client_facing]) = self.tls.certificates() {
@@ -248,7 +248,7 @@ impl TlsManager {
             };
             report.unreached = others.filter_map(failure).collect();
             report.certificate = Some(CertificateReport {
-                ends: certificate.ends.min(client_facing.ends),
+                expires_at: certificate.ends.min(client_facing.ends),
                 fingerprint: certificate.fingerprint.to_string(),
                 name: certificate.name,
             });

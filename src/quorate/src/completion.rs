@@ -21,7 +21,7 @@ const VARIABLE: &str = "QUORATE_COMPLETE";
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// If a shell is requesting completions for `command`, prints them and exits the process.
-pub(crate) fn answer(command: fn() -> clap::Command) {
+pub(crate) fn exit_if_completion_request(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command).var(VARIABLE).complete();
 }
 

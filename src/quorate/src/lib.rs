@@ -38,7 +38,7 @@ pub use crate::dev::node_plan::{NodePlan, controllers};
 
 /// Runs the command line. The exit code is 0 on success, 2 for invalid usage, and 1 for any other failure.
 pub fn main() -> ExitCode {
-    completion::answer(cli::command);
+    completion::exit_if_completion_request(cli::command);
     let cli = cli::parse();
     let is_node = matches!(cli.command, Command::Server(_));
 
@@ -71,8 +71,8 @@ pub fn main() -> ExitCode {
 fn man_pages(directory: &Path) -> Outcome {
     let result = std::fs::create_dir_all(directory)
         .and_then(|()| clap_mangen::generate_to(cli::command(), directory));
-    let what = format!("cannot write man pages to {}", directory.display());
-    result.map_err(|error| Failure::new(what, error))
+    let error_summary = format!("cannot write man pages to {}", directory.display());
+    result.map_err(|error| Failure::new(error_summary, error))
 }
 
 fn could_not_start(reason: impl Display) -> Failure {

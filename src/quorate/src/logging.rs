@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{panic, thread};
 
-use quorate_config::Key;
+use quorate_config::SettingDefinition;
 use quorate_node::LogControl;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -82,7 +82,7 @@ impl Logging {
         let initial_levels = self.initial_levels.clone();
         Arc::new(move |new_levels: Option<&str>| {
             if let Some(text) = new_levels {
-                let key = Key::find("log-level").expect("it is a setting");
+                let key = SettingDefinition::find("log-level").expect("it is a setting");
                 let levels = if text == DEFAULT_LEVELS {
                     initial_levels.clone()
                 } else {
@@ -115,8 +115,8 @@ fn log_panics(writer: LogWriter) {
     }));
 }
 
-/// Appends the level of each of the [`NOISY_MODULE_LEVELS`] that `levels` does not name. Appends nothing unless
-/// `levels` sets the level for all modules to info, debug or trace.
+/// If the default level in `levels` is info or more verbose, adds a quieter level for each noisy module
+/// ([`NOISY_MODULE_LEVELS`]) that `levels` does not mention.
 fn with_quiet_modules(levels: &str) -> String {
     let directives: Vec<&str> = levels.split(',').map(str::trim).collect();
     let is_verbose_default =
@@ -145,7 +145,7 @@ fn with_quiet_modules(levels: &str) -> String {
 fn parse(levels: &str) -> Result<EnvFilter, String> {
     let invalid = |reason: &dyn std::fmt::Display| format!("log-level = {levels:?}: {reason}");
     // Validate first, because `EnvFilter` would take a misspelled level for the name of a module.
-    let key = Key::find("log-level").expect("it is a setting");
+    let key = SettingDefinition::find("log-level").expect("it is a setting");
     key.check(levels).map_err(|reason| invalid(&reason))?;
     EnvFilter::try_new(levels).map_err(|error| invalid(&error))
 }

@@ -85,7 +85,7 @@ fn print_settings(
     };
 
     let keys = KEYS.iter().filter(|key| {
-        let is_changed = |setting: &quorate_config::Setting| setting.source != "default";
+        let is_changed = |setting: &quorate_config::SettingValue| setting.source != "default";
         !key.hidden || resolved.node.get(key.name).is_some_and(is_changed)
     });
     let rows = keys.map(|key| {
@@ -110,7 +110,7 @@ fn print_settings(
                 "source": source,
                 "default": key.default,
                 "range": key.kind.to_string(),
-                "variable": key.variable(),
+                "variable": key.env_var_name(),
                 "help": key.help,
             });
             row.as_object().cloned().unwrap_or_default()

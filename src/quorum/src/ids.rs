@@ -74,7 +74,7 @@ pub(crate) struct Peer {
     pub(crate) controllers: BTreeMap<NodeId, String>,
 }
 
-/// An encoded envelope, which is the payload of a log entry.
+/// The payload of a log entry: a serialized batch of metadata commands (a `quorate_metadata::Envelope`).
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Proposal(pub(crate) Bytes);
 
@@ -107,7 +107,7 @@ impl<'de> Deserialize<'de> for Proposal {
 pub(crate) struct Reply(pub(crate) Vec<u8>);
 
 openraft::declare_raft_types!(
-    /// `leader_id_std` allows only one leader per term, so a term identifies a leader and a proposal can require one
+    /// `leader_id_std` allows only one leader per term. A proposal can therefore be tied to a leader by naming its term
     /// ([`Core::propose_in_term`](crate::core::Core::propose_in_term)).
     pub(crate) TypeConfig:
         D = Proposal,

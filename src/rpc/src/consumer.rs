@@ -15,7 +15,7 @@ use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_server::Consumer;
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp};
-use quorate_wire::{ErrorInfo, isolation};
+use quorate_wire::{ErrorInfo, isolation_from_proto};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::consumer::consume::RecordStream;
@@ -48,7 +48,7 @@ impl GrpcServices {
         topic_id: Option<&[u8]>,
         partition: i32,
     ) -> Result<PartitionMetadata, ErrorInfo> {
-        let id = topic_id.map(quorate_wire::topic_id).transpose();
+        let id = topic_id.map(quorate_wire::topic_id_from_proto).transpose();
         let key = TopicKey::new(topic, id.map_err(invalid_request)?);
         let number = PartitionId::from_signed(partition).map_err(invalid_request)?;
         Ok(topics.find_partition(key, number).await?)
@@ -96,7 +96,7 @@ impl GrpcServices {
             seen_epoch: leader_epoch(request.seen_leader_epoch)?,
             // Fail the fetch if an unclean election has lost records that this client read or would read next.
             skip_data_loss_check: false,
-            isolation: isolation(request.isolation).map_err(invalid_request)?,
+            isolation: isolation_from_proto(request.isolation).map_err(invalid_request)?,
         };
         let limits = FetchLimits {
             min_bytes: request.min_bytes as usize,
@@ -159,7 +159,7 @@ impl GrpcServices {
             current_epoch: leader_epoch(request.current_leader_epoch)?,
             // Unless the client opts out, the metadata quorum must confirm that this node is still the leader.
             needs_leader_confirmation: !request.unconfirmed,
-            isolation: isolation(request.isolation).map_err(invalid_request)?,
+            isolation: isolation_from_proto(request.isolation).map_err(invalid_request)?,
         };
 
         let entry = caller.logs().list_offset(&partition, lookup).await?;

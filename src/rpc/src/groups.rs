@@ -29,7 +29,7 @@ impl GrpcServices {
         request: v1::DeleteGroupRequest,
         caller: &Caller,
     ) -> Result<v1::DeleteGroupResponse, ErrorInfo> {
-        let id = quorate_wire::group_id(&request.group)?;
+        let id = quorate_wire::group_id_from_proto(&request.group)?;
         let groups = caller.groups();
 
         if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {

@@ -9,7 +9,7 @@ use quorate_gateway::Caller;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_server::Producer;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, TransactionKey};
-use quorate_wire::{ErrorInfo, transaction_key};
+use quorate_wire::{ErrorInfo, transaction_key_from_proto};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::convert::status::{invalid_request, to_status};
@@ -31,7 +31,7 @@ fn previous_id(request: &v1::InitProducerRequest) -> Result<Option<TransactionKe
             return Err(ErrorInfo::new(ErrorCode::InvalidRequest, message));
         }
     };
-    transaction_key(id, epoch)
+    transaction_key_from_proto(id, epoch)
         .map(Some)
         .map_err(invalid_request)
 }

@@ -29,7 +29,7 @@ pub enum WireError {
 ///
 /// # Errors
 /// [`WireError::Id`].
-pub fn topic_id(bytes: &[u8]) -> Result<TopicId, WireError> {
+pub fn topic_id_from_proto(bytes: &[u8]) -> Result<TopicId, WireError> {
     TopicId::from_slice(bytes).ok_or(WireError::Id("topic_id"))
 }
 
@@ -37,7 +37,7 @@ pub fn topic_id(bytes: &[u8]) -> Result<TopicId, WireError> {
 ///
 /// # Errors
 /// [`WireError::Range`].
-pub fn producer_epoch(number: i32) -> Result<ProducerEpoch, WireError> {
+pub fn producer_epoch_from_proto(number: i32) -> Result<ProducerEpoch, WireError> {
     i16::try_from(number)
         .ok()
         .and_then(|epoch| ProducerEpoch::from_signed(epoch).ok())
@@ -48,7 +48,7 @@ pub fn producer_epoch(number: i32) -> Result<ProducerEpoch, WireError> {
 ///
 /// # Errors
 /// [`WireError::Acks`] for an unknown number.
-pub fn acks(number: i32) -> Result<Acks, WireError> {
+pub fn acks_from_proto(number: i32) -> Result<Acks, WireError> {
     match v1::Acks::try_from(number) {
         Ok(v1::Acks::All) => Ok(Acks::All),
         Ok(v1::Acks::Leader) => Ok(Acks::Leader),
@@ -79,16 +79,19 @@ pub fn endpoint_to_proto(endpoint: &Endpoint) -> v1::Endpoint {
 ///
 /// # Errors
 /// [`WireError::Range`].
-pub fn transaction_key(id: i64, epoch: i32) -> Result<TransactionKey, WireError> {
+pub fn transaction_key_from_proto(id: i64, epoch: i32) -> Result<TransactionKey, WireError> {
     let producer = ProducerId::from_signed(id).map_err(|_| WireError::Range("producer_id"))?;
-    Ok(TransactionKey::new(producer, producer_epoch(epoch)?))
+    Ok(TransactionKey::new(
+        producer,
+        producer_epoch_from_proto(epoch)?,
+    ))
 }
 
 /// Reads an isolation level.
 ///
 /// # Errors
 /// [`WireError::Range`] for an unknown level.
-pub fn isolation(number: i32) -> Result<Isolation, WireError> {
+pub fn isolation_from_proto(number: i32) -> Result<Isolation, WireError> {
     match v1::Isolation::try_from(number) {
         Ok(v1::Isolation::Committed) => Ok(Isolation::Committed),
         Ok(v1::Isolation::Uncommitted) => Ok(Isolation::Uncommitted),

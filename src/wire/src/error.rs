@@ -193,23 +193,27 @@ impl From<ErrorInfo> for RequestError {
         let number = |key: &str| info.metadata.get(key)?.parse::<u64>().ok();
         let epoch = number("leader_epoch").and_then(|epoch| u32::try_from(epoch).ok());
         let epoch = epoch.map(LeaderEpoch::new);
-        let leader = info.leader().zip(epoch);
-        let lost = number("lost_from").zip(number("lost_to")).zip(epoch);
-
-        Self {
-            leader: leader.map(|((node, address), epoch)| {
-                Box::new(CurrentLeader {
-                    node,
-                    address,
-                    epoch,
-                })
-            }),
-            coordinator: info.coordinator().map(Box::new),
-            lost: lost.map(|((from, to), epoch)| LostRange {
+        let leader = match (info.leader(), epoch) {
+            (Some((node, address)), Some(epoch)) => Some(Box::new(CurrentLeader {
+                node,
+                address,
+                epoch,
+            })),
+            _ => None,
+        };
+        let lost = match (number("lost_from"), number("lost_to"), epoch) {
+            (Some(from), Some(to), Some(epoch)) => Some(LostRange {
                 epoch,
                 from: Offset::new(from),
                 to: Offset::new(to),
             }),
+            _ => None,
+        };
+
+        Self {
+            leader,
+            coordinator: info.coordinator().map(Box::new),
+            lost,
             log: info.log().map(Box::new),
             batch_bytes: number("batch_bytes").and_then(|size| usize::try_from(size).ok()),
             ..Self::new(info.code, info.message)

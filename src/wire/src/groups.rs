@@ -22,7 +22,7 @@ fn invalid(message: impl ToString) -> ErrorInfo {
 ///
 /// # Errors
 /// `INVALID_GROUP_ID` with the reason.
-pub fn group_id(name: &str) -> Result<GroupId, ErrorInfo> {
+pub fn group_id_from_proto(name: &str) -> Result<GroupId, ErrorInfo> {
     GroupId::new(name).map_err(|error| ErrorInfo::new(ErrorCode::InvalidGroupId, error.to_string()))
 }
 
@@ -30,7 +30,7 @@ pub fn group_id(name: &str) -> Result<GroupId, ErrorInfo> {
 ///
 /// # Errors
 /// `INVALID_REQUEST` with the reason.
-pub fn member_id(name: &str) -> Result<MemberId, ErrorInfo> {
+pub fn member_id_from_proto(name: &str) -> Result<MemberId, ErrorInfo> {
     MemberId::new(name).map_err(invalid)
 }
 
@@ -38,7 +38,7 @@ pub fn member_id(name: &str) -> Result<MemberId, ErrorInfo> {
 ///
 /// # Errors
 /// `INVALID_REQUEST` with the reason.
-pub fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, ErrorInfo> {
+pub fn instance_id_from_proto(name: Option<&str>) -> Result<Option<InstanceId>, ErrorInfo> {
     name.map(InstanceId::new).transpose().map_err(invalid)
 }
 
@@ -46,7 +46,7 @@ pub fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, ErrorInfo> 
 ///
 /// # Errors
 /// `INVALID_REQUEST` if it is too long or has control characters, because it is shown on terminals.
-pub fn client_id(name: &str) -> Result<String, ErrorInfo> {
+pub fn client_id_from_proto(name: &str) -> Result<String, ErrorInfo> {
     if name.len() > CLIENT_ID_BYTES {
         let length = name.len();
         let message = format!(
@@ -64,7 +64,7 @@ pub fn client_id(name: &str) -> Result<String, ErrorInfo> {
 ///
 /// # Errors
 /// `UNSUPPORTED_ASSIGNOR` for an unknown number.
-pub fn assignor(number: i32) -> Result<Assignor, ErrorInfo> {
+pub fn assignor_from_proto(number: i32) -> Result<Assignor, ErrorInfo> {
     match v1::Assignor::try_from(number) {
         Ok(v1::Assignor::Uniform) => Ok(Assignor::Uniform),
         Ok(v1::Assignor::Range) => Ok(Assignor::Range),
@@ -88,7 +88,7 @@ pub fn assignor_to_proto(assignor: Assignor) -> v1::Assignor {
 /// # Errors
 /// `INVALID_REQUEST` if there are none, more than [`SUBSCRIPTION_TOPICS`], or more than 64 KiB of
 /// names; `INVALID_TOPIC` for an invalid name.
-pub fn subscription(names: &[String]) -> Result<BTreeSet<TopicName>, ErrorInfo> {
+pub fn subscription_from_proto(names: &[String]) -> Result<BTreeSet<TopicName>, ErrorInfo> {
     if names.is_empty() {
         return Err(invalid(
             "a subscription needs at least one topic, but there are none",
@@ -122,35 +122,41 @@ mod tests {
     #[test]
     fn illegal_names_have_their_codes() {
         let code = |error: ErrorInfo| error.code;
-        assert_eq!(group_id("").map_err(code), Err(ErrorCode::InvalidGroupId));
         assert_eq!(
-            member_id("a\n").map_err(code),
+            group_id_from_proto("").map_err(code),
+            Err(ErrorCode::InvalidGroupId)
+        );
+        assert_eq!(
+            member_id_from_proto("a\n").map_err(code),
             Err(ErrorCode::InvalidRequest)
         );
         let long = "x".repeat(250);
         assert_eq!(
-            instance_id(Some(&long)).map_err(code),
+            instance_id_from_proto(Some(&long)).map_err(code),
             Err(ErrorCode::InvalidRequest)
         );
         assert_eq!(
-            client_id(&long).map_err(code),
+            client_id_from_proto(&long).map_err(code),
             Err(ErrorCode::InvalidRequest)
         );
-        let control = client_id("a\u{1b}[2J").map_err(code);
+        let control = client_id_from_proto("a\u{1b}[2J").map_err(code);
         assert_eq!(control, Err(ErrorCode::InvalidRequest));
-        assert!(client_id("").is_ok());
+        assert!(client_id_from_proto("").is_ok());
         assert_eq!(
-            assignor(2).map_err(code),
+            assignor_from_proto(2).map_err(code),
             Err(ErrorCode::UnsupportedAssignor)
         );
         for known in Assignor::ALL {
-            assert_eq!(assignor(assignor_to_proto(known).into()), Ok(known));
+            assert_eq!(
+                assignor_from_proto(assignor_to_proto(known).into()),
+                Ok(known)
+            );
         }
     }
 
     #[test]
     fn a_subscription_has_bounds() {
-        let code = |names: &[String]| subscription(names).map_err(|error| error.code);
+        let code = |names: &[String]| subscription_from_proto(names).map_err(|error| error.code);
         assert_eq!(code(&[]), Err(ErrorCode::InvalidRequest));
         assert_eq!(code(&["a/b".to_owned()]), Err(ErrorCode::InvalidTopic));
         let names: Vec<String> = (0..=SUBSCRIPTION_TOPICS).map(|n| format!("t{n}")).collect();

@@ -8,18 +8,19 @@ mod security;
 mod unsent;
 
 pub use convert::{
-    WireError, acks, acks_to_proto, endpoint_to_proto, isolation, isolation_to_proto,
-    producer_epoch, topic_id, transaction_key,
+    WireError, acks_from_proto, acks_to_proto, endpoint_to_proto, isolation_from_proto,
+    isolation_to_proto, producer_epoch_from_proto, topic_id_from_proto, transaction_key_from_proto,
 };
 pub use error::{DOMAIN, ErrorInfo, GrpcCode, grpc_code};
 pub use groups::{
-    SUBSCRIPTION_TOPICS, assignor, assignor_to_proto, client_id, group_id, instance_id, member_id,
-    subscription,
+    SUBSCRIPTION_TOPICS, assignor_from_proto, assignor_to_proto, client_id_from_proto,
+    group_id_from_proto, instance_id_from_proto, member_id_from_proto, subscription_from_proto,
 };
 pub use security::{
-    acl, acl_to_proto, forwarded_login, forwarded_tenant, keys_to_proto, parse_forwarded_login,
-    parse_forwarded_tenant, policy, policy_to_proto, quota_entity, security_change,
-    security_report, security_report_to_proto, security_to_proto,
+    acl_from_proto, acl_to_proto, encode_forwarded_login, encode_forwarded_tenant, keys_to_proto,
+    parse_forwarded_login, parse_forwarded_tenant, policy_from_proto, policy_to_proto,
+    quota_entity_from_proto, security_change_from_proto, security_report_from_proto,
+    security_report_to_proto, security_to_proto,
 };
 pub use unsent::was_not_sent;
 

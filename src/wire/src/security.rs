@@ -25,7 +25,7 @@ fn required<T>(value: Option<T>, field: &str) -> Result<T, RequestError> {
 ///
 /// # Errors
 /// `INVALID_REQUEST` if the mode is missing.
-pub fn policy(policy: &v1::SecurityPolicy) -> Result<Policy, RequestError> {
+pub fn policy_from_proto(policy: &v1::SecurityPolicy) -> Result<Policy, RequestError> {
     let mode = match policy.mode() {
         v1::SecurityMode::Unspecified => None,
         v1::SecurityMode::Off => Some(Mode::Off),
@@ -57,7 +57,7 @@ pub fn policy_to_proto(policy: Policy) -> v1::SecurityPolicy {
 ///
 /// # Errors
 /// `INVALID_REQUEST` for a field that is missing or not valid.
-pub fn acl(acl: &v1::Acl) -> Result<Acl, RequestError> {
+pub fn acl_from_proto(acl: &v1::Acl) -> Result<Acl, RequestError> {
     Ok(Acl {
         principal: Principal::in_acl(&acl.principal)?,
         principal_type: acl.principal_type.clone(),
@@ -84,7 +84,7 @@ pub fn acl_to_proto(acl: &Acl) -> v1::Acl {
     }
 }
 
-fn keys(user: &v1::UserPassword) -> Result<Vec<ScramKeys>, RequestError> {
+fn keys_from_proto(user: &v1::UserPassword) -> Result<Vec<ScramKeys>, RequestError> {
     let parse = |keys: &v1::ScramKeys| {
         Ok(ScramKeys {
             mechanism: ScramMechanism::from_code(keys.mechanism)?,
@@ -109,7 +109,7 @@ pub fn keys_to_proto(keys: &ScramKeys) -> v1::ScramKeys {
 }
 
 /// Reads the entity to which a quota applies.
-pub fn quota_entity(quota: &v1::Quota) -> QuotaEntity {
+pub fn quota_entity_from_proto(quota: &v1::Quota) -> QuotaEntity {
     let [user, client_id, ip] =
         [&quota.user, &quota.client_id, &quota.ip].map(|name| match name.as_deref() {
             None => QuotaName::Absent,
@@ -143,7 +143,9 @@ fn quota_to_proto(entity: &QuotaEntity, kind: QuotaKind, rate: Rate) -> v1::Quot
 ///
 /// # Errors
 /// `INVALID_REQUEST` for a field that is missing or not valid; `UNSUPPORTED_SASL_MECHANISM`.
-pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, RequestError> {
+pub fn security_change_from_proto(
+    change: v1::SecurityChange,
+) -> Result<SecurityChange, RequestError> {
     use v1::security_change::Change;
 
     let user = |name: &str, change| {
@@ -151,28 +153,29 @@ pub fn security_change(change: v1::SecurityChange) -> Result<SecurityChange, Req
     };
 
     Ok(match required(change.change, "change")? {
-        Change::SetPolicy(new_policy) => SecurityChange::SetPolicy(policy(&new_policy)?),
+        Change::SetPolicy(new_policy) => SecurityChange::SetPolicy(policy_from_proto(&new_policy)?),
         Change::CreateUser(request) => {
             let change = UserChange::Create {
-                keys: keys(&request)?,
+                keys: keys_from_proto(&request)?,
                 is_super: request.is_super,
             };
             user(&request.name, change)?
         }
-        Change::SetPassword(request) => {
-            user(&request.name, UserChange::SetPassword(keys(&request)?))?
-        }
+        Change::SetPassword(request) => user(
+            &request.name,
+            UserChange::SetPassword(keys_from_proto(&request)?),
+        )?,
         Change::DeleteUser(name) => user(&name, UserChange::Delete)?,
         Change::AddAcl(rule) => {
             // Unlike the Kafka API, the gRPC API also rejects an ACL that can never match, which is a typo (SEC-21).
-            let acl = acl(&rule)?;
+            let acl = acl_from_proto(&rule)?;
             acl.check_can_match()?;
             SecurityChange::AddAcl(acl)
         }
-        Change::RemoveAcl(rule) => SecurityChange::RemoveAcl(acl(&rule)?),
+        Change::RemoveAcl(rule) => SecurityChange::RemoveAcl(acl_from_proto(&rule)?),
         Change::SetQuota(quota) => {
             let rate = quota.value.map(Rate::new).transpose()?;
-            SecurityChange::SetQuota(quota_entity(&quota), quota.name.parse()?, rate)
+            SecurityChange::SetQuota(quota_entity_from_proto(&quota), quota.name.parse()?, rate)
         }
         Change::SetIssuer(issuer) if issuer.url.is_empty() => SecurityChange::SetIssuer(None),
         Change::SetIssuer(issuer) => SecurityChange::SetIssuer(Some(TokenIssuer {
@@ -234,7 +237,7 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
         host: client.host,
         method: client.method,
         tls: client.is_encrypted,
-        last_ms: client.last.millis(),
+        last_ms: client.last_seen_at.millis(),
     });
     let refusals = report.refusals.into_iter().map(|refusal| v1::SeenRefusal {
         principal: refusal.principal,
@@ -242,14 +245,14 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
         why: refusal.why,
         trial: refusal.is_trial,
         count: refusal.count,
-        last_ms: refusal.last.millis(),
+        last_ms: refusal.last_seen_at.millis(),
     });
 
     v1::NodeSecurity {
         node_id: node.get(),
         certificate: report.certificate.map(|certificate| v1::NodeCertificate {
             name: certificate.name,
-            ends_ms: certificate.ends.millis(),
+            ends_ms: certificate.expires_at.millis(),
             fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,
@@ -264,13 +267,13 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
 }
 
 /// Reads a node's security report.
-pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
+pub fn security_report_from_proto(report: v1::NodeSecurity) -> SecurityReport {
     let clients = report.clients.into_iter().map(|client| SeenClient {
         principal: client.principal,
         host: client.host,
         method: client.method,
         is_encrypted: client.tls,
-        last: Timestamp::from_millis(client.last_ms),
+        last_seen_at: Timestamp::from_millis(client.last_ms),
     });
     let refusals = report.refusals.into_iter().map(|refusal| SeenRefusal {
         principal: refusal.principal,
@@ -278,7 +281,7 @@ pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
         why: refusal.why,
         is_trial: refusal.trial,
         count: refusal.count,
-        last: Timestamp::from_millis(refusal.last_ms),
+        last_seen_at: Timestamp::from_millis(refusal.last_ms),
     });
     let mut unreached: Vec<_> = report
         .unreached
@@ -290,7 +293,7 @@ pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
     SecurityReport {
         certificate: report.certificate.map(|certificate| CertificateReport {
             name: certificate.name,
-            ends: Timestamp::from_millis(certificate.ends_ms),
+            expires_at: Timestamp::from_millis(certificate.ends_ms),
             fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,
@@ -301,12 +304,12 @@ pub fn security_report(report: v1::NodeSecurity) -> SecurityReport {
 }
 
 /// Encodes a login as the value of [`FORWARDED_LOGIN`](crate::FORWARDED_LOGIN).
-pub fn forwarded_login(login: &Login) -> BinaryMetadataValue {
+pub fn encode_forwarded_login(login: &Login) -> BinaryMetadataValue {
     // If serialization failed, the value would be empty and the receiver would reject the call.
     BinaryMetadataValue::from_bytes(&serde_json::to_vec(login).unwrap_or_default())
 }
 
-/// Decodes the HTTP header that [`forwarded_login`] produces.
+/// Decodes the HTTP header that [`encode_forwarded_login`] produces.
 ///
 /// # Errors
 /// `INVALID_REQUEST`.
@@ -316,12 +319,12 @@ pub fn parse_forwarded_login(header: &[u8]) -> Result<Login, RequestError> {
 }
 
 /// Encodes a tenant as the value of [`FORWARDED_TENANT`](crate::FORWARDED_TENANT).
-pub fn forwarded_tenant(tenant: &Tenant) -> BinaryMetadataValue {
+pub fn encode_forwarded_tenant(tenant: &Tenant) -> BinaryMetadataValue {
     // If serialization failed, the value would be empty and the receiver would reject the call.
     BinaryMetadataValue::from_bytes(&serde_json::to_vec(tenant).unwrap_or_default())
 }
 
-/// Decodes the HTTP header that [`forwarded_tenant`] produces.
+/// Decodes the HTTP header that [`encode_forwarded_tenant`] produces.
 ///
 /// # Errors
 /// `INVALID_REQUEST`.

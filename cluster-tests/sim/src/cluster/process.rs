@@ -165,7 +165,7 @@ impl World {
             }
         }
         if let (true, Some(epoch)) = (closed, registered)
-            && let Err(error) = process.directory_state.write_clean(epoch)
+            && let Err(error) = process.directory_state.mark_clean_shutdown(epoch)
         {
             note!(self, None, "node {node}: no clean mark: {error}");
         }

@@ -171,7 +171,9 @@ impl World {
         let image = self.image_of(node)?;
         let id = self.groups.as_ref()?.ids[group].clone();
         let host = self.host(node)?;
-        let checked = host.coordinator.check(&host.context(clock, &image), &id);
+        let checked = host
+            .coordinator
+            .ensure_is_coordinator(&host.context(clock, &image), &id);
         Some(checked.map_err(|error| match error {
             GroupError::NotCoordinator { coordinator } => Reply::Elsewhere(coordinator),
             _ => Reply::Elsewhere(None),

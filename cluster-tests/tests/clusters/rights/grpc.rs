@@ -288,7 +288,7 @@ async fn a_stream_ends_with_its_right_or_its_user_and_nobody_poses_as_a_node() {
             ..v1::ConsumeRequest::default()
         };
         let mut posing = Request::new(message.clone());
-        let node = quorate_wire::forwarded_login(&quorate_auth::Login::node());
+        let node = quorate_wire::encode_forwarded_login(&quorate_auth::Login::node());
         posing
             .metadata_mut()
             .insert_bin(quorate_wire::FORWARDED_LOGIN, node);

@@ -40,20 +40,24 @@ impl ScramRequest {
     /// Returns the error message for the client.
     pub fn parse(message: &[u8]) -> Result<Self, &'static str> {
         let text = str::from_utf8(message).map_err(|_| MALFORMED)?;
-        let [binding @ ("n" | "y"), authorization_id, bare] =
-            text.splitn(3, ',').collect::<Vec<_>>()[..]
-        else {
+        let parts: Vec<&str> = text.splitn(3, ',').collect();
+        let [binding, authorization_id, bare] = parts[..] else {
             return Err(MALFORMED);
         };
+        // The GS2 flags `n` and `y` both mean that channel binding is not used.
+        if !matches!(binding, "n" | "y") {
+            return Err(MALFORMED);
+        }
 
         let mut fields = bare.split(',');
-        let mut field = |name| {
+        let mut next_field = |name| {
             fields
                 .next()?
                 .strip_prefix(name)
                 .filter(|value| !value.is_empty())
         };
-        let (user, nonce) = field("n=").zip(field("r=")).ok_or(MALFORMED)?;
+        let user = next_field("n=").ok_or(MALFORMED)?;
+        let nonce = next_field("r=").ok_or(MALFORMED)?;
         if !authorization_id.is_empty() && authorization_id.strip_prefix("a=") != Some(user) {
             return Err("the authorization id must be empty or the user's name");
         }
@@ -101,9 +105,14 @@ impl ScramChallenge {
         let signature = keys
             .mechanism
             .mac(&keys.stored_key, auth_message.as_bytes());
+        // The XOR below would ignore extra bytes. A proof that is too short fails the comparison of the hash.
+        if proof.len() > signature.expose().len() {
+            return None;
+        }
+
         let pairs = proof.iter().zip(signature.expose());
         let client_key: Vec<u8> = pairs.map(|(a, b)| a ^ b).collect();
-        if proof.len() != client_key.len() || keys.mechanism.hash(&client_key) != keys.stored_key {
+        if keys.mechanism.hash(&client_key) != keys.stored_key {
             return None;
         }
 

@@ -63,8 +63,11 @@ impl SigningKey {
     /// Whether this key produced the signature. Key ids are compared only if both the token's header and the key have one.
     pub(crate) fn verifies(&self, header: &Value, message: &[u8], signature: &[u8]) -> bool {
         let token_algorithm = header["alg"].as_str().unwrap_or_default();
-        let ids = header["kid"].as_str().zip(self.id.as_deref());
-        if ids.is_some_and(|(theirs, ours)| theirs != ours)
+        let has_other_id = match (header["kid"].as_str(), self.id.as_deref()) {
+            (Some(token_key_id), Some(own_id)) => token_key_id != own_id,
+            _ => false,
+        };
+        if has_other_id
             || self
                 .algorithm
                 .as_ref()

@@ -248,8 +248,8 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
     let incarnation = directory.incarnation();
     RegisterBroker {
         boot: directory.boot_id(),
-        clean_epoch: directory.clean_epoch(),
-        seen: directory.seen(),
+        clean_epoch: directory.clean_shutdown_epoch(),
+        seen: directory.seen_index_at_open(),
         was_older_copy: directory.was_older_copy(),
         internal: config.internal.clone(),
         rack: config.rack.clone(),

@@ -14,19 +14,22 @@ use crate::replicas::mailbox::{EndedProposals, Mail, Mailbox};
 /// The timeout of one proposal. After it, the outcome is unknown and the replica decides what to do.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
+/// ISR changes are proposed in batches, one batch at a time.
+const MAX_BATCHES_IN_FLIGHT: usize = 1;
+
 /// Approximate size of an ISR change in the metadata log.
 const ISR_CHANGE_BYTES: usize = 400;
 
 /// An ISR change that a leader proposes for its partition.
 type IsrChange = (TopicPartition, ProposalId, AlterPartition);
 
-/// Sends proposals and returns their outcomes to the replica loop, with one task per proposal. Each replica has at most one
-/// proposal in flight, so the tasks and the waiting changes are bounded by the number of partitions on this node.
+/// Sends the replicas' requests to the quorum and returns the outcomes to the replica loop. Each replica has at most one
+/// request outstanding, so the number of partitions on this node bounds both the spawned tasks and the queue.
 pub(crate) struct Proposals {
     quorum: QuorumHandle,
     runtime: Handle,
     mailbox: Mailbox,
-    /// ISR changes. Those that arrive while a proposal is in flight are batched into the next proposal.
+    /// The queue of ISR changes. Those that arrive while a batch is in flight go into the next batch.
     isr_changes: Accumulator<IsrChange>,
 }
 
@@ -38,12 +41,13 @@ fn result_of(outcomes: Result<Vec<Outcome>, ProposeError>) -> ProposalResult {
     }
 }
 
-/// The result of each change that shared a proposal.
+/// Returns the result of each ISR change in a batch.
 fn results_of(
     changes: Vec<IsrChange>,
     outcomes: Result<Vec<Outcome>, ProposeError>,
 ) -> Vec<(TopicPartition, ProposalId, ProposalResult)> {
     let refusals = match outcomes.as_deref() {
+        // The batch was applied, except for the changes that are listed in `refused`.
         Ok([Outcome::Judged { refused }]) => refused.clone(),
         _ => Vec::new(),
     };
@@ -55,7 +59,9 @@ fn results_of(
         .collect();
 
     for refusal in refusals {
-        if let Some((_, _, result)) = results.get_mut(refusal.group as usize) {
+        // Despite its name, `group` is the position of the change in the batch. It is not a consumer group.
+        let index = refusal.group as usize;
+        if let Some((_, _, result)) = results.get_mut(index) {
             *result = ProposalResult::Refused(refusal.code);
         }
     }
@@ -68,7 +74,7 @@ impl Proposals {
             quorum,
             runtime,
             mailbox,
-            isr_changes: Accumulator::new(1),
+            isr_changes: Accumulator::new(MAX_BATCHES_IN_FLIGHT),
         }
     }
 
@@ -94,16 +100,18 @@ impl Proposals {
         });
     }
 
-    /// Proposes a report without waiting for the outcome, because the replica loop repeats it periodically.
-    pub(crate) fn report(&self, command: Command) {
+    /// Proposes a command without waiting for its outcome. This is for commands that the replica loop sends
+    /// periodically, such as its report that the transaction markers in its logs are committed.
+    pub(crate) fn propose_and_forget(&self, command: Command) {
         let quorum = self.quorum.clone();
         self.runtime
             .spawn(async move { quorum.propose(vec![command], TIMEOUT).await });
     }
 
-    /// Proposes the accumulated ISR changes, unless a proposal is already in flight.
+    /// Proposes the queued ISR changes as a batch, unless a batch is already in flight.
     pub(crate) fn send_isr_changes(&mut self) {
-        while let Some(batch) = self.isr_changes.next_batch(|_| true) {
+        let keep_every_change = |_: &IsrChange| true;
+        while let Some(batch) = self.isr_changes.next_batch(keep_every_change) {
             let quorum = self.quorum.clone();
             let mailbox = self.mailbox.clone();
             self.runtime.spawn(async move {

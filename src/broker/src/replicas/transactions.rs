@@ -30,14 +30,13 @@ impl ReplicaLoop {
     pub(crate) fn inspect(&self, inspection: Inspection) {
         match inspection {
             Inspection::OpenTransactions(reply_tx) => {
-                drop(reply_tx.send(Some(self.open_transactions())))
+                let _ = reply_tx.send(Some(self.open_transactions()));
             }
             Inspection::Producers(partition, reply_tx) => {
                 let replica = self.slots.get(&partition).map(|slot| &slot.replica);
                 let leader = replica.filter(|replica| replica.read_view().leading.is_some());
-                drop(
-                    reply_tx.send(leader.map(|replica| replica.log().producers().iter().collect())),
-                );
+                let _ =
+                    reply_tx.send(leader.map(|replica| replica.log().producers().iter().collect()));
             }
         }
     }
@@ -75,7 +74,7 @@ impl ReplicaLoop {
         let next = Settlement::begin(self.me, image, replica_of);
         let previous = std::mem::replace(&mut self.settlement, next);
         if let Some(report) = previous.and_then(|settlement| settlement.finish(replica_of)) {
-            self.proposals.report(report);
+            self.proposals.propose_and_forget(report);
         }
     }
 }

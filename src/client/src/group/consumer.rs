@@ -236,7 +236,7 @@ impl GroupConsumer {
 
         let mut member = self.membership.member.lock();
         for commit in offsets {
-            if let Some((partition, offset)) = find(commit).zip(commit.offset) {
+            if let (Some(partition), Some(offset)) = (find(commit), commit.offset) {
                 member.on_processed(partition, (offset, commit.leader_epoch));
             }
         }

@@ -65,7 +65,7 @@ impl ProducerIds {
                     let response = response.into_inner();
                     let id = ProducerId::from_signed(response.producer_id)
                         .map_err(|error| ClientError::Protocol(error.to_string()))?;
-                    let epoch = quorate_wire::producer_epoch(response.producer_epoch)
+                    let epoch = quorate_wire::producer_epoch_from_proto(response.producer_epoch)
                         .map_err(|error| ClientError::Protocol(error.to_string()))?;
                     return Ok((id, epoch));
                 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use quorate_config::{KEYS, Key, Setting};
+use quorate_config::{KEYS, SettingDefinition, SettingValue};
 use quorate_insight::{Disk, NodeReport, Storage, Subject};
 use quorate_metadata::{Broker, BrokerMark, BrokerState, MetadataImage};
 use quorate_quorum::{QuorumDescription, QuorumMember};
@@ -250,9 +250,10 @@ fn about(console: &Console, image: &MetadataImage, broker: &Broker, reports: &Re
 }
 
 /// Renders a node's explicit settings with their sources. With `?settings=all`, it also lists the defaults.
-fn settings(settings: &BTreeMap<String, Setting>, url: &PageUrl) -> Markup {
+fn settings(settings: &BTreeMap<String, SettingValue>, url: &PageUrl) -> Markup {
     let shows_all = url.get("settings") == Some("all");
-    let is_shown = |key: &&Key| settings.contains_key(key.name) || (shows_all && !key.hidden);
+    let is_shown =
+        |key: &&SettingDefinition| settings.contains_key(key.name) || (shows_all && !key.hidden);
     let keys = KEYS.iter().filter(is_shown);
     let node_settings = keys.map(|key| (key.name, key.default, key.help));
     // Any other setting is a default for new topics, and is described on the topic pages.

@@ -66,7 +66,7 @@ fn certificates(nodes: &[(NodeId, SecurityReport)]) -> Markup {
         html! {
             td { (node_link(*node)) }
             @match &report.certificate {
-                Some(certificate) => { td { (truncated(&certificate.name)) } td { (day(certificate.ends.millis())) } }
+                Some(certificate) => { td { (truncated(&certificate.name)) } td { (day(certificate.expires_at.millis())) } }
                 None => { td.q { "none" } td {} }
             }
             td.wrap { @for problem in &problems { p { (state(Severity::Warning, "")) (with_code(&sentence(problem))) } } }
@@ -96,8 +96,8 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
                 &refusal.host,
                 &refusal.why,
             ))
-            .or_insert(refusal.last);
-        *last = refusal.last.max(*last);
+            .or_insert(refusal.last_seen_at);
+        *last = refusal.last_seen_at.max(*last);
     }
 
     let rows = last_seen.into_iter().map(|((is_trial, principal, host, reason), last)| {

@@ -203,7 +203,7 @@ impl Audit {
             why,
             is_trial,
             count: entry.count,
-            last: entry.last,
+            last_seen_at: entry.last,
         };
 
         let entries = state.refusals.recent(now).filter(|(_, entry)| {
@@ -238,7 +238,7 @@ impl Audit {
                 host: login.host.to_string(),
                 method: login.method.to_string(),
                 is_encrypted: login.is_encrypted,
-                last: entry.last,
+                last_seen_at: entry.last,
             });
         }
         (clients, refusals)

@@ -20,7 +20,7 @@ use tracing::warn;
 const MAX_AGE: Duration = Duration::from_secs(3_600);
 /// The time between retries of a failed fetch, and the average time between fetches for unknown keys.
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of consecutive fetches for unknown keys after an idle period.
+/// The burst size of the rate limit on fetches that are triggered by a token with an unknown key.
 const FETCH_BURST: u32 = 3;
 
 #[derive(Default)]
@@ -29,8 +29,8 @@ struct KeyCache {
     url: String,
     keys_url: Option<String>,
     keys: Option<Arc<TokenKeys>>,
-    /// When the last completed fetch began.
-    fetched_at: Option<Instant>,
+    /// When the last completed fetch began, whether it succeeded or failed.
+    last_attempt_started_at: Option<Instant>,
     /// Why the last fetch failed, if it did.
     problem: Option<String>,
     /// The time at which the budget of fetches for unknown keys will be full again.
@@ -99,8 +99,11 @@ impl IssuerKeys {
             Some(keys) => keys.verify(issuer, token, now),
             None => Err(TokenError::UnknownKey),
         };
-        let has_fetched_since_arrival =
-            || self.with_cache(issuer, |cache| cache.fetched_at > Some(arrived_at));
+        let has_tried_since_arrival = || {
+            self.with_cache(issuer, |cache| {
+                cache.last_attempt_started_at > Some(arrived_at)
+            })
+        };
 
         let mut outcome = check();
         if outcome != Err(TokenError::UnknownKey) {
@@ -112,7 +115,7 @@ impl IssuerKeys {
         self.load_file(issuer).await;
         outcome = check();
         if outcome == Err(TokenError::UnknownKey)
-            && !has_fetched_since_arrival()
+            && !has_tried_since_arrival()
             && self.with_cache(issuer, |cache| cache.take_from_budget(Instant::now()))
         {
             self.fetch(issuer).await;
@@ -120,7 +123,7 @@ impl IssuerKeys {
         }
 
         let problem = self.problem(issuer);
-        let has_current_keys = || has_fetched_since_arrival() && problem.is_none();
+        let has_current_keys = || has_tried_since_arrival() && problem.is_none();
         if outcome != Err(TokenError::UnknownKey) || has_current_keys() {
             return Ok(outcome);
         }
@@ -141,7 +144,9 @@ impl IssuerKeys {
             } else {
                 MAX_AGE
             };
-            cache.fetched_at.is_none_or(|at| at.elapsed() >= max_age)
+            cache
+                .last_attempt_started_at
+                .is_none_or(|at| at.elapsed() >= max_age)
         });
 
         if is_due {
@@ -169,7 +174,7 @@ impl IssuerKeys {
 
         self.with_cache(issuer, |cache| {
             cache.keys = keys.or(cache.keys.take());
-            cache.fetched_at = Some(started_at);
+            cache.last_attempt_started_at = Some(started_at);
             cache.problem = problem;
         });
     }
@@ -231,7 +236,7 @@ impl IssuerKeys {
     /// Loads the keys that an earlier run saved, unless keys have already been loaded or fetched.
     async fn load_file(&self, issuer: &TokenIssuer) {
         if self.with_cache(issuer, |cache| {
-            cache.keys.is_none() && cache.fetched_at.is_none()
+            cache.keys.is_none() && cache.last_attempt_started_at.is_none()
         }) {
             let keys = self.read_file(issuer).await;
             self.with_cache(issuer, |cache| cache.keys = keys.map(Arc::new));

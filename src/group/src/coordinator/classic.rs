@@ -17,19 +17,24 @@ impl Coordinator {
     pub fn handle_classic_request(
         &mut self,
         cx: &Context<'_>,
-        request: RequestId,
-        event: ClassicRequest,
+        request_id: RequestId,
+        request: ClassicRequest,
         out: &mut Vec<Action>,
     ) {
         self.detect_pause(cx);
-        let id = event.group().clone();
-        let is_heartbeat = matches!(event, ClassicRequest::Heartbeat(_));
-        let result = self.handle_classic(cx, request, event, out).transpose();
+        let id = request.group().clone();
+        let is_heartbeat = matches!(request, ClassicRequest::Heartbeat(_));
+        let result = self
+            .handle_classic(cx, request_id, request, out)
+            .transpose();
 
         // A successful heartbeat only extends a session. Skip `advance_classic`, whose cost grows with the group.
         let has_changed = !is_heartbeat || matches!(result, Some(Err(_)));
         if let Some(result) = result {
-            out.push(Action::AnswerClassic { request, result });
+            out.push(Action::AnswerClassic {
+                request: request_id,
+                result,
+            });
         }
         if has_changed {
             self.advance_classic(cx, &id, out);
@@ -49,22 +54,22 @@ impl Coordinator {
         rebalancing.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Returns the response if it is available immediately and has not been added to `out`.
+    /// Returns `Some` for a heartbeat. Join, sync and leave return `None`, and respond through `out`, now or later.
     fn handle_classic(
         &mut self,
         cx: &Context<'_>,
-        request: RequestId,
-        event: ClassicRequest,
+        request_id: RequestId,
+        request: ClassicRequest,
         out: &mut Vec<Action>,
     ) -> Result<Option<ClassicAnswer>, GroupError> {
-        let id = event.group().clone();
-        self.check(cx, &id)?;
+        let id = request.group().clone();
+        self.ensure_is_coordinator(cx, &id)?;
         let image = Arc::clone(&self.image);
         let group = image.group(&id).map(|group| &**group);
-        if let ClassicRequest::Join(join) = &event {
+        if let ClassicRequest::Join(join) = &request {
             self.check_joinable(&join.tenant, group, |members| members.classic().is_some())?;
             self.check_memory(&join.tenant, join.pending_request_bytes())?;
-            self.set_client(&id, &join.tenant);
+            self.set_group_tenant(&id, &join.tenant);
         }
 
         let classic_cx = ClassicContext {
@@ -78,12 +83,12 @@ impl Coordinator {
             .entry(id)
             .or_insert_with(|| ClassicState::new(version));
 
-        match event {
-            ClassicRequest::Join(join) => state.join(&classic_cx, request, join, out)?,
+        match request {
+            ClassicRequest::Join(join) => state.join(&classic_cx, request_id, join, out)?,
             ClassicRequest::Sync {
                 caller,
                 assignments,
-            } => state.sync(&classic_cx, request, &caller, assignments, out)?,
+            } => state.sync(&classic_cx, request_id, &caller, assignments, out)?,
             ClassicRequest::Heartbeat(caller) => {
                 state.heartbeat(&classic_cx, &caller)?;
                 return Ok(Some(ClassicAnswer::Done));
@@ -91,7 +96,7 @@ impl Coordinator {
             ClassicRequest::Leave {
                 member, instance, ..
             } => {
-                state.leave(&classic_cx, request, member, instance.as_ref(), out)?;
+                state.leave(&classic_cx, request_id, member, instance.as_ref(), out)?;
             }
         }
         Ok(None)
@@ -135,10 +140,14 @@ impl Coordinator {
             return;
         };
         if let Some(change) = state.advance(&classic_cx, out) {
-            let early_change = is_injected(Bug::ReuseGeneration).then(|| change.clone());
-            self.propose_classic(id, change, out);
-            if let Some((change, state)) = early_change.zip(self.classic.get_mut(id)) {
-                state.show_early(&classic_cx, change, out);
+            if is_injected(Bug::ReuseGeneration) {
+                // Injected bug: reveal the generation to the members before it is committed.
+                self.propose_classic(id, change.clone(), out);
+                if let Some(state) = self.classic.get_mut(id) {
+                    state.apply_before_commit(&classic_cx, change, out);
+                }
+            } else {
+                self.propose_classic(id, change, out);
             }
         }
 
@@ -168,6 +177,7 @@ impl Coordinator {
         let coordinator_epoch = self.image.coordinator(id).epoch;
         let change = AlterGroup {
             classic: Some(classic),
+            // Tells the quorum which tenant to charge for the group.
             claim: self.claim_for(id),
             ..AlterGroup::of(id.clone(), coordinator_epoch, version)
         };

@@ -25,7 +25,7 @@ impl Coordinator {
         tenant: &Tenant,
     ) -> Result<(CoordinatorEpoch, Option<GroupClaim>), GroupError> {
         self.detect_pause(cx);
-        let epoch = self.check(cx, id)?;
+        let epoch = self.ensure_is_coordinator(cx, id)?;
 
         let image = Arc::clone(&self.image);
         let group = image.group(id);

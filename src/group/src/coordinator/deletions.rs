@@ -18,16 +18,18 @@ impl Coordinator {
         id: &GroupId,
         out: &mut Vec<Action>,
     ) {
-        let change = self.check(cx, id).and_then(|coordinator_epoch| {
-            let group = self
-                .image
-                .group(id)
-                .ok_or_else(|| GroupError::UnknownGroup(id.clone()))?;
-            if !group.members.is_empty() {
-                return Err(GroupError::NonEmpty);
-            }
-            Ok(deletion(id, coordinator_epoch, group))
-        });
+        let change = self
+            .ensure_is_coordinator(cx, id)
+            .and_then(|coordinator_epoch| {
+                let group = self
+                    .image
+                    .group(id)
+                    .ok_or_else(|| GroupError::UnknownGroup(id.clone()))?;
+                if !group.members.is_empty() {
+                    return Err(GroupError::NonEmpty);
+                }
+                Ok(deletion(id, coordinator_epoch, group))
+            });
 
         match change {
             Ok(change) => {
@@ -70,7 +72,7 @@ impl Coordinator {
 
         for id in expired_groups {
             if let Some(group) = image.group(&id)
-                && let Ok(epoch) = self.check(cx, &id)
+                && let Ok(epoch) = self.ensure_is_coordinator(cx, &id)
             {
                 let change = deletion(&id, epoch, group);
                 let id = self.new_proposal_id();

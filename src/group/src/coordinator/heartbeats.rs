@@ -42,7 +42,7 @@ impl Coordinator {
         heartbeat: Heartbeat,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        self.check(cx, &heartbeat.group)?;
+        self.ensure_is_coordinator(cx, &heartbeat.group)?;
 
         let image = Arc::clone(&self.image);
         let group = image.group(&heartbeat.group).map(|group| &**group);
@@ -62,7 +62,7 @@ impl Coordinator {
             && heartbeat.leave == Leave::No
         {
             self.check_memory(&heartbeat.tenant, profile_memory(profile))?;
-            self.set_client(&heartbeat.group, &heartbeat.tenant);
+            self.set_group_tenant(&heartbeat.group, &heartbeat.tenant);
         }
 
         let will_return = heartbeat.leave == Leave::ForNow && member.profile.instance.is_some();
@@ -194,7 +194,7 @@ impl Coordinator {
 
         state.pending.profiles.insert(heartbeat.member, profile);
         state.dirty = true;
-        self.set_client(&heartbeat.group, &heartbeat.tenant);
+        self.set_group_tenant(&heartbeat.group, &heartbeat.tenant);
         Ok(())
     }
 }

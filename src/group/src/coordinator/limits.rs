@@ -51,7 +51,7 @@ impl Coordinator {
     }
 
     /// Charges a group's memory and its next changes to `tenant`. Call [`Self::update_memory`] afterward.
-    pub(super) fn set_client(&mut self, id: &GroupId, tenant: &Tenant) {
+    pub(super) fn set_group_tenant(&mut self, id: &GroupId, tenant: &Tenant) {
         let client = self.clients.entry(id.clone()).or_default();
         self.memory.replace(
             Some((&client.tenant, client.bytes)),

@@ -32,7 +32,8 @@ impl Evidence<'_> {
             let Some(certificate) = &security.certificate else {
                 continue;
             };
-            match u64::try_from(certificate.ends.millis() - now.millis()).map(Duration::from_millis)
+            match u64::try_from(certificate.expires_at.millis() - now.millis())
+                .map(Duration::from_millis)
             {
                 Ok(remaining) if remaining > EXPIRY_NOTICE => {}
                 Ok(remaining) => {
@@ -49,7 +50,7 @@ impl Evidence<'_> {
                         "Clients refuse to connect to the node. Other nodes accept the certificate for 30 days \
                          after it expires.".to_owned();
                     let finding = self.add(Severity::Critical, subject, what, why, RENEW_ADVICE);
-                    finding.since = Some(certificate.ends);
+                    finding.since = Some(certificate.expires_at);
                 }
             }
         }

@@ -31,9 +31,10 @@ const FENCED_FROM: i16 = 2;
 pub(super) fn read_key(request: &mut Reader<'_>) -> Decoded<Option<TransactionKey>> {
     let id = ProducerId::from_signed(request.i64()?).ok();
     let epoch = ProducerEpoch::from_signed(request.i16()?).ok();
-    Ok(id
-        .zip(epoch)
-        .map(|(id, epoch)| TransactionKey::new(id, epoch)))
+    let (Some(id), Some(epoch)) = (id, epoch) else {
+        return Ok(None);
+    };
+    Ok(Some(TransactionKey::new(id, epoch)))
 }
 
 pub(super) fn required(key: Option<TransactionKey>) -> Result<TransactionKey, RequestError> {

@@ -121,14 +121,14 @@ impl<D: Dir> DirectoryState<D> {
     }
 
     /// The broker epoch of the last run, if that ended with a clean shutdown (R9).
-    pub fn clean_epoch(&self) -> Option<BrokerEpoch> {
+    pub fn clean_shutdown_epoch(&self) -> Option<BrokerEpoch> {
         self.clean_epoch
     }
 
     /// The last metadata log position that had been recorded in the directory when it was opened (see
     /// [`Self::note_seen`]). `None` if the directory must be accepted without checking whether it is an outdated copy
     /// (R9).
-    pub fn seen(&self) -> Option<RaftIndex> {
+    pub fn seen_index_at_open(&self) -> Option<RaftIndex> {
         self.seen
     }
 
@@ -174,7 +174,7 @@ impl<D: Dir> DirectoryState<D> {
     ///
     /// # Errors
     /// A disk error.
-    pub fn write_clean(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
+    pub fn mark_clean_shutdown(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
         write_clean_mark(&*self.dir, epoch).map_err(at(CLEAN))
     }
 

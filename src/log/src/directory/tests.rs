@@ -48,7 +48,7 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
             .contains("another process")
     );
     first.mark_logs_opened().unwrap();
-    first.write_clean(BrokerEpoch::new(77)).unwrap();
+    first.mark_clean_shutdown(BrokerEpoch::new(77)).unwrap();
     let directory = first.directory_id();
     drop(first);
     assert!(
@@ -61,11 +61,14 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
     let second = open(1).unwrap();
     assert_eq!(second.incarnation().start, 2);
     assert_eq!(second.directory_id(), directory);
-    assert_eq!(second.clean_epoch().map(|epoch| epoch.get()), Some(77));
+    assert_eq!(
+        second.clean_shutdown_epoch().map(|epoch| epoch.get()),
+        Some(77)
+    );
     assert!(second.recovery_context().same_boot);
     second.mark_logs_opened().unwrap();
     drop(second);
-    assert_eq!(open(1).unwrap().clean_epoch(), None);
+    assert_eq!(open(1).unwrap().clean_shutdown_epoch(), None);
 }
 
 #[test]
@@ -79,7 +82,7 @@ fn a_released_directory_with_a_new_id_can_be_opened_again() {
     held.release();
     let again = open();
     assert_eq!(again.directory_id(), new);
-    assert_eq!(again.seen(), Some(RaftIndex::ZERO));
+    assert_eq!(again.seen_index_at_open(), Some(RaftIndex::ZERO));
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     let first = start();
     first.mark_logs_opened().unwrap();
     let epoch = BrokerEpoch::new(7);
-    first.write_clean(epoch).unwrap();
+    first.mark_clean_shutdown(epoch).unwrap();
     drop(first);
     let (mut log, _) = open(&root, AFTER_KILL);
     append(&mut log, 1, 1, 0);
@@ -106,14 +109,14 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     fs::write(segment(&root, 0), bytes).unwrap();
     drop(start());
     let second = start();
-    assert_eq!(second.clean_epoch(), Some(epoch));
+    assert_eq!(second.clean_shutdown_epoch(), Some(epoch));
     let (log, report) = open(&root, second.recovery_context());
     assert_eq!((report.damaged, log.log_end()), (None, Offset::new(1)));
     second.mark_logs_opened().unwrap();
     drop(second);
     let third = start();
     assert!(third.recovery_context().same_boot);
-    assert_eq!(third.clean_epoch(), None);
+    assert_eq!(third.clean_shutdown_epoch(), None);
 }
 
 #[test]

@@ -90,7 +90,7 @@ fn data(root: &Path, ended: Ended) -> String {
     fill(&mut log, ended);
     if ended == Ended::Closed {
         log.close().unwrap();
-        directory.write_clean(BrokerEpoch::new(9)).unwrap();
+        directory.mark_clean_shutdown(BrokerEpoch::new(9)).unwrap();
     }
     path
 }

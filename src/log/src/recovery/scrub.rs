@@ -90,11 +90,12 @@ impl<D: Dir> LogReader<D> {
         let (segment, end) = {
             let segments = self.shared.segments.read();
             let next = segments.partition_point(|segment| Some(segment.base) <= last);
-            let closed = segments.get(next).zip(segments.get(next + 1));
-            let Some((segment, next)) = closed else {
+            // A segment is closed only if another one follows it.
+            let (Some(segment), Some(following)) = (segments.get(next), segments.get(next + 1))
+            else {
                 return Ok(None);
             };
-            (Arc::clone(segment), next.base)
+            (Arc::clone(segment), following.base)
         };
 
         // Evict the segment first, because the page cache would hide corruption on the disk.

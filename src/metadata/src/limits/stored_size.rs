@@ -17,11 +17,12 @@ pub const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
 pub(crate) const MAX_GROUP_BYTES: u64 = 512 << 20;
 /// The limit for all topics with their partitions and histories.
 pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
-/// The limit for all transactional producers, including expired ones whose aborts are still remembered.
+/// The limit for all transactional producers, including expired ones that are kept because the metadata still lists
+/// their aborted transactions.
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
-/// The maximum number of aborts that the image remembers.
+/// The maximum number of aborted transactions that are kept in the metadata.
 pub(crate) const MAX_ABORTS: u64 = 1_000_000;
 
 // The remaining quarter is for brokers, users, ACLs, producer epochs and the outcomes of recent proposals.
@@ -41,6 +42,7 @@ const MEMBER_BYTES: u64 = 256;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
+/// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;
 /// The fixed size of a producer. It includes the client's name, which the gateway truncates.
 pub(crate) const PRODUCER_BYTES: u64 = 1_024;
@@ -49,7 +51,7 @@ pub(crate) const MAX_NEW_PRODUCER_BYTES: u64 = 4_096;
 const TOPIC_BYTES: u64 = 512;
 /// An event in the history of a topic, with its cause.
 const TOPIC_EVENT_BYTES: u64 = 1_024;
-/// A registration with a full history, excluding its replicas.
+/// One partition's metadata with its event history at maximum length, excluding its replicas.
 const PARTITION_BYTES: u64 = 2_048;
 const REPLICA_BYTES: u64 = 192;
 
@@ -122,13 +124,14 @@ pub(crate) fn classic_bytes(classic: &ClassicMembers) -> u64 {
 pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
     let config = topic.config.iter();
     let config = config.map(|(key, value)| string_bytes(key) + string_bytes(value));
-    let events = topic.changes.min(crate::event::history::MAX_EVENTS as u64);
+    let event_count = topic.changes.min(crate::event::history::MAX_EVENTS as u64);
+    let total_replica_count = topic.replicas;
 
     TOPIC_BYTES
         + string_bytes(topic.name.as_str())
         + tenant_bytes(&topic.tenant)
         + config.sum::<u64>()
-        + events * TOPIC_EVENT_BYTES
+        + event_count * TOPIC_EVENT_BYTES
         + u64::from(topic.partitions) * PARTITION_BYTES
-        + topic.replicas * REPLICA_BYTES
+        + total_replica_count * REPLICA_BYTES
 }

@@ -250,7 +250,7 @@ async fn a_forwarded_transaction_is_charged_to_its_sender_at_the_leader() {
     eventually("bob commits", || commit(&bob)).await;
 
     let mut posing = request(&eve, 500);
-    let privileged = quorate_wire::forwarded_tenant(&Tenant::Privileged);
+    let privileged = quorate_wire::encode_forwarded_tenant(&Tenant::Privileged);
     posing
         .metadata_mut()
         .insert_bin(quorate_wire::FORWARDED_TENANT, privileged);

@@ -8,7 +8,7 @@ mod incidents;
 mod status;
 
 use quorate_client::{Client, ClientError};
-use quorate_config::Key;
+use quorate_config::SettingDefinition;
 use quorate_proto::v1;
 use quorate_types::NodeId;
 use serde_json::{Value, json};
@@ -68,7 +68,7 @@ async fn log_level(
 ) -> Outcome {
     const UNCHANGED: &str = "the log levels were not changed";
     if let Some(levels) = level.as_deref().filter(|text| *text != DEFAULT_LEVELS) {
-        let key = Key::find("log-level").expect("it is a setting");
+        let key = SettingDefinition::find("log-level").expect("it is a setting");
         key.check(levels).map_err(|reason| {
             Failure::usage(UNCHANGED, format!("{levels:?}: {reason}")).hint(
                 "use one level for all modules (info), levels per module \

@@ -56,18 +56,18 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
     } else {
         ("/readyz", "ready")
     };
-    let what = format!("{node} is not {state}");
+    let error_summary = format!("{node} is not {state}");
 
     let time_limit = args.timeout.unwrap_or(Duration::from_secs(3));
     let response = match timeout(time_limit, http_get(node, path)).await {
         Err(_) => {
             return Err(Failure::new(
-                what,
+                error_summary,
                 format!("no response within {time_limit:?}"),
             ));
         }
         Ok(Err(error)) => {
-            return Err(Failure::new(what, error)
+            return Err(Failure::new(error_summary, error)
                 .hint("start the node, or check the address in --bootstrap"));
         }
         Ok(Ok(response)) => response,
@@ -81,14 +81,16 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
         Some(HealthResponse { status, reason }) => {
             let reason =
                 reason.unwrap_or_else(|| format!("the node responded with HTTP status {status}"));
-            Err(Failure::new(what, reason))
+            Err(Failure::new(error_summary, reason))
         }
-        None => Err(
-            Failure::new(what, "this address is not the gRPC port of a Quorate node").hint(
-                "set --bootstrap to the node's gRPC port, 7070 by default; the Kafka port, \
+        None => Err(Failure::new(
+            error_summary,
+            "this address is not the gRPC port of a Quorate node",
+        )
+        .hint(
+            "set --bootstrap to the node's gRPC port, 7070 by default; the Kafka port, \
                  9092 by default, serves only Kafka clients",
-            ),
-        ),
+        )),
     }
 }
 

@@ -87,7 +87,7 @@ fn policy_of(security: &SecurityDescription) -> Policy {
     let policy = security
         .policy
         .as_ref()
-        .and_then(|policy| quorate_wire::policy(policy).ok());
+        .and_then(|policy| quorate_wire::policy_from_proto(policy).ok());
     policy.unwrap_or_default()
 }
 

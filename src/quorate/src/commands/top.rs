@@ -34,7 +34,7 @@ struct Screen {
     /// Whether key presses edit the filter.
     is_typing: bool,
     /// The details of the opened row.
-    open: Option<String>,
+    detail_text: Option<String>,
     snapshot: Snapshot,
     /// The error of the last refresh, if it failed and the snapshot is stale.
     error: Option<String>,
@@ -48,7 +48,7 @@ impl Screen {
             selected: 0,
             filter: String::new(),
             is_typing: false,
-            open: None,
+            detail_text: None,
             snapshot: Snapshot::default(),
             error: None,
         }
@@ -83,7 +83,7 @@ impl Screen {
                 self.view = VIEWS[index].0;
                 self.selected = 0;
                 self.sorted_by = 0;
-                self.open = None;
+                self.detail_text = None;
             }
             KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Char('s') => {
@@ -94,7 +94,7 @@ impl Screen {
             }
             KeyCode::Up | KeyCode::Char('k') => self.selected = self.selected.saturating_sub(1),
             KeyCode::Enter => return table.rows.get(self.selected).map(|row| row.name.clone()),
-            KeyCode::Esc => self.open = None,
+            KeyCode::Esc => self.detail_text = None,
             _ => {}
         }
         None
@@ -192,7 +192,7 @@ pub(crate) async fn run(global: &Global) -> Outcome {
                 None => break Ok(()),
                 Some(key) => {
                     if let Some(name) = screen.press(key) {
-                        screen.open = Some(details(&client, &screen.snapshot, screen.view, &name).await);
+                        screen.detail_text = Some(details(&client, &screen.snapshot, screen.view, &name).await);
                     }
                 }
             },
@@ -285,7 +285,8 @@ mod tests {
         assert_eq!(rows(&screen).len(), 2);
         // Figures are sorted from the highest.
         screen.press(KeyCode::Char('1'));
-        (0..2).for_each(|_| drop(screen.press(KeyCode::Char('s'))));
+        screen.press(KeyCode::Char('s'));
+        screen.press(KeyCode::Char('s'));
         assert_eq!(rows(&screen), ["2", "1"]);
     }
 }

@@ -1,6 +1,6 @@
-//! Finds the clusters that `quorate dev` runs on this machine, and selects the one that an action applies to. Each
-//! cluster has a marker file in the temporary directory. The marker contains the path of the cluster's data directory,
-//! where a file lists its addresses.
+//! Finds the clusters that `quorate dev` runs on this machine, and selects the one that a subcommand such as
+//! `quorate dev stop` applies to. Each cluster has a marker file in the temporary directory. The marker contains the
+//! path of the cluster's data directory, where a file lists its addresses.
 //!
 //! Other local users can also create files in the temporary directory. A marker is therefore never trusted, and a
 //! directory never removed, unless it belongs to this user.
@@ -45,7 +45,7 @@ impl Drop for Marker {
 }
 
 /// Returns this user's directory of marker files.
-fn markers() -> PathBuf {
+fn marker_directory() -> PathBuf {
     let user = nix::unistd::geteuid();
     std::env::temp_dir().join(format!("quorate-dev-clusters-{user}"))
 }
@@ -71,8 +71,9 @@ fn temporary_flag_path(directory: &Path) -> PathBuf {
 }
 
 impl DevCluster {
-    /// Writes the marker through which actions find the cluster. The control socket must already be open. If this
-    /// process is killed, the next `quorate dev` removes the data directory if it is `temporary`.
+    /// Writes the marker through which subcommands such as `quorate dev stop` find the cluster. The control socket must
+    /// already be open. If this process is killed, the next `quorate dev` removes the data directory if it is
+    /// `temporary`.
     ///
     /// Returns `None` if another user controls the directory of the markers. The cluster can run without one.
     pub(crate) fn announce(&self, temporary: bool) -> io::Result<Option<Marker>> {
@@ -81,19 +82,19 @@ impl DevCluster {
             fs::write(temporary_flag_path(&self.directory), "")?;
         }
 
-        let markers = markers();
-        let result = create_folder(&markers);
-        if fs::symlink_metadata(&markers).is_ok() && !is_own(&markers) {
+        let marker_directory = marker_directory();
+        let result = create_folder(&marker_directory);
+        if fs::symlink_metadata(&marker_directory).is_ok() && !is_own(&marker_directory) {
             notice(format_args!(
                 "warning: other users can change {}, so commands such as `quorate dev stop` need --data-dir; \
                  remove that directory, or set TMPDIR",
-                markers.display()
+                marker_directory.display()
             ));
             return Ok(None);
         }
         result?;
 
-        let marker = markers.join(std::process::id().to_string());
+        let marker = marker_directory.join(std::process::id().to_string());
         fs::write(&marker, self.directory.as_os_str().as_encoded_bytes())?;
         Ok(Some(Marker(marker)))
     }
@@ -119,16 +120,19 @@ impl DevCluster {
 
 /// Lists the running clusters, sorted by address. Also removes the markers and temporary data of dead clusters.
 pub(crate) fn running() -> Vec<DevCluster> {
-    running_in(&markers())
+    running_in(&marker_directory())
 }
 
-fn running_in(markers: &Path) -> Vec<DevCluster> {
-    if !is_own(markers) {
+fn running_in(marker_directory: &Path) -> Vec<DevCluster> {
+    if !is_own(marker_directory) {
         return Vec::new();
     }
 
-    let markers = fs::read_dir(markers).into_iter().flatten().flatten();
-    let mut running: Vec<DevCluster> = markers
+    let entries = fs::read_dir(marker_directory)
+        .into_iter()
+        .flatten()
+        .flatten();
+    let mut running: Vec<DevCluster> = entries
         .filter_map(|marker| {
             let directory = PathBuf::from(fs::read_to_string(marker.path()).ok()?);
             if is_running(&directory) {
@@ -137,8 +141,7 @@ fn running_in(markers: &Path) -> Vec<DevCluster> {
             if is_own(&directory) && temporary_flag_path(&directory).exists() {
                 let _ = fs::remove_dir_all(&directory);
             }
-            // Dropping a `Marker` removes its file.
-            drop(Marker(marker.path()));
+            let _ = fs::remove_file(marker.path());
             None
         })
         .collect();
@@ -146,13 +149,14 @@ fn running_in(markers: &Path) -> Vec<DevCluster> {
     running
 }
 
-/// Finds the cluster that an action applies to: the one selected by `--data-dir`, `--base-port` or `--bootstrap`, or
-/// otherwise the only running one.
+/// Finds the cluster that a subcommand such as `quorate dev stop` applies to: the one selected by `--data-dir`,
+/// `--base-port` or `--bootstrap`, or otherwise the only running one.
 ///
 /// # Errors
-/// Fails with the headline `what` if no cluster or several clusters match. The error lists the running ones.
+/// Fails if no cluster or several clusters match. The error begins with `error_summary`, and lists the running
+/// clusters.
 pub(crate) fn find(
-    what: &str,
+    error_summary: &str,
     global: &Global,
     directory: Option<PathBuf>,
     base_port: Option<u16>,
@@ -166,7 +170,8 @@ pub(crate) fn find(
         port,
     });
     let selectors = port_address.map_or_else(|| global.bootstrap.clone(), |address| vec![address]);
-    choose(running(), &selectors).map_err(|(reason, hint)| Failure::new(what, reason).hint(hint))
+    choose(running(), &selectors)
+        .map_err(|(reason, hint)| Failure::new(error_summary, reason).hint(hint))
 }
 
 /// Returns the hint for a command that could not reach any node. `error_text` names the addresses that it tried. The
@@ -209,13 +214,19 @@ fn choose(
         ));
     }
 
-    let reason = match (selectors.is_empty(), matches.is_empty()) {
-        (true, _) => "several clusters are running on this machine".to_owned(),
-        (_, is_none) => format!(
+    let reason = if selectors.is_empty() {
+        "several clusters are running on this machine".to_owned()
+    } else {
+        let how_many = if matches.is_empty() {
+            "none"
+        } else {
+            "several"
+        };
+        format!(
             "{} belongs to {} of the running clusters",
             list(selectors),
-            if is_none { "none" } else { "several" },
-        ),
+            how_many
+        )
     };
     let clusters = running.iter().map(|cluster| format!("\n    {cluster}"));
     let hint = "select one with --bootstrap HOST:PORT or --data-dir DIR";

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use quorate_config::{KEYS, Key};
+use quorate_config::{KEYS, SettingDefinition};
 
 const CONFIG: &str = "config";
 const PRINT: &str = "print-config";
@@ -29,7 +29,7 @@ pub struct ServerArgs {
     pub settings: Vec<(&'static str, String)>,
 }
 
-fn setting(key: &'static Key) -> Arg {
+fn setting(key: &'static SettingDefinition) -> Arg {
     let range = key.kind.to_string();
     let mut notes = Vec::new();
     if let Some(default) = key.default {

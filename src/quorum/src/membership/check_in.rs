@@ -179,8 +179,10 @@ async fn probe_address(core: &Core, address: &str, request: &proto::CheckInReque
     let node = request.sender.as_ref().map(|id| NodeId::new(id.node_id));
     match response {
         Ok(identity) => {
-            let clusters = identity.cluster.zip(core.peers.cluster());
-            let is_foreign = clusters.is_some_and(|(theirs, ours)| theirs != ours);
+            let is_foreign = match (identity.cluster, core.peers.cluster()) {
+                (Some(theirs), Some(ours)) => theirs != ours,
+                _ => false,
+            };
             if is_foreign || Some(identity.id.node) != node {
                 return Sighting::Absent;
             }

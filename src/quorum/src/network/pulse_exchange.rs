@@ -55,8 +55,8 @@ pub(crate) async fn exchange_pulses(core: Arc<Core>) {
     loop {
         // A new controller ignores pulses from earlier terms (M28), so send a pulse as soon as the term changes.
         let new_term = async {
-            drop(leadership.wait_for(|state| state.term > term).await);
-            drop(images.wait_for(|image| image.applied().term > term).await);
+            let _ = leadership.wait_for(|state| state.term > term).await;
+            let _ = images.wait_for(|image| image.applied().term > term).await;
         };
         let new_silence = async { sleep(until_next_silence.unwrap_or_default()).await };
         let is_regular = tokio::select! {

@@ -48,8 +48,10 @@ impl Waiter {
     fn complete(self, result: io::Result<()>) {
         match self {
             Self::Append(callback) => callback.io_completed(result),
-            // The caller may have stopped waiting, in which case nothing relies on the write.
-            Self::Caller(sender) => drop(sender.send(result)),
+            Self::Caller(sender) => {
+                // The caller may have stopped waiting, in which case nothing relies on the write.
+                let _ = sender.send(result);
+            }
         }
     }
 }

@@ -72,14 +72,19 @@ pub(crate) fn find_expired(
         let is_empty = segment.size == 0;
         remaining_bytes -= segment.size;
 
-        let expires_at = segment
-            .newest
-            .zip(settings.retention_ms)
-            .map(|(newest, retention_ms)| {
+        let expires_at = match (segment.newest, settings.retention_ms) {
+            (Some(newest), Some(retention_ms)) => {
                 let retention_ms = i64::try_from(retention_ms).unwrap_or(i64::MAX);
-                Timestamp::from_millis(newest.millis().saturating_add(retention_ms))
-            });
-        let exceeds_age = expires_at.zip(now).is_some_and(|(at, now)| at < now);
+                Some(Timestamp::from_millis(
+                    newest.millis().saturating_add(retention_ms),
+                ))
+            }
+            _ => None,
+        };
+        let exceeds_age = match (expires_at, now) {
+            (Some(expires_at), Some(now)) => expires_at < now,
+            _ => false,
+        };
         let exceeds_size = !is_active
             && settings
                 .retention_bytes

@@ -32,7 +32,10 @@ impl GrpcServices {
         request: &v1::ConsumeRequest,
         caller: &Caller,
     ) -> Result<RecordStream, ErrorInfo> {
-        let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
+        let id = request
+            .topic_id
+            .as_deref()
+            .map(quorate_wire::topic_id_from_proto);
         let id = id.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
         let topic = caller
@@ -44,7 +47,8 @@ impl GrpcServices {
         // The stream fetches from other nodes for the partitions that they lead.
         let forwarding_caller = caller.forwarding();
         let starts = partition_starts(request, topic.partitions)?;
-        let isolation = quorate_wire::isolation(request.isolation).map_err(invalid_request)?;
+        let isolation =
+            quorate_wire::isolation_from_proto(request.isolation).map_err(invalid_request)?;
         let max_bytes = max_fetch_bytes(request.max_bytes);
         let has_permit_per_partition = starts.len() <= READ_PERMITS;
         let read_permits = read_permits();

@@ -2,7 +2,7 @@
 
 use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
-use quorate_config::{Setting, TopicSettings};
+use quorate_config::{SettingValue, TopicSettings};
 use quorate_gateway::Caller;
 use quorate_insight::{
     ClusterCounts, Finding, Incident, NodeReport, Severity, Storage, Subject, count_repairs,
@@ -179,7 +179,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
 pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
     let entries = description.settings.into_iter();
     let settings = entries.map(|entry| {
-        let setting = Setting {
+        let setting = SettingValue {
             value: entry.value,
             source: entry.source,
         };
@@ -201,7 +201,9 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
             used_per_hour: storage.used_per_hour,
         }),
         settings: settings.collect(),
-        security: quorate_wire::security_report(description.security.unwrap_or_default()),
+        security: quorate_wire::security_report_from_proto(
+            description.security.unwrap_or_default(),
+        ),
     }
 }
 

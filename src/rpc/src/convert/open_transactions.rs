@@ -7,7 +7,7 @@ use quorate_gateway::DescribedTransaction;
 use quorate_metadata::MetadataImage;
 use quorate_proto::v1;
 use quorate_types::{Offset, PartitionId, TopicPartition};
-use quorate_wire::transaction_key;
+use quorate_wire::transaction_key_from_proto;
 
 pub(crate) fn to_proto(
     transaction: &DescribedTransaction,
@@ -46,13 +46,14 @@ pub(crate) fn partitions_of(
     transaction: &v1::OpenTransaction,
 ) -> impl Iterator<Item = PartitionTransaction> {
     transaction.partitions.iter().filter_map(|partition| {
-        let topic = quorate_wire::topic_id(&partition.topic_id).ok()?;
+        let topic = quorate_wire::topic_id_from_proto(&partition.topic_id).ok()?;
         Some(PartitionTransaction {
             partition: TopicPartition::new(
                 topic,
                 PartitionId::from_signed(partition.partition).ok()?,
             ),
-            key: transaction_key(transaction.producer_id, transaction.producer_epoch).ok()?,
+            key: transaction_key_from_proto(transaction.producer_id, transaction.producer_epoch)
+                .ok()?,
             first_offset: Offset::from_signed(partition.first_offset).ok()?,
             held_back: partition.held_back,
             age: Duration::from_millis(transaction.age_ms),

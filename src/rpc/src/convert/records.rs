@@ -202,7 +202,7 @@ pub(crate) fn producer_tag(request: &v1::ProduceRequest) -> Result<Option<Produc
         (None, None, None) => Ok(None),
         (Some(id), Some(epoch), Some(sequence)) => Ok(Some(ProducerTag {
             id: ProducerId::from_signed(id).map_err(|_| WireError::Range("producer_id"))?,
-            epoch: quorate_wire::producer_epoch(epoch)?,
+            epoch: quorate_wire::producer_epoch_from_proto(epoch)?,
             base_sequence: Sequence::from_signed(sequence)
                 .map_err(|_| WireError::Range("base_sequence"))?,
         })),

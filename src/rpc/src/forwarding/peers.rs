@@ -81,7 +81,10 @@ pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluste
     cluster.add_to(request);
     let metadata = request.metadata_mut();
     metadata.insert(FORWARDED, MetadataValue::from_static("1"));
-    metadata.insert_bin(FORWARDED_LOGIN, quorate_wire::forwarded_login(client));
+    metadata.insert_bin(
+        FORWARDED_LOGIN,
+        quorate_wire::encode_forwarded_login(client),
+    );
 }
 
 /// Converts the status of a failed call to another node.

@@ -119,7 +119,10 @@ impl GrpcServices {
         request: &v1::ListGroupsRequest,
         caller: &Caller,
     ) -> Result<v1::ListGroupsResponse, ErrorInfo> {
-        let after = request.after.as_deref().map(quorate_wire::group_id);
+        let after = request
+            .after
+            .as_deref()
+            .map(quorate_wire::group_id_from_proto);
         let from = match after.transpose()? {
             Some(last) => Bound::Excluded(last),
             None => Bound::Unbounded,
@@ -148,7 +151,7 @@ impl GrpcServices {
         request: &v1::DescribeGroupRequest,
         caller: &Caller,
     ) -> Result<v1::DescribeGroupResponse, ErrorInfo> {
-        let id = quorate_wire::group_id(&request.group)?;
+        let id = quorate_wire::group_id_from_proto(&request.group)?;
         caller
             .groups()
             .authorize(Operation::Describe, id.as_str())
@@ -171,7 +174,10 @@ impl GrpcServices {
 
         let last_partition = request.after_partition.as_ref().map(parse_page_cursor);
         let after_partition = last_partition.transpose()?;
-        let last_member = request.after_member.as_deref().map(quorate_wire::member_id);
+        let last_member = request
+            .after_member
+            .as_deref()
+            .map(quorate_wire::member_id_from_proto);
         let after_member = last_member.transpose()?;
 
         let mut page = Page::default();
@@ -258,8 +264,10 @@ async fn group_lag(
             let ends = ranges.into_iter().zip(lag_ends);
             let offsets = partitions.iter().zip(ends).map(|(id, (range, lag_end))| {
                 let commit = committed.get(id);
-                let commit_and_range = commit.zip(range.as_ref());
-                let next = commit_and_range.map(|(commit, log)| commit.offset.next_in(log));
+                let next = match (commit, range.as_ref()) {
+                    (Some(commit), Some(log)) => Some(commit.offset.next_in(log)),
+                    _ => None,
+                };
                 let offset = match commit.map(|commit| commit.offset) {
                     Some(CommittedPosition::Offset(offset)) => Some(offset),
                     _ => next,

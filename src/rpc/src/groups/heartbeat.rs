@@ -54,13 +54,13 @@ pub(crate) fn check_profile(
     }
 
     Ok(MemberProfile {
-        instance: quorate_wire::instance_id(profile.instance_id.as_deref())?,
-        client_id: quorate_wire::client_id(&profile.client_id)?,
+        instance: quorate_wire::instance_id_from_proto(profile.instance_id.as_deref())?,
+        client_id: quorate_wire::client_id_from_proto(&profile.client_id)?,
         client_host: host.to_owned(),
-        topics: quorate_wire::subscription(&profile.topics)?,
+        topics: quorate_wire::subscription_from_proto(&profile.topics)?,
         session_timeout_ms: milliseconds(session),
         rebalance_timeout_ms: milliseconds(rebalance),
-        assignor: quorate_wire::assignor(profile.assignor)?,
+        assignor: quorate_wire::assignor_from_proto(profile.assignor)?,
     })
 }
 
@@ -83,7 +83,7 @@ impl GrpcServices {
         mut request: v1::HeartbeatRequest,
         caller: &Caller,
     ) -> Result<v1::HeartbeatResponse, ErrorInfo> {
-        let id = quorate_wire::group_id(&request.group)?;
+        let id = quorate_wire::group_id_from_proto(&request.group)?;
         let groups = caller.groups();
 
         // Validate before forwarding, so that this node reports an invalid request.
@@ -150,7 +150,7 @@ fn parse_heartbeat(
     let profile = request.profile.as_ref().map(check);
     Ok(Heartbeat {
         group,
-        member: quorate_wire::member_id(&request.member_id)?,
+        member: quorate_wire::member_id_from_proto(&request.member_id)?,
         epoch: GroupEpoch::new(request.member_epoch),
         owned: existing_partitions(caller, &image, &request.owned)?,
         in_use: existing_partitions(caller, &image, &request.in_use)?,
@@ -197,7 +197,7 @@ pub(crate) fn parse_partitions(
                 .filter(|topic| caller.topics().is_visible(topic))
                 .map(|topic| topic.id)
         } else {
-            let id = quorate_wire::topic_id(&topic.topic_id);
+            let id = quorate_wire::topic_id_from_proto(&topic.topic_id);
             Some(id.map_err(invalid_request)?)
         };
 

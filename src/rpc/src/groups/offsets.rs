@@ -34,7 +34,10 @@ pub(crate) fn refused_offset(offset: &v1::OffsetToCommit, code: ErrorCode) -> v1
 }
 
 fn parse_offset(offset: &v1::OffsetToCommit) -> Result<NamedOffset<'_>, ErrorInfo> {
-    let id = offset.topic_id.as_deref().map(quorate_wire::topic_id);
+    let id = offset
+        .topic_id
+        .as_deref()
+        .map(quorate_wire::topic_id_from_proto);
     let epoch = offset.leader_epoch.map(LeaderEpoch::from_signed);
     let partition_name = format!("{}-{}", offset.topic, offset.partition);
     let number = offset.offset.map(Offset::from_signed).transpose();
@@ -61,7 +64,7 @@ impl GrpcServices {
         request: &v1::CommitOffsetsRequest,
         caller: &Caller,
     ) -> Result<v1::CommitOffsetsResponse, ErrorInfo> {
-        let id = quorate_wire::group_id(&request.group)?;
+        let id = quorate_wire::group_id_from_proto(&request.group)?;
         let groups = caller.groups();
         let timeout = self.gateway().request_timeout(request.timeout_ms);
         let committer = parse_committer(request)?;
@@ -120,7 +123,7 @@ impl GrpcServices {
             return Ok(None);
         };
 
-        let group = quorate_wire::group_id(&request.group)?;
+        let group = quorate_wire::group_id_from_proto(&request.group)?;
         let committer = parse_committer(request)?;
         let offsets = request
             .offsets
@@ -153,7 +156,7 @@ impl GrpcServices {
         request: &v1::FetchOffsetsRequest,
         caller: &Caller,
     ) -> Result<v1::FetchOffsetsResponse, ErrorInfo> {
-        let group = quorate_wire::group_id(&request.group)?;
+        let group = quorate_wire::group_id_from_proto(&request.group)?;
         caller
             .groups()
             .authorize(Operation::Describe, group.as_str())
@@ -181,9 +184,9 @@ impl GrpcServices {
             .filter_map(|(partition, offset)| committed_offset(&image, *partition, offset));
 
         // A topic is new if the group subscribed to it before it was created.
-        let is_new = |id: &&TopicId| {
-            let group_and_topic = image.group(&group).zip(image.topic(**id));
-            group_and_topic.is_some_and(|(group, topic)| group.subscribed_before_creation(topic))
+        let is_new = |id: &&TopicId| match (image.group(&group), image.topic(**id)) {
+            (Some(group), Some(topic)) => group.subscribed_before_creation(topic),
+            _ => false,
         };
         let new_topics = requested.keys().filter(is_new);
 
@@ -212,7 +215,7 @@ fn requested_partitions(
     let topic_api = caller.topics();
     let parse = |requested: &v1::TopicPartitions| -> Result<_, ErrorInfo> {
         let bytes = Some(&requested.topic_id[..]).filter(|id| !id.is_empty());
-        let id = bytes.map(quorate_wire::topic_id).transpose();
+        let id = bytes.map(quorate_wire::topic_id_from_proto).transpose();
         let key = TopicKey::new(&requested.topic, id.map_err(invalid_request)?);
         let topic = topic_api
             .find_cached(key)
@@ -262,7 +265,7 @@ fn parse_committer(request: &v1::CommitOffsetsRequest) -> Result<Option<Committe
         return Ok(None);
     };
     Ok(Some(Committer {
-        member: quorate_wire::member_id(id)?,
+        member: quorate_wire::member_id_from_proto(id)?,
         epoch: GroupEpoch::new(request.member_epoch),
         seq: request.commit_seq.map(CommitSeq::new),
     }))

@@ -230,7 +230,7 @@ impl LeaderForwarder {
         let mut request = Request::new(stream);
         mark_forwarded(&mut request, requested_by, cluster);
         if let Some(tenant) = charged_to {
-            let value = quorate_wire::forwarded_tenant(tenant);
+            let value = quorate_wire::encode_forwarded_tenant(tenant);
             request.metadata_mut().insert_bin(FORWARDED_TENANT, value);
         }
 

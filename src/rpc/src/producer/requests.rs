@@ -59,7 +59,10 @@ impl GrpcServices {
         request: &mut v1::ProduceRequest,
         caller: &Caller,
     ) -> Result<PartitionMetadata, ErrorInfo> {
-        let id = request.topic_id.as_deref().map(quorate_wire::topic_id);
+        let id = request
+            .topic_id
+            .as_deref()
+            .map(quorate_wire::topic_id_from_proto);
         let id = id.transpose().map_err(invalid_request)?;
         let key = TopicKey::new(&request.topic, id);
         let topics = caller.topics().for_operation(Operation::Write);
@@ -99,7 +102,7 @@ impl GrpcServices {
         partition: &PartitionMetadata,
         caller: &Caller,
     ) -> Result<ProduceCall, ErrorInfo> {
-        let acks = quorate_wire::acks(request.acks).map_err(invalid_request)?;
+        let acks = quorate_wire::acks_from_proto(request.acks).map_err(invalid_request)?;
         let epoch = request.current_leader_epoch.map(LeaderEpoch::from_signed);
         let current_epoch = epoch.transpose().map_err(invalid_request)?;
 

@@ -78,7 +78,7 @@ async fn authorize_describe(
         };
         match authorization {
             Err(error) if error.code.is_access_refused() => {
-                drop(denials.insert(name.clone(), error.message))
+                denials.insert(name.clone(), error.message);
             }
             other => other.map_err(into_status)?,
         }

@@ -167,7 +167,7 @@ impl GrpcServices {
         let changes = request
             .changes
             .into_iter()
-            .map(quorate_wire::security_change);
+            .map(quorate_wire::security_change_from_proto);
         let changes = changes.collect::<Result<Vec<_>, _>>()?;
         caller
             .check_security_changes(&changes)

@@ -5,7 +5,7 @@ use quorate_metadata::EndTransaction;
 use quorate_proto::v1;
 use quorate_proto::v1::transactions_server::Transactions;
 use quorate_types::ErrorCode;
-use quorate_wire::{ErrorInfo, transaction_key};
+use quorate_wire::{ErrorInfo, transaction_key_from_proto};
 use tonic::{Request, Response, Status};
 
 use crate::convert::open_transactions::to_proto;
@@ -19,7 +19,7 @@ impl GrpcServices {
         request: &v1::EndTransactionRequest,
         caller: &Caller,
     ) -> Result<v1::EndTransactionResponse, ErrorInfo> {
-        let key = transaction_key(request.producer_id, request.producer_epoch)
+        let key = transaction_key_from_proto(request.producer_id, request.producer_epoch)
             .map_err(invalid_request)?;
 
         let offsets = if request.commit {
@@ -109,8 +109,8 @@ impl Transactions for GrpcServices {
     ) -> Result<Response<v1::AbortTransactionResponse>, Status> {
         let caller = caller_of(&request)?;
         let request = request.get_ref();
-        let key =
-            transaction_key(request.producer_id, request.producer_epoch).map_err(invalid_request);
+        let key = transaction_key_from_proto(request.producer_id, request.producer_epoch)
+            .map_err(invalid_request);
         caller
             .transactions()
             .abort(key.map_err(into_status)?)

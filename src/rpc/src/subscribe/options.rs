@@ -34,7 +34,7 @@ impl SubscribeOptions {
         join: v1::subscribe_request::Join,
         caller: &Caller,
     ) -> Result<(Self, Credit), ErrorInfo> {
-        quorate_wire::group_id(&join.group)?;
+        quorate_wire::group_id_from_proto(&join.group)?;
         let requested_profile = join.profile.ok_or_else(|| {
             invalid_request("join requires a profile that lists the topics to read")
         })?;
@@ -54,7 +54,8 @@ impl SubscribeOptions {
             group: join.group,
             profile: requested_profile,
             start: Start::Position(start),
-            isolation: quorate_wire::isolation(join.isolation).map_err(invalid_request)?,
+            isolation: quorate_wire::isolation_from_proto(join.isolation)
+                .map_err(invalid_request)?,
             auto_commit: join.auto_commit,
             rebalance_timeout: Duration::from_millis(profile.rebalance_timeout_ms.into()),
             max_fetch_bytes: max_fetch_bytes(join.max_bytes),

@@ -81,16 +81,15 @@ impl PartitionReaders {
         let name = options.group.clone();
         let start = options.start;
         self.lookups.push(Box::pin(async move {
-            let group = quorate_wire::group_id(&name)?;
+            let group = quorate_wire::group_id_from_proto(&name)?;
             // This image also contains the assigned partitions, unless they have been deleted in the meantime.
             let image = with_retries(None, || image_with_commits(&caller)).await?;
             let committed = image.offsets(&group);
 
             // If the group subscribed before the topic was created, all of the topic's records are new to it.
-            let is_new = |topic| {
-                let group_and_topic = image.group(&group).zip(image.topic(topic));
-                group_and_topic
-                    .is_some_and(|(group, topic)| group.subscribed_before_creation(topic))
+            let is_new = |topic| match (image.group(&group), image.topic(topic)) {
+                (Some(group), Some(topic)) => group.subscribed_before_creation(topic),
+                _ => false,
             };
 
             let start_of = |assigned: AssignmentKey| match (committed.get(&assigned.0), start) {

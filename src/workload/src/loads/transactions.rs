@@ -172,7 +172,7 @@ pub async fn transactions(
 
     let delays = reader.map(|_| Arc::default());
     let mut readers = JoinSet::new();
-    if let Some((reader, delays)) = reader.zip(delays.clone()) {
+    if let (Some(reader), Some(delays)) = (reader, delays.clone()) {
         let positions = assignments(clients, &options.topic, partitions)
             .await?
             .remove(0);

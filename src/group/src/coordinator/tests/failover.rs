@@ -95,10 +95,14 @@ fn a_started_node_answers_nothing_before_it_hears_from_the_controller() {
     let mut out = Vec::new();
     coordinator.take_image(&cx(1, 0), &mut out);
     assert_eq!(
-        coordinator.check(&cx(2, 0), &group()),
+        coordinator.ensure_is_coordinator(&cx(2, 0), &group()),
         Err(GroupError::CutOff)
     );
-    assert!(coordinator.check(&cx(3, 2), &group()).is_ok());
+    assert!(
+        coordinator
+            .ensure_is_coordinator(&cx(3, 2), &group())
+            .is_ok()
+    );
 }
 
 #[test]

@@ -127,13 +127,14 @@ async fn delete(
 
     // Delete in the name of the group's leader, so that the deletion is rejected if the group has rebalanced since its
     // subscriptions were checked above.
-    let committer = group.zip(members).and_then(|(group, classic)| {
-        Some(Committer {
-            member: classic.leader.clone()?,
+    let committer = match (group, members) {
+        (Some(group), Some(classic)) => classic.leader.clone().map(|leader| Committer {
+            member: leader,
             epoch: group.epoch,
             seq: None,
-        })
-    });
+        }),
+        _ => None,
+    };
     let commit_rejections = commit(session, id, committer.as_ref(), &offsets).await?;
     for (index, code) in commit_rejections {
         if matches!(

@@ -5,7 +5,7 @@ use quorate_auth::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
-use quorate_wire::{acl_to_proto, quota_entity};
+use quorate_wire::{acl_to_proto, quota_entity_from_proto};
 use serde_json::json;
 
 use crate::client::client;
@@ -94,7 +94,7 @@ async fn existing_acls(global: &Global) -> Result<Vec<Acl>, Failure> {
     Ok(security
         .acls
         .iter()
-        .filter_map(|acl| quorate_wire::acl(acl).ok())
+        .filter_map(|acl| quorate_wire::acl_from_proto(acl).ok())
         .collect())
 }
 
@@ -199,7 +199,10 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
         QuotaCommand::List => return list_quotas(global).await,
     };
 
-    let message = format!("the quotas of {} are {verb}", quota_entity(&quotas[0]));
+    let message = format!(
+        "the quotas of {} are {verb}",
+        quota_entity_from_proto(&quotas[0])
+    );
     let force = false;
     alter(
         global,
@@ -229,7 +232,9 @@ async fn list_quotas(global: &Global) -> Outcome {
     }
 
     let columns: [Column<v1::Quota>; 3] = [
-        Column::name("APPLIES TO", |quota| quota_entity(quota).to_string()),
+        Column::name("APPLIES TO", |quota| {
+            quota_entity_from_proto(quota).to_string()
+        }),
         Column::words("QUOTA", |quota| quota.name.clone()),
         Column::number("PER NODE", |quota| quota.value().to_string()),
     ];

@@ -72,7 +72,7 @@ pub(crate) fn write_kafka_settings(folder: &Path) -> io::Result<()> {
         librdkafka.push(format!("ssl.ca.location={}", path(CA_FILE)));
     }
 
-    if let Some((chain, key)) = read(CERTIFICATE_FILE).zip(read(KEY_FILE)) {
+    if let (Some(chain), Some(key)) = (read(CERTIFICATE_FILE), read(KEY_FILE)) {
         java.push("ssl.keystore.type=PEM".to_owned());
         java.push(format!(
             "ssl.keystore.certificate.chain={}",

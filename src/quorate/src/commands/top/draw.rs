@@ -10,7 +10,7 @@ use super::Screen;
 use super::snapshot::{VIEWS, View};
 use crate::output::{max_name_length, shorten};
 
-/// The maximum number of findings (problems that the cluster reports) to show. Only the number of the rest is shown.
+/// The maximum number of findings (problems that the cluster reports) to show. Any others are summarized as a count.
 const MAX_FINDINGS: usize = 4;
 /// The number of spaces between two columns.
 const COLUMN_GAP: u16 = 2;
@@ -146,7 +146,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, screen: &Screen) {
 
     frame.render_widget(Paragraph::new(findings), top);
     frame.render_widget(tabs(screen), middle);
-    match &screen.open {
+    match &screen.detail_text {
         Some(text) => {
             let paragraph = Paragraph::new(text.as_str()).wrap(Wrap { trim: false });
             frame.render_widget(paragraph, content);

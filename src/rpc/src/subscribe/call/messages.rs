@@ -100,7 +100,10 @@ impl Call {
 
         for mut offset in commit.offsets {
             let number = PartitionId::from_signed(offset.partition).map_err(invalid_request)?;
-            let topic_id = offset.topic_id.as_deref().map(quorate_wire::topic_id);
+            let topic_id = offset
+                .topic_id
+                .as_deref()
+                .map(quorate_wire::topic_id_from_proto);
             let topic_id = topic_id.transpose().map_err(invalid_request)?;
             let topic_id = topic_id.or_else(|| self.topic_ids.get(&offset.topic).copied());
             let position = offset.offset.map(Offset::from_signed).transpose();
