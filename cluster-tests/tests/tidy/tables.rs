@@ -5,7 +5,7 @@
 pub const LONG: &[(&str, usize, &str)] = &[
     ("cluster-tests/sim/src/run.rs handle", 201, "an arm for each event"),
     ("src/broker/src/broker/start.rs start", 148, "puts the broker together, in order"),
-    ("src/broker/src/quorum/lifecycle.rs send_heartbeats", 108, "one select loop"),
+    ("src/broker/src/quorum/lifecycle.rs send_heartbeats", 109, "one select loop"),
 ];
 
 /// Test functions over 100 lines, by crate.

@@ -180,8 +180,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
             return Err(CloseReason::Unsupported { key, version });
         }
         frames.rest().await?;
-        let receive_permit = end_request(frames, session)?;
-        drop(receive_permit);
+        let _receive_permit = end_request(frames, session)?;
         let reply = Reply::Response(api_versions::unsupported());
         return Ok(in_flight(ready(reply).boxed(), Instant::now()));
     }
