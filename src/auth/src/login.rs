@@ -123,7 +123,8 @@ impl Login {
 
     /// A node that acts on its own behalf.
     pub fn node() -> Self {
-        let (is_encrypted, is_nearby) = (true, true);
+        let is_encrypted = true;
+        let is_nearby = true;
         let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), is_encrypted, is_nearby);
         local.named(Principal::node(), LoginMethod::Node, None)
     }

@@ -166,7 +166,8 @@ impl Balancer<'_, '_> {
                 .filter(|index| layout.brokers[*index].broker.takes_replicas())
                 .map(|index| (index, layout.deviations(index)))
                 .collect();
-            let (above_mean, below_mean) = (1.0, -1.0);
+            let above_mean = 1.0;
+            let below_mean = -1.0;
             let (most_loaded, max_above) = extremes(&deviations, above_mean);
             let (least_loaded, max_below) = extremes(&deviations, below_mean);
             let threshold = if has_started {

@@ -415,7 +415,8 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let (all_topics, state) = (true, false);
+        let all_topics = true;
+        let state = false;
         self.describe(all_topics, state).await
     }
 
@@ -425,7 +426,8 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_nodes(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let (all_topics, state) = (false, false);
+        let all_topics = false;
+        let state = false;
         self.describe(all_topics, state).await
     }
 

@@ -49,7 +49,9 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
-        let (is_encrypted, is_nearby, may_forward) = (false, false, true);
+        let is_encrypted = false;
+        let is_nearby = false;
+        let may_forward = true;
         let anonymous = Login::anonymous([0; 4].into(), is_encrypted, is_nearby);
         Self {
             // A placeholder: `for_caller` replaces it before any request is served.

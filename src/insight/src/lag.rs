@@ -40,7 +40,8 @@ pub(crate) fn offsets(
         let groups = image.groups().iter();
         groups.filter(move |(_, group)| group.members.is_empty() != has_members)
     };
-    let (with_members, without_members) = (groups(true), groups(false));
+    let with_members = groups(true);
+    let without_members = groups(false);
     let all_offsets = with_members.chain(without_members).flat_map(|(group, _)| {
         let offsets = image.offsets(group).into_iter();
         offsets.map(move |(partition, committed)| (group, partition, committed.offset))

@@ -111,11 +111,13 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
             yes,
         }) => set_mode(global, Mode::On, &options, force, yes).await,
         Some(SecurityAction::Trial(options)) => {
-            let (force, yes) = (false, true);
+            let force = false;
+            let yes = true;
             set_mode(global, Mode::Trial, &options, force, yes).await
         }
         Some(SecurityAction::Off(options)) => {
-            let (force, yes) = (false, true);
+            let force = false;
+            let yes = true;
             set_mode(global, Mode::Off, &options, force, yes).await
         }
         Some(SecurityAction::Tokens {
