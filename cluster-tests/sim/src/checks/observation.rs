@@ -192,6 +192,10 @@ fn read(log: &LogReader<SimDisk>, mut from: u64, end: u64) -> Vec<Batch> {
         let Ok(read) = log.read(Offset::new(from), Offset::new(end), 64 << 10) else {
             break;
         };
+        assert!(
+            read.to.get() > from,
+            "the log ends at {end}, but cannot be read beyond {from}"
+        );
         from = read.to.get();
         batches.extend(Batch::split(read.bytes).expect("a log holds batches"));
     }
