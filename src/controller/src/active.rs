@@ -252,7 +252,11 @@ impl Controller {
             return None;
         }
 
-        let brokers = image.brokers().values().filter(|broker| !broker.is_gone());
+        // When the whole cluster starts, wait for the nodes that have not registered again yet. Otherwise a controller
+        // with a wrong image would stop the first healthy node, because the two would tie.
+        let is_starting = self.start.elapsed() < self.timing.session_timeout;
+        let brokers = image.brokers().values();
+        let brokers = brokers.filter(|broker| is_starting || !broker.is_gone());
         let live_nodes: Vec<NodeId> = brokers.map(|broker| broker.node).collect();
         match checker.compare(heartbeat.node, index, theirs == ours, &live_nodes) {
             Verdict::None => None,
