@@ -343,8 +343,29 @@ impl<'a, D: Dir> Recovery<'a, D> {
             let segment = Segment::open(&**self.dir, self.path, base)?;
             self.segments.push(Arc::new(segment));
             self.unsynced = true;
+        } else if self.has_gaps && self.truncated_bytes > 0 {
+            self.roll_after_gap(end)?;
         }
         Ok(end)
+    }
+
+    /// Starts an empty segment at `end` if the last batch ends below it. That happens when the log was truncated directly
+    /// after a gap, and only the name of a segment can then preserve the log end (S34).
+    fn roll_after_gap(&mut self, end: Offset) -> Result<(), LogError> {
+        let Some(last) = self.segments.last().filter(|last| last.base < end) else {
+            return Ok(());
+        };
+
+        let from = last.index.read().position_of(end);
+        let reaches_end = |header: &BatchHeader| header.end_offset() >= end;
+        let last_batch = find_batch(last, from, last.size(), self.has_gaps, reaches_end);
+        if !matches!(last_batch, Ok(Some(_))) {
+            let segment = Segment::open(&**self.dir, self.path, end)?;
+            self.segments.push(Arc::new(segment));
+            self.unsaved_bytes = 0;
+            self.unsynced = true;
+        }
+        Ok(())
     }
 
     /// Loads one segment, reading only what its index does not cover ([`Self::trusted_part`]). Returns the segment's end

@@ -314,3 +314,31 @@ fn a_start_after_a_kill_syncs_the_segment_before_an_empty_one() {
     };
     assert!(is_synced(cut) && is_synced(new));
 }
+
+#[test]
+fn a_log_that_recovery_truncates_after_a_gap_can_be_read_to_its_end() {
+    for flushed_batches in 1..5 {
+        let root = TempDir::new().unwrap();
+        let (mut log, _) = open(&root, AFTER_KILL);
+        for _ in 0..flushed_batches {
+            append_with_gaps(&mut log, 10, 0, 1);
+        }
+        flush(&mut log);
+        log.checkpoint().unwrap();
+        let damaged = append_with_gaps(&mut log, 10, 0, 1);
+        append_with_gaps(&mut log, 10, 0, 1);
+        log.save_ticket().write().unwrap();
+        drop(log);
+        move_batch(&root, &damaged);
+
+        let (log, report) = open(&root, AFTER_KILL);
+
+        assert!(report.damaged.is_some());
+        let mut next = Offset::ZERO;
+        while next < log.log_end() {
+            let slice = log.reader().read(next, log.log_end(), 1).unwrap();
+            assert!(slice.to > next, "stuck at {next} of {}", log.log_end());
+            next = slice.to;
+        }
+    }
+}
