@@ -46,6 +46,8 @@ pub struct CompactionTicket<D: Dir> {
     /// The tombstone horizon. Tombstones below this offset are removed.
     horizon: Offset,
     has_old_tombstones: bool,
+    /// The offset after the last committed transaction marker.
+    markers_end: Offset,
     /// Adjacent segments are merged up to this size in bytes.
     merged_bytes: u64,
     /// The first offset of each leader epoch.
@@ -191,6 +193,7 @@ impl<D: Dir> PartitionLog<D> {
             up_to: end,
             horizon: tombstone_horizon,
             has_old_tombstones,
+            markers_end: self.producers.markers_end().min(self.high_watermark),
             merged_bytes: if merge_segments {
                 self.options.segment_bytes
             } else {
@@ -273,9 +276,11 @@ impl<D: Dir> CompactionTicket<D> {
             return Ok(Some(previous));
         }
 
+        // The pass also relies on markers above its clean end, which decide the transactions below it.
+        let compared_end = clean_end.max(self.markers_end);
         let mut compacted = Compacted {
             clean_end,
-            compared_end: clean_end,
+            compared_end,
             horizon: self.horizon,
             tombstones_complete_from: self.horizon,
             ..Compacted::default()
@@ -283,7 +288,7 @@ impl<D: Dir> CompactionTicket<D> {
 
         // Record which records may go missing before any of them is removed.
         let before_rewrite = |previous| Compacted {
-            compared_end: clean_end,
+            compared_end,
             tombstones_complete_from: self.horizon,
             ..previous
         };

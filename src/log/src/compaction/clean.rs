@@ -16,7 +16,8 @@ pub struct Compacted {
     pub clean_end: Offset,
     /// Compaction has compared the keys of the records below this offset, in this log or in the one that it was copied
     /// from, and has removed the older records that they superseded. If this log ends below this offset, it may
-    /// therefore lack both the old and the new record of a key.
+    /// therefore lack both the old and the new record of a key. The offset also covers the transaction markers that
+    /// compaction has applied to earlier records.
     pub compared_end: Offset,
     /// The number of bytes that the last compaction pass removed.
     pub removed_bytes: u64,

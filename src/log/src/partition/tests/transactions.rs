@@ -168,3 +168,18 @@ fn the_end_of_the_records_excludes_markers_and_aborted_records() {
     log.truncate_to(Offset::new(7)).unwrap();
     assert_eq!(records_end(&log), 2);
 }
+
+#[test]
+fn compaction_records_that_it_has_applied_a_marker_above_its_clean_end() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    write(&mut log, 0);
+    log.close_segment().unwrap();
+    end(&mut log, 0, 0, false);
+
+    let ticket = log.compaction_ticket(Offset::new(1), Offset::ZERO, true);
+    ticket.unwrap().run(OffsetMap::new(10), || true).unwrap();
+
+    assert_eq!(log.clean_end(), Offset::new(1));
+    assert_eq!(log.compacted().compared_end, Offset::new(2));
+}
