@@ -82,15 +82,25 @@ impl World {
         })
     }
 
-    /// Restarts nodes with a failed disk, as an operator would, if they do not recover without it.
+    /// Restarts nodes with a failed or corrupt disk, as an operator would, if they do not recover without it.
     fn restart_where_nothing_else_helps(&mut self) {
         for node in self.node_ids() {
             let in_vain = self.is_blocked_for_good(node);
-            if self.node(node).disk_failed && !in_vain && self.needs_a_restart(node) {
+            let state = self.node(node);
+            let needs_restart = (state.disk_failed && self.needs_a_restart(node))
+                || (state.flipped && self.has_damaged_replica(node));
+            if needs_restart && !in_vain {
                 self.kill(node);
                 self.after(ms(1), SimEvent::Start { node });
             }
         }
+    }
+
+    fn has_damaged_replica(&self, node: NodeId) -> bool {
+        self.process(node).is_some_and(|process| {
+            let mut replicas = process.replicas.values();
+            replicas.any(|replica| replica.core.status() == Status::Damaged)
+        })
     }
 
     /// After a failed sync, only a restart settles records that may be in the page cache only (R13), damaged
@@ -101,7 +111,6 @@ impl World {
         };
         // A replica notices a hanging disk when it writes, and this one may have nothing to write.
         let hangs = self.plan.lasting_fault == LastingFault::Stalled(node);
-        let mut replicas = process.replicas.values();
         let image = self.quorum.latest();
         let here = |id: &TopicPartition| {
             image
@@ -109,7 +118,7 @@ impl World {
                 .is_some_and(|known| known.has_replica(node))
         };
         hangs
-            || replicas.any(|replica| replica.core.status() == Status::Damaged)
+            || self.has_damaged_replica(node)
             || process.directory_state.hosted().iter().any(|id| !here(id))
             || self.replicas_on(node).iter().any(|id| {
                 let registration = image.partition(id);
