@@ -258,7 +258,7 @@ impl QuorumHandle {
         voters.retain(|id| *id != me);
         voters.sort_by_key(|id| std::cmp::Reverse(matched.get(id).copied().flatten()));
 
-        let mut leaders = self.core.leader.subscribe();
+        let mut leadership = self.core.leadership.subscribe();
         for target in voters {
             let deadline = Instant::now() + HAND_OVER_TIMEOUT;
             if self
@@ -273,7 +273,7 @@ impl QuorumHandle {
             }
 
             let new_leader =
-                leaders.wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id != me));
+                leadership.wait_for(|state| state.leader.is_some_and(|leader| leader != me.node));
             if tokio::time::timeout_at(deadline, new_leader).await.is_ok() {
                 tracing::info!(to = %target, "handed over the metadata leadership");
                 return;
