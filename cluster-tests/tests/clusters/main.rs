@@ -17,9 +17,9 @@ mod grpc;
 mod grpc_calls;
 mod kafka_frames;
 mod no_quorum;
+mod operations;
 mod python;
 mod rights;
-mod unclean;
 mod unreadable_records;
 
 /// The program under test.

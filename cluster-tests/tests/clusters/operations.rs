@@ -1,0 +1,3 @@
+//! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
+
+mod unclean;
