@@ -8,7 +8,7 @@ use quorate_record::SILENT_ROUNDS;
 use quorate_types::{Durability, NodeId, SubscriptionId};
 
 use crate::beats::mix;
-use crate::events::{Context, Peer, Timing};
+use crate::events::{Context, Peer, SILENT_INTERVALS, Timing};
 use crate::leader::ReplicaLeader;
 use crate::replica::flush::PAGE_CACHE_FLUSH;
 use crate::replica::{Replica, Role};
@@ -41,7 +41,8 @@ impl ReplicaLeader {
                 .slow_at
                 .map(|at| at + timing.replica_lag_time_max)
                 .filter(|at| *at > cx.now);
-            [heartbeat_at, throttle_end, removal_at, rejoin_at]
+            let return_at = self.return_check_at(cx, *node, timing, ticked_at);
+            [heartbeat_at, throttle_end, removal_at, rejoin_at, return_at]
                 .into_iter()
                 .flatten()
                 .min()
@@ -72,6 +73,27 @@ impl ReplicaLeader {
             .flatten()
             .chain(follower_deadlines)
             .min()
+    }
+
+    /// When to check whether a follower that is kept out of the ISR by a short silence has been heard from again. A
+    /// confirmed beat causes a tick only if it ends a silence that was long enough for the stream to count as silent.
+    fn return_check_at(
+        &self,
+        cx: &Context<'_>,
+        node: NodeId,
+        timing: &Timing,
+        ticked_at: Duration,
+    ) -> Option<Duration> {
+        let follower = self.followers.get(&node)?;
+        if follower.subscription.is_none() || self.view.registration.isr.contains(&node) {
+            return None;
+        }
+
+        let silence = cx.now.saturating_sub(follower.heard_at(cx));
+        let prevents_joining = silence > timing.slow_flush.min(timing.replica_lag_time_max);
+        // Streams are checked once per interval, and that check may be late.
+        let is_stream_silent = silence > timing.heartbeat_interval * (SILENT_INTERVALS + 2);
+        (prevents_joining && !is_stream_silent).then(|| ticked_at + timing.heartbeat_interval)
     }
 
     /// When to check whether an in-sync follower must leave the ISR because it lags, flushes slowly or is silent.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_types::{Acks, Offset};
 
+use crate::Timing;
 use crate::test_cluster::{Cluster, node, stream};
 use crate::{Event, ProduceError, Status};
 
@@ -68,6 +69,28 @@ fn a_silent_follower_leaves_the_isr_and_returns() {
     cluster.pass(Duration::from_secs(2));
     assert_eq!(cluster.isr(), [1, 2, 3]);
     assert_eq!(cluster.values(3), ["0"]);
+}
+
+#[test]
+fn a_leader_watches_for_the_return_of_a_follower_only_while_its_silence_is_short() {
+    let timing = Timing {
+        replica_lag_time_max: Duration::from_millis(1_200),
+        ..Timing::default()
+    };
+    let has_early_deadline = |cluster: &Cluster| {
+        let deadline = cluster.replica(1).next_deadline();
+        deadline.is_some_and(|at| at <= cluster.now + timing.heartbeat_interval)
+    };
+    let mut cluster = Cluster::with(timing);
+    cluster.pass(Duration::from_secs(1));
+
+    cluster.node_mut(3).paused = true;
+    cluster.pass(Duration::from_millis(1_400));
+    assert_eq!(cluster.isr(), [1, 2]);
+    assert!(has_early_deadline(&cluster));
+
+    cluster.pass(Duration::from_secs(2));
+    assert!(!has_early_deadline(&cluster));
 }
 
 #[test]
