@@ -213,7 +213,8 @@ impl Layers {
         Ok(self)
     }
 
-    /// Adds the environment variables that begin with `QUORATE_`.
+    /// Adds the environment variables that begin with `QUORATE_`. An empty variable counts as unset, because that is
+    /// what Kubernetes and Compose pass for a label or a value that does not exist (OPS-35).
     ///
     /// # Errors
     /// [`ConfigError`] names the variable with an unknown setting or an invalid value.
@@ -225,6 +226,10 @@ impl Layers {
             let Some(variable) = os_name.to_str().filter(|name| name.starts_with(PREFIX)) else {
                 continue;
             };
+
+            if os_value.is_empty() {
+                continue;
+            }
 
             let suffix = &variable[PREFIX.len()..];
             if OTHER_VARIABLES.contains(&variable) || is_service_link(suffix, &os_value) {
@@ -451,6 +456,22 @@ mod tests {
             error.hint.unwrap(),
             "the equivalent Quorate setting is node-id"
         );
+    }
+
+    #[test]
+    fn an_empty_variable_counts_as_unset() {
+        let empty = [("QUORATE_RACK", ""), ("QUORATE_SHUTDOWN_TIMEOUT", "")];
+        let resolve = |layers: Layers| layers.environment(variables(&empty)).unwrap().resolve();
+
+        let defaults = resolve(Layers::default());
+        assert!(!defaults.node.contains_key("rack"));
+        assert_eq!(defaults, Layers::default().resolve());
+
+        let file = Layers::default().toml("q.toml", "rack = \"a\"").unwrap();
+        assert_eq!(resolve(file).node["rack"].value, "a");
+
+        let flag = Layers::default().flags([("rack", String::new())]);
+        assert!(flag.unwrap_err().what.contains("must not be empty"));
     }
 
     #[test]

@@ -281,9 +281,19 @@ fn with_command_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
+/// Makes a command and its subcommands treat empty environment variables as unset, as the node's settings do.
+fn ignore_empty_variables(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|arg| match arg.get_env().and_then(std::env::var_os) {
+        Some(value) if value.is_empty() => arg.env(Resettable::Reset),
+        _ => arg,
+    });
+    command.mut_subcommands(ignore_empty_variables)
+}
+
 /// Parses the command line. Exits the process on invalid usage, `--help` and `--version`.
 pub fn parse() -> Cli {
     let try_parse = |command: clap::Command| {
+        let command = ignore_empty_variables(command);
         let matches = command.try_get_matches().map_err(with_command_tip)?;
         Cli::from_arg_matches(&matches)
     };

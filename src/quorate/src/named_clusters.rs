@@ -73,7 +73,7 @@ pub(crate) fn resolve(global: &mut Global) -> Result<(), Failure> {
     let tls_dir = global.tls_dir.take();
     // The order of precedence is --tls-dir, then the file's entry, then the environment variable. clap has merged the
     // flag with the variable, so a value that differs from the variable must have come from the flag.
-    let is_from_flag = tls_dir != std::env::var("QUORATE_TLS_DIR").ok();
+    let is_from_flag = tls_dir.is_some() && tls_dir != std::env::var("QUORATE_TLS_DIR").ok();
     global.tls_dir = if is_from_flag {
         tls_dir
     } else {
