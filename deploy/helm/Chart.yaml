@@ -1,0 +1,9 @@
+apiVersion: v2
+name: quorate
+description: A replicated log in one binary, for Kafka and gRPC clients
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+# Node IDs start at 1, which needs `ordinals.start` in the StatefulSet.
+kubeVersion: ">=1.31.0-0"
+keywords: [kafka, streaming, log]
