@@ -80,6 +80,33 @@ create_virtual_environment() {
     fi
 }
 
+# create_conda_environment DIRECTORY PACKAGE...
+create_conda_environment() {
+    if [ "${*:2}" != "$(cat "$1/installed.txt" 2>/dev/null)" ]; then
+        command -v micromamba >/dev/null ||
+            fail "micromamba is missing: install it, so that this script can get ${*:2} from conda-forge"
+        rm -rf "$1"
+        micromamba create --quiet --yes --prefix "$1" --override-channels --channel conda-forge "${@:2}"
+        echo "${*:2}" >"$1/installed.txt"
+    fi
+}
+
+# For .ci/helm: Helm in target/helm.
+prepare_helm() {
+    install_commands jq:jq
+    with_lock helm create_conda_environment "$target/helm" kubernetes-helm=4
+}
+
+# For .ci/kubernetes: Helm, Kubernetes in target/kubernetes, a container runtime, and the Kafka clients for Python.
+prepare_kubernetes() {
+    prepare_helm
+    prepare_kafka_python
+    install_commands containerd:containerd runc:runc /usr/lib/cni/bridge:containernetworking-plugins \
+        busybox:busybox-static iptables:iptables ip:iproute2 pgrep:procps curl:curl openssl:openssl
+    with_lock kubernetes create_conda_environment "$target/kubernetes" \
+        kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 etcd coredns
+}
+
 # For .ci/python: gRPC for Python in target/python.
 prepare_python_clients() {
     with_lock python create_virtual_environment "$target/python" cluster-tests/clients/python/requirements.txt
@@ -88,8 +115,12 @@ prepare_python_clients() {
 # For .ci/kafka: kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
 prepare_kafka_clients() {
     install_commands kcat:kcat pgrep:procps java:default-jre-headless mvn:maven
-    with_lock kafka-python create_virtual_environment "$target/kafka-python" cluster-tests/clients/kafka/requirements.txt
+    prepare_kafka_python
     with_lock kafka-java download_kafka_jars
+}
+
+prepare_kafka_python() {
+    with_lock kafka-python create_virtual_environment "$target/kafka-python" cluster-tests/clients/kafka/requirements.txt
 }
 
 download_kafka_jars() {
@@ -129,6 +160,7 @@ prepare_console() {
 prepare_docs() {
     prepare_kafka_clients
     install_commands ip:iproute2 curl:curl jq:jq openssl:openssl protoc:protobuf-compiler
+    install_commands systemd-analyze:systemd
     require_go
     with_lock docs download_docs_packages
 }

@@ -30,6 +30,7 @@ class Block:
     file: str | None = None
     fails: bool = False
     containers: bool = False
+    kubernetes: bool = False
     long: bool = False
 
     def apply_directive(self, line, name, argument):
@@ -40,7 +41,7 @@ class Block:
             self.background = argument[1:-1]
         elif name == "file" and argument:
             self.file = argument
-        elif name in ("fails", "containers", "long") and not argument:
+        elif name in ("fails", "containers", "kubernetes", "long") and not argument:
             setattr(self, name, True)
         else:
             raise PageError(line, f"invalid directive: {name} {argument}")

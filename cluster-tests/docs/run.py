@@ -4,6 +4,7 @@
     run.py                           all pages; `.ci/docs` installs the tools and then runs this
     run.py PAGE.md ...               only these pages
     run.py --containers [PAGE.md]    only the blocks marked `containers`; `.ci/containers` runs this
+    run.py --kubernetes [PAGE.md]    only the blocks marked `kubernetes`; `.ci/kubernetes` runs this
 
 Each page runs from top to bottom as one bash session, with `set -euo pipefail` and with aliases enabled. The session
 starts in a copy of the repository, where target/debug/quorate and target/release/quorate are the binary under test.
@@ -23,6 +24,7 @@ Any other tag, or none, is an error. Directives are HTML comments before a block
     <!-- test: background "TEXT" -->    Start the block, wait until it prints TEXT, and leave it running.
     <!-- test: file NAME -->            Save the block as NAME instead of running it. It may have any tag.
     <!-- test: containers -->           Run the block only with --containers, and skip it otherwise.
+    <!-- test: kubernetes -->           Run the block only with --kubernetes, and skip it otherwise.
     <!-- test: long -->                 Run the block only with LONG=1, as `.ci/long` does, and skip it otherwise.
 
 Setup and checks that readers should not see go into a hidden block, which can also have directives before it:
@@ -39,6 +41,7 @@ and a `python` with confluent-kafka. `pip` and `go` install the packages that `p
 downloaded, so add a package there before a page uses it. `cargo` is the script of that name in this directory.
 
 With --containers, the session uses the host's network, and deploy/Dockerfile yields the prebuilt $QUORATE_IMAGE.
+With --kubernetes, it uses the network of the cluster that cluster-tests/kubernetes/with-cluster.sh has started.
 
 Environment: BINARY_UNDER_TEST is required. PYTHON, KAFKA_JARS and DOCS_TOOLS default to what .ci/lib.sh installs.
 """
@@ -76,6 +79,7 @@ PAGES = [
 ]
 PAGES_AT_A_TIME = 3
 PAGE_TIMEOUT_SECONDS = 4 * 3600 if LONG else 600
+KUBERNETES_TIMEOUT_SECONDS = 1800
 SHOWN_LINES = 60
 
 # Kafka's Maven artifacts do not include its scripts. Each script only starts one of these classes.
@@ -198,6 +202,8 @@ def commands_for(block, scratch):
 def reason_to_skip(block):
     if block.containers:
         return "needs containers (.ci/containers)"
+    if block.kubernetes:
+        return "needs Kubernetes (.ci/kubernetes)"
     if block.long and not LONG:
         return "takes long (LONG=1 .ci/docs)"
     return None
@@ -210,18 +216,21 @@ def indented(text):
     return "\n".join(f"    {line}" for line in lines)
 
 
-def run_session(page, blocks, binary, containers):
+def run_session(page, blocks, binary, platform):
     """Runs the blocks of a page. Returns a description of the failure, or None if all of them succeed."""
+    containers = platform == "containers"
+    timeout = KUBERNETES_TIMEOUT_SECONDS if platform == "kubernetes" else PAGE_TIMEOUT_SECONDS
     with tempfile.TemporaryDirectory(prefix="docs-") as directory:
         scratch = Path(directory)
         fill_scratch_directory(scratch, repository_of(page), binary, containers)
-        lines = [f"source {shlex.quote(str(HERE / 'session.sh'))}", "use_containers" if containers else "isolate"]
+        lines = [f"source {shlex.quote(str(HERE / 'session.sh'))}"]
+        lines += {None: ["isolate"], "containers": ["use_containers"], "kubernetes": []}[platform]
         for block in blocks:
             lines += commands_for(block, scratch)
         lines.append('touch "$SCRATCH/finished"')
         (scratch / "page.sh").write_text("\n".join(lines) + "\n")
 
-        namespaces = ["--pid", "--mount-proc"] if containers else ["--pid", "--mount-proc", "--net"]
+        namespaces = ["--pid", "--mount-proc"] if platform else ["--pid", "--mount-proc", "--net"]
         command = ["unshare", *namespaces, "--kill-child", "bash", scratch / "page.sh"]
         with open(scratch / "session.out", "w") as log:
             try:
@@ -232,11 +241,11 @@ def run_session(page, blocks, binary, containers):
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    timeout=PAGE_TIMEOUT_SECONDS,
+                    timeout=timeout,
                 )
                 problem = f"the session exited with status {session.returncode}"
             except subprocess.TimeoutExpired:
-                problem = f"the page did not finish within {PAGE_TIMEOUT_SECONDS} s"
+                problem = f"the page did not finish within {timeout} s"
         if (scratch / "finished").exists():
             return None
 
@@ -250,8 +259,11 @@ def run_session(page, blocks, binary, containers):
         return f"{place}: {problem}\n{indented(block.text)}\n  output:\n{output}\n{session_output}".rstrip()
 
 
-def run_page(page, binary, containers):
-    """Runs a page, prints the result, and returns whether the page passed."""
+def run_page(page, binary, platform):
+    """Runs a page, prints the result, and returns whether the page passed.
+
+    `platform` is "containers", "kubernetes" or None.
+    """
     name = os.path.relpath(page)
     try:
         blocks = markdown.blocks_to_run(page.read_text())
@@ -260,14 +272,14 @@ def run_page(page, binary, containers):
         return False
 
     report = []
-    if containers:
-        blocks = [block for block in blocks if block.containers]
+    if platform:
+        blocks = [block for block in blocks if getattr(block, platform)]
     else:
         report += [f"skipped {name}:{block.line}: {reason}" for block in blocks if (reason := reason_to_skip(block))]
         blocks = [block for block in blocks if not reason_to_skip(block)]
 
     started = time.monotonic()
-    failure = run_session(page, blocks, binary, containers) if blocks else None
+    failure = run_session(page, blocks, binary, platform) if blocks else None
     seconds = time.monotonic() - started
     if failure:
         report.append(f"FAILED after {seconds:.1f} s: {failure}")
@@ -280,9 +292,12 @@ def run_page(page, binary, containers):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("pages", nargs="*", type=Path, metavar="PAGE.md")
-    parser.add_argument("--containers", action="store_true", help="run only the blocks marked `containers`")
+    for name in ("containers", "kubernetes"):
+        description = f"run only the blocks marked `{name}`"
+        parser.add_argument(f"--{name}", dest="platform", action="store_const", const=name, help=description)
     arguments = parser.parse_args()
-    for variable in ["BINARY_UNDER_TEST", "QUORATE_IMAGE"] if arguments.containers else ["BINARY_UNDER_TEST"]:
+    platform = arguments.platform
+    for variable in ["BINARY_UNDER_TEST", "QUORATE_IMAGE"] if platform == "containers" else ["BINARY_UNDER_TEST"]:
         if variable not in os.environ:
             parser.error(f"{variable} is not set")
     binary = Path(os.environ["BINARY_UNDER_TEST"]).resolve(strict=True)
@@ -298,7 +313,7 @@ def main():
         documents = [file for file in files_of(root) if file.suffix == ".md"]
 
     results = []
-    if not arguments.containers:
+    if not platform:
         problems = references.check(documents, binary)
         for problem in problems:
             print(f"FAILED {problem}", flush=True)
@@ -307,8 +322,8 @@ def main():
         results.append(not problems)
 
     # Containers publish their ports on the host, so their pages cannot run at the same time.
-    with ThreadPoolExecutor(1 if arguments.containers else PAGES_AT_A_TIME) as pool:
-        results += pool.map(lambda page: run_page(page, binary, arguments.containers), pages)
+    with ThreadPoolExecutor(1 if platform else PAGES_AT_A_TIME) as pool:
+        results += pool.map(lambda page: run_page(page, binary, platform), pages)
     print(f"docs: {results.count(True)} passed, {results.count(False)} failed")
     return 0 if all(results) else 1
 

@@ -109,10 +109,10 @@ class AioKafka(Writer):
             self.errors.append(error)
 
 
-def check(cluster, writers):
+def check(cluster, writers, settings=()):
     """Reads everything with librdkafka and compares it with what was acknowledged."""
     consumer = confluent_kafka.Consumer(
-        {"bootstrap.servers": cluster.kafka, "group.id": "not-used", "enable.partition.eof": True}
+        {"bootstrap.servers": cluster.kafka, "group.id": "not-used", "enable.partition.eof": True} | dict(settings)
     )
     consumer.assign([confluent_kafka.TopicPartition(TOPIC, part, 0) for part in range(PARTITIONS)])
     stored, ended = {}, 0
