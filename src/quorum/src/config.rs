@@ -25,7 +25,7 @@ pub struct QuorumConfig {
     pub cluster_id: Option<ClusterId>,
     /// `DATA/metadata`, created if missing.
     pub path: PathBuf,
-    /// `--controllers`: the voters of a new cluster, the same list on every node.
+    /// `--controllers`: the nodes to ask for the cluster, which are also the voters if a new one is created (OPS-23).
     pub controllers: Vec<(NodeId, Endpoint)>,
     /// Where other nodes reach this one.
     pub advertise: Endpoint,

@@ -127,6 +127,9 @@ pub(crate) struct Core {
     pulses: Mutex<Pulses>,
     /// Notified when a node that monitors this one starts or resumes acknowledging (echoing) this node's pulses.
     pub(crate) new_echoes: watch::Sender<()>,
+    /// An injected bug that violates I55: finishing an interrupted change of voters drops the old ones.
+    #[cfg(test)]
+    pub(crate) drops_old_voters: std::sync::atomic::AtomicBool,
 }
 
 /// The result of one attempt to write an entry.
@@ -189,6 +192,8 @@ impl Core {
             vanished_leader: watch::Sender::new(None),
             outage: Mutex::default(),
             last_read_index: LastReadIndex::default(),
+            #[cfg(test)]
+            drops_old_voters: false.into(),
         }
     }
 

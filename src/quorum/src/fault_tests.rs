@@ -17,6 +17,7 @@
 //! - The calls to a voter, from it, or both are refused, get lost, or lose their answers ([`net`]).
 //! - A directory is restored from a backup.
 //! - A second process starts with the id of a voter, on an empty disk or a copy of its directory.
+//! - A change of voters is interrupted by one of these faults ([`voter_changes`]).
 //!
 //! Not tested here: writes after the last sync that reach the disk in part or in another order,
 //! disks that lose synced data, and directory entries lost with the power (for those see
@@ -35,6 +36,7 @@ pub(crate) mod power;
 mod record;
 mod script;
 mod voter;
+mod voter_changes;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -48,9 +50,9 @@ const SEEDS: Range<u64> = 0..4;
 /// Far longer than any step takes, even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn seeds() -> Range<u64> {
+fn seeds(default: Range<u64>) -> Range<u64> {
     let Ok(range) = std::env::var("SEEDS") else {
-        return SEEDS;
+        return default;
     };
     let parsed = range
         .split_once("..")
@@ -60,16 +62,25 @@ fn seeds() -> Range<u64> {
 
 #[test]
 fn voters_that_are_killed_wiped_and_cut_off_lose_nothing() {
+    run_seeds(SEEDS, Script::run);
+}
+
+/// Runs a script for each seed, two at a time, and fails at the first violation. `script` returns a summary.
+fn run_seeds<F: Future<Output = String>>(
+    default: Range<u64>,
+    script: impl Fn(u64, Arc<Record>) -> F,
+) {
+    let script = &script;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .unwrap();
-    let all: Vec<u64> = seeds().collect();
+    let all: Vec<u64> = seeds(default).collect();
     for concurrent in all.chunks(2) {
         let runs = concurrent.iter().map(|seed| async move {
             let record = Arc::new(Record::default());
-            let summary = Script::run(*seed, Arc::clone(&record)).await;
+            let summary = script(*seed, Arc::clone(&record)).await;
             (*seed, summary, record.violations())
         });
         for (seed, summary, violations) in runtime.block_on(futures::future::join_all(runs)) {

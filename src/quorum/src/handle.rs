@@ -1,5 +1,6 @@
 //! [`QuorumHandle`], through which the rest of the node uses the quorum.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -57,8 +58,15 @@ pub struct QuorumDescription {
     pub purged: Option<RaftIndex>,
     /// Why there has been no leader for several seconds, or why this node is not a member yet.
     pub outage: Option<String>,
-    /// A warning about the nodes whose `--controllers` list does not match the voters.
+    /// A warning about the nodes whose `--controllers` list is dangerously out of date (OPS-23).
     pub controller_list_mismatch: Option<String>,
+}
+
+impl QuorumDescription {
+    /// The nodes that vote. During a change, these are both the old and the new voters.
+    pub fn voting_nodes(&self) -> BTreeSet<NodeId> {
+        self.voters.iter().map(|voter| voter.id.node).collect()
+    }
 }
 
 impl QuorumHandle {

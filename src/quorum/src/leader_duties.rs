@@ -1,24 +1,28 @@
 //! The leader's tasks besides log replication. It bootstraps a new cluster. When a voter returns with a new disk, it
-//! makes the new data directory a voter in place of the old one. It also drops observers (non-voting members) whose
-//! brokers were removed from the cluster.
+//! makes the new data directory a voter in place of the old one. It finishes an interrupted change of voters, and hands
+//! over its leadership if it has lost its vote (OPS-21). It also drops observers (non-voting members) that are
+//! obsolete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use quorate_auth::{Mode, Policy, Secret, SecurityChange};
 use quorate_metadata::{Command, MAX_LEVEL};
 use quorate_types::ClusterId;
 
 use crate::core::Core;
+use crate::handle::QuorumHandle;
 use crate::ids::{Membership, RaftId, RaftLogId};
 use crate::membership::removal::Removals;
+use crate::membership::voters::{
+    CAUGHT_UP_ENTRIES, is_membership_committed, must_retain_old_voters,
+};
 
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const VOTER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A new disk takes over the old one's vote once it lags by at most this many entries.
-const CAUGHT_UP_ENTRIES: u64 = 100;
 
 /// Performs these tasks whenever this node is the leader, until the member is stopped.
 pub(crate) async fn run_leader_duties(core: Arc<Core>) {
@@ -31,6 +35,7 @@ pub(crate) async fn run_leader_duties(core: Arc<Core>) {
 
 async fn do_leader_duties(core: &Arc<Core>) {
     let mut leadership = core.leadership.subscribe();
+    let mut memberships = core.raft.server_metrics();
     let mut removals = Removals::default();
     loop {
         let state = *leadership.borrow_and_update();
@@ -47,12 +52,14 @@ async fn do_leader_duties(core: &Arc<Core>) {
                 interval = BOOTSTRAP_RETRY_INTERVAL;
             } else {
                 repair_voters(core).await;
+                hand_over_if_observer(core).await;
                 removals.drop_observers(core).await;
             }
         }
 
         tokio::select! {
             _ = leadership.changed() => {}
+            Ok(()) = memberships.changed(), if state.is_self => {}
             () = tokio::time::sleep(interval), if state.is_self => {}
         }
     }
@@ -76,6 +83,14 @@ fn bootstrap(has_certificate: bool) -> Vec<Command> {
     ]
 }
 
+/// openraft lets a leader continue as an observer, but failover (M18) and clients expect the leader to be a voter.
+async fn hand_over_if_observer(core: &Arc<Core>) {
+    if !core.is_voter() && is_membership_committed(&core.metrics()) {
+        let handle = QuorumHandle { core: core.clone() };
+        handle.transfer_leadership().await;
+    }
+}
+
 async fn repair_voters(core: &Core) {
     // Do not wait for another change, which may be blocked on a lost quorum.
     let Ok(_one_change) = core.membership_change.try_lock() else {
@@ -83,6 +98,10 @@ async fn repair_voters(core: &Core) {
     };
 
     let metrics = core.metrics();
+    if !is_membership_committed(&metrics) {
+        return;
+    }
+
     let matched = metrics.replication.unwrap_or_default();
     let last_index = metrics.last_log_index.unwrap_or_default();
     let membership = metrics.membership_config.membership();
@@ -98,7 +117,12 @@ async fn repair_voters(core: &Core) {
     };
 
     tracing::info!(?members, "{why}");
-    let keep_old_voters_as_observers = false;
+    let keep_old_voters_as_observers = must_retain_old_voters(membership, &members);
+    #[cfg(test)]
+    let keep_old_voters_as_observers = keep_old_voters_as_observers
+        && !core
+            .drops_old_voters
+            .load(std::sync::atomic::Ordering::Relaxed);
     match core
         .raft
         .change_membership(members, keep_old_voters_as_observers)
@@ -119,9 +143,9 @@ fn plan_voter_change(
     last_index: u64,
 ) -> Option<(BTreeSet<RaftId>, String)> {
     // Complete an interrupted change first. During joint consensus, every commit needs a majority of both the new
-    // voters and the old voters, which include the lost disk.
+    // voters and the old voters, which may include a lost disk.
     if let [_, .., goal] = &membership.get_joint_config()[..] {
-        let why = "finishing the change of voters that an earlier leader began";
+        let why = "finishing an interrupted change of voters";
         return Some((goal.clone(), why.to_owned()));
     }
 
@@ -188,6 +212,19 @@ mod tests {
         assert_eq!(plan_voter_change(&seen, |id| id != new, &near, 200), None);
         let healthy = membership(&[&[one, two, new]], &[observer]);
         assert_eq!(plan_voter_change(&healthy, |_| true, &near, 200), None);
+    }
+
+    #[test]
+    fn only_the_former_disk_of_a_voter_is_dropped_with_its_vote() {
+        let [one, two, three, four] = [1, 2, 3, 4].map(|node| member(node, 1));
+        let new_disk = member(3, 9);
+        let must_retain = |goal: [RaftId; 3]| {
+            let joint = membership(&[&[one, two, three], &goal], &[]);
+            must_retain_old_voters(&joint, &BTreeSet::from(goal))
+        };
+        assert!(!must_retain([one, two, new_disk]));
+        assert!(must_retain([one, two, four]));
+        assert!(must_retain([one, four, new_disk]));
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub use ids::{InvalidRaftId, RaftId};
 pub use inspect::summary::{MetadataEntry, MetadataMember, MetadataSummary};
 pub use inspect::{InspectError, MetadataCopy, MetadataEntries};
 pub use membership::conflicts::{Conflict, ConflictKind};
+pub use membership::voters::{ChangeVotersError, IneligibleVoters, VoterSet};
 pub use network::service::RaftService;
 pub use outage::missing_nodes::MissingNodes;
 pub use propose::{ProposeError, ReadIndexError};

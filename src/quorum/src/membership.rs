@@ -16,6 +16,7 @@ pub(crate) mod directory_age;
 pub(crate) mod older_copy;
 pub(crate) mod other_clusters;
 pub(crate) mod removal;
+pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

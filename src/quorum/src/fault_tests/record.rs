@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use quorate_metadata::MetadataImage;
 use quorate_types::RaftIndex;
 
 use crate::handle::QuorumHandle;
-use crate::ids::RaftId;
+use crate::ids::{RaftId, StoredMembership};
 
 #[derive(Debug, Default)]
 struct Observations {
@@ -17,6 +18,8 @@ struct Observations {
     votes: HashMap<(RaftId, u64), RaftId>,
     /// By term.
     leaders: HashMap<u64, RaftId>,
+    /// The running members, each with the index from which every membership must contain it.
+    required_members: BTreeMap<RaftId, u64>,
     violations: Vec<String>,
 }
 
@@ -72,6 +75,37 @@ impl Record {
         }
     }
 
+    /// Demands that every membership from `index` on contains this member (I55).
+    pub(crate) fn require_member(&self, member: RaftId, index: u64) {
+        self.0
+            .lock()
+            .required_members
+            .entry(member)
+            .or_insert(index);
+    }
+
+    /// Call this before a member's disk is replaced.
+    pub(crate) fn release_member(&self, member: RaftId) {
+        self.0.lock().required_members.remove(&member);
+    }
+
+    fn on_membership(&self, membership: &StoredMembership) {
+        let index = membership
+            .log_id()
+            .as_ref()
+            .map_or(0, |log_id| log_id.index);
+        let observations = &mut *self.0.lock();
+        observations.required_members.retain(|member, since| {
+            let is_lost = index >= *since && membership.get_node(member).is_none();
+            if is_lost {
+                let what =
+                    format!("the membership of entry {index} lacks the running member {member}");
+                observations.violations.push(what);
+            }
+            !is_lost
+        });
+    }
+
     /// The highest index that any member ever applied.
     pub(crate) fn highest_applied(&self) -> u64 {
         let seen = self.0.lock();
@@ -109,6 +143,8 @@ impl Record {
             if index > RaftIndex::ZERO {
                 self.on_applied(member, index, hash);
             }
+            let metrics = handle.core.raft.server_metrics().borrow_watched().clone();
+            self.on_membership(&metrics.committed_membership_config);
             last = index;
             if images.changed().await.is_err() {
                 return;

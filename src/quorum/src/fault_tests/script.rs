@@ -32,6 +32,12 @@ pub(crate) struct Script {
     running: Running,
 }
 
+/// The clients of a script, and their tasks.
+pub(crate) struct Load {
+    clients: Arc<Clients>,
+    proposing: Vec<JoinHandle<()>>,
+}
+
 /// Waits until `holds` returns true, at most [`TEST_TIMEOUT`].
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let until = Instant::now() + TEST_TIMEOUT;
@@ -193,14 +199,7 @@ impl Script {
     pub(crate) async fn run(seed: u64, record: Arc<Record>) -> String {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut script = Self::begin(record).await;
-        let clients = Arc::new(Clients::default());
-        let proposing: Vec<JoinHandle<()>> = (0..CLIENTS)
-            .map(|first| {
-                let running = Arc::clone(&script.running);
-                let seed = rng.random();
-                tokio::spawn(Arc::clone(&clients).propose(running, seed, first, CLIENTS))
-            })
-            .collect();
+        let load = script.start_clients(&mut rng);
         let mut faults = Vec::new();
         for _ in 0..STEPS {
             sleep(Duration::from_millis(rng.random_range(20..400))).await;
@@ -213,21 +212,38 @@ impl Script {
             }
         }
         script.wait_until_settled().await;
+        script.finish(load, &faults).await
+    }
+
+    /// Starts clients that propose at random members.
+    pub(crate) fn start_clients(&self, rng: &mut StdRng) -> Load {
+        let clients = Arc::new(Clients::default());
+        let proposing = (0..CLIENTS)
+            .map(|first| {
+                let running = Arc::clone(&self.running);
+                let seed = rng.random();
+                tokio::spawn(Arc::clone(&clients).propose(running, seed, first, CLIENTS))
+            })
+            .collect();
+        Load { clients, proposing }
+    }
+
+    /// Stops the clients, makes the last checks, ends all members, and returns a summary.
+    pub(crate) async fn finish(mut self, load: Load, faults: &[String]) -> String {
+        let Load { clients, proposing } = load;
         for client in proposing {
             client.abort();
             let _aborted = client.await;
             clients.on_aborted();
         }
         // Ids start at 0, so a new one is the number of those before it.
-        let allocated = allocate(&script.handle(0), TEST_TIMEOUT)
+        let allocated = allocate(&self.handle(0), TEST_TIMEOUT)
             .await
             .expect("a quorum");
-        script.check_agreement().await;
-        let image = script.handle(0).image();
-        clients.check(&image, allocated, &script.record);
-        for at in 0..3 {
-            script.end(at, End::KilledAfterSync).await;
-        }
+        self.check_agreement().await;
+        let image = self.handle(0).image();
+        clients.check(&image, allocated, &self.record);
+        self.end_all(End::KilledAfterSync).await;
         format!(
             "{} proposals acknowledged, {} entries applied, faults: {}",
             clients.acknowledged(),

@@ -1,10 +1,9 @@
-//! Warns about members whose `--controllers` list does not match the voters (M3).
+//! Warns about members whose `--controllers` list is dangerously out of date (OPS-23).
 //!
-//! The list does not change who votes. If an operator replaces a lost voter only in the list, the lost node
-//! remains a voter, and the next failure may leave no quorum. The warning is in
-//! the log and in [`QuorumDescription`](crate::QuorumDescription).
+//! Once a cluster exists, the list only says whom to ask, so it may differ from the voters. It matters again when a
+//! node starts with an empty disk. The warning is in the log and in [`QuorumDescription`](crate::QuorumDescription).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_types::{NodeId, words};
@@ -26,7 +25,7 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
         if warning != last_warning {
             match &warning {
                 Some(text) => tracing::warn!("{text}"),
-                None => tracing::info!("all --controllers lists match the voters again"),
+                None => tracing::info!("no --controllers list is out of date anymore"),
             }
             last_warning = warning;
         }
@@ -38,104 +37,106 @@ pub(crate) async fn warn_of_differing_lists(core: Arc<Core>) {
     }
 }
 
-/// Names the nodes whose list differs from the voters, and says what to do. `None` if all lists
-/// agree.
+/// Names the nodes whose list has no voter, or only the node itself although others vote, and gives the list to use.
+/// `None` if there are no such nodes.
 pub(crate) fn describe_list_mismatch(membership: &Membership) -> Option<String> {
-    let voters: Nodes = membership.voter_ids().map(|id| id.node).collect();
-    let mut nodes_by_list: BTreeMap<Nodes, Nodes> = BTreeMap::new();
+    // During a change, the lists are judged by the new voters.
+    let voter_ids = membership.get_joint_config().last()?;
+    let voters: Nodes = voter_ids.iter().map(|id| id.node).collect();
+
+    let mut with_only_itself = Nodes::new();
+    let mut without_voter = Nodes::new();
     for (id, member) in membership.nodes() {
         let list: Nodes = member.controllers.keys().copied().collect();
-        if !list.is_empty() && list != voters {
-            nodes_by_list.entry(list).or_default().insert(id.node);
+        if list.is_empty() || list == voters {
+            continue;
+        }
+        if list == Nodes::from([id.node]) {
+            with_only_itself.insert(id.node);
+        } else if list.is_disjoint(&voters) {
+            without_voter.insert(id.node);
         }
     }
-    if nodes_by_list.is_empty() {
+
+    let mut problems: Vec<String> = with_only_itself
+        .iter()
+        .map(|node| {
+            format!(
+                "node {node} lists only itself in --controllers, so with an empty data directory it would \
+                 create a second cluster"
+            )
+        })
+        .collect();
+    if !without_voter.is_empty() {
+        problems.push(format!(
+            "the --controllers list of {} names none of the present controllers, so a node that starts with \
+             this list and an empty data directory may not find the cluster",
+            words::nodes(without_voter, "and")
+        ));
+    }
+    if problems.is_empty() {
         return None;
     }
 
-    let unlisted: Nodes = voters
-        .iter()
-        .filter(|voter| nodes_by_list.keys().any(|list| !list.contains(voter)))
-        .copied()
-        .collect();
-    let sentences = nodes_by_list.iter().map(|(list, nodes)| {
-        let subject = match nodes.len() {
-            1 => format!("node {} was", join_nodes(nodes, ", ")),
-            _ => format!("nodes {} were", join_nodes(nodes, ", ")),
-        };
-        format!(
-            "{subject} started with --controllers {}",
-            join_nodes(list, ",")
-        )
+    let entries = voter_ids.iter().filter_map(|id| {
+        let address = &membership.get_node(id)?.address;
+        Some(format!("{}@{address}", id.node))
     });
-
-    let sentences: Vec<String> = sentences.collect();
-    let names = words::nodes(voters.iter().copied(), "and");
-    let mut warning = format!(
-        "{}, but the metadata quorum consists of {names}. Changing --controllers does not add or remove controllers",
-        sentences.join(" and ")
-    );
-
-    if !unlisted.is_empty() {
-        warning.push_str(&format!(
-            ". To replace the machine of node {0}, start the new one with --node-id {0} and an \
-             empty data directory",
-            join_nodes(&unlisted, " or ")
-        ));
-    }
-    warning.push_str(&format!(
-        ". Start every node with exactly {names} in --controllers"
-    ));
-    Some(warning)
-}
-
-fn join_nodes(nodes: &Nodes, separator: &str) -> String {
-    let names: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
-    names.join(separator)
+    Some(format!(
+        "{}. Change the setting to {} and restart one node at a time",
+        problems.join("; "),
+        entries.collect::<Vec<_>>().join(",")
+    ))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use crate::ids::{Peer, RaftId};
 
-    /// The warning for members 1, 2, … with these lists. The first three are the voters.
-    fn warning(lists: &[&[u32]]) -> Option<String> {
+    /// The warning for these voters, if members 1, 2, … have these lists.
+    fn warning(voters: &[u64], lists: &[&[u32]]) -> Option<String> {
         let peers = (1..).zip(lists).map(|(number, list)| {
             let peer = Peer {
+                address: format!("host{number}:7071"),
                 controllers: list
                     .iter()
                     .map(|node| (NodeId::new(*node), format!("host{node}:7071")))
                     .collect(),
-                ..Peer::default()
             };
             (RaftId::from(number), peer)
         });
         let nodes: BTreeMap<RaftId, Peer> = peers.collect();
-        let voters = nodes.keys().copied().take(3).collect();
+        let voters = voters.iter().copied().map(RaftId::from).collect();
         describe_list_mismatch(&Membership::new(vec![voters], nodes).unwrap())
     }
 
     #[test]
-    fn a_voter_replaced_only_in_a_list_is_named_with_advice() {
-        let voters: &[u32] = &[1, 2, 3];
-        assert_eq!(warning(&[voters, voters, voters, voters]), None);
+    fn a_list_that_names_another_voter_is_good_enough() {
+        assert_eq!(warning(&[1], &[&[1], &[1], &[1, 2, 3]]), None);
+        let lists: [&[u32]; 4] = [&[1, 2, 3], &[1], &[1, 2, 3, 4, 5], &[1, 2, 4]];
+        assert_eq!(warning(&[1, 2, 3], &lists), None);
+    }
+
+    #[test]
+    fn the_founder_of_a_grown_cluster_is_warned_with_the_list_to_use() {
         assert_eq!(
-            warning(&[voters, voters, voters, &[1, 2, 4]]).unwrap(),
-            "node 4 was started with --controllers 1,2,4, but the metadata quorum consists of nodes 1, 2 and 3. \
-             Changing --controllers does not add or remove controllers. To replace the machine of node 3, start \
-             the new one with --node-id 3 and an empty data directory. Start every node with exactly nodes 1, 2 \
-             and 3 in --controllers"
+            warning(&[1, 2, 3], &[&[1], &[1], &[1]]).unwrap(),
+            "node 1 lists only itself in --controllers, so with an empty data directory it would create a second \
+             cluster. Change the setting to 1@host1:7071,2@host2:7071,3@host3:7071 and restart one node at a time"
         );
     }
 
     #[test]
-    fn a_longer_list_leads_to_no_advice_to_replace_a_machine() {
-        let (voters, more): (&[u32], &[u32]) = (&[1, 2, 3], &[1, 2, 3, 4, 5]);
-        let warning = warning(&[more, voters, more, more]).unwrap();
+    fn lists_without_a_voter_are_named() {
+        let old: &[u32] = &[1, 2, 3];
+        let warning = warning(&[4], &[old, &[4], old, &[4]]).unwrap();
         assert!(
-            warning.starts_with("nodes 1, 3, 4 were started with --controllers 1,2,3,4,5, but")
+            warning.starts_with("the --controllers list of nodes 1 and 3 names none"),
+            "{warning}"
         );
-        assert!(!warning.contains("replace"), "{warning}");
+        assert!(warning.contains("to 4@host4:7071 and"), "{warning}");
     }
 }

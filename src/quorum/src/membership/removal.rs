@@ -1,20 +1,20 @@
 //! Handles observers (non-voting members) that were removed from the cluster (OPS-43): the leader drops them from the
-//! quorum, and their processes stop.
+//! quorum, and their processes stop. The leader also drops the observers that stand for replaced disks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use openraft::ChangeMembers;
+use openraft::{ChangeMembers, Instant as _};
 use tonic::{Code, Status};
 
 use crate::core::Core;
-use crate::ids::RaftId;
+use crate::ids::{Metrics, RaftId};
 use crate::network::peers::within;
 
 /// A removed observer keeps receiving entries for this long, so that its own image shows the removal.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// How often an observer asks the voters whether it was removed while it was disconnected.
+/// How often a member asks the voters whether it was removed while it was disconnected.
 const ASK_INTERVAL: Duration = Duration::from_secs(10);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -34,15 +34,19 @@ pub(crate) fn refuse_removed(core: &Core, member: RaftId) -> Result<(), Status> 
     )))
 }
 
-/// Finds out whether this observer was removed, by sending a read request to each voter in turn until the leader
-/// responds. If a voter rejects the request because of a removal, returns that rejection.
+/// Finds out whether this node was removed, by sending a read request to each other voter in turn until the leader
+/// responds. If a voter rejects the request because of a removal, returns that rejection. A node that considers itself
+/// a voter asks too, because it may have lost its vote while it was down (OPS-22).
 async fn ask_voters(core: &Core) -> Option<Status> {
-    let membership = core.metrics().membership_config;
-    let voters: Vec<_> = membership.voter_ids().collect();
-    if voters.contains(&core.me()) {
+    if core.leadership.borrow().is_self {
         return None;
     }
 
+    let membership = core.metrics().membership_config;
+    let voters: Vec<_> = membership
+        .voter_ids()
+        .filter(|id| *id != core.me())
+        .collect();
     for voter in &voters {
         let mut client = core.peers.client(&core.peers.address_of(*voter, "")).ok()?;
         match within(ASK_TIMEOUT, client.read_index(core.read_index_request())).await {
@@ -83,17 +87,31 @@ pub(crate) async fn stop_when_removed(core: Arc<Core>) {
         .send_replace(Some(refusal.message().to_owned()));
 }
 
-/// The removed observers that the leader is about to drop, and when it first saw that set.
+/// Whether an observer stands for a disk that its node no longer uses, which a change of voters can leave behind. A new
+/// disk that has not registered yet differs from it only in that it responds.
+fn is_replaced_disk(core: &Core, metrics: &Metrics, observer: RaftId) -> bool {
+    let image = core.view.image();
+    let broker = image.broker(observer.node);
+    let responses = metrics.heartbeat.as_ref();
+    let responded_at = responses.and_then(|times| *times.get(&observer)?);
+
+    broker.is_some_and(|broker| broker.directory != observer.directory)
+        && responded_at.is_none_or(|time| time.elapsed() >= GRACE_PERIOD)
+}
+
+/// The obsolete observers that the leader is about to drop, and when it first saw that set.
 #[derive(Default)]
 pub(crate) struct Removals(Option<(BTreeSet<RaftId>, Instant)>);
 
 impl Removals {
-    /// Drops removed observers from the quorum once [`GRACE_PERIOD`] has passed.
+    /// Drops removed observers and replaced disks from the quorum once [`GRACE_PERIOD`] has passed.
     pub(crate) async fn drop_observers(&mut self, core: &Core) {
-        let membership = core.metrics().membership_config;
-        let observers = membership.membership().learner_ids();
+        let metrics = core.metrics();
+        let observers = metrics.membership_config.membership().learner_ids();
         let removed: BTreeSet<_> = observers
-            .filter(|id| refuse_removed(core, *id).is_err())
+            .filter(|id| {
+                refuse_removed(core, *id).is_err() || is_replaced_disk(core, &metrics, *id)
+            })
             .collect();
 
         let previous = self.0.take().filter(|(members, _)| *members == removed);
@@ -108,7 +126,8 @@ impl Removals {
         {
             tracing::info!(?removed, "removing former nodes from the metadata quorum");
             let change = ChangeMembers::RemoveNodes(removed);
-            let retain_as_observers = false;
+            // This may also finish an interrupted change of voters, whose old voters must stay (I55).
+            let retain_as_observers = true;
             if let Err(error) = core
                 .raft
                 .change_membership(change, retain_as_observers)

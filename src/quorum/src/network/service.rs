@@ -207,7 +207,8 @@ impl RaftService {
         }
 
         let change = ChangeMembers::RemoveNodes(outdated);
-        let retain_as_observers = false;
+        // Any change of the membership also finishes an interrupted change of voters, whose old voters must stay (I55).
+        let retain_as_observers = true;
         let result = self
             .core
             .raft
