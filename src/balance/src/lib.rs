@@ -13,10 +13,12 @@ mod repair;
 mod requests;
 #[cfg(test)]
 mod tests;
+mod voters;
 
 pub use drain::{Obstacle, Outage, obstacles};
 pub use finding::Finding;
 pub use layout::BrokerShare;
 pub use loads::{BrokerLoad, DiskUse, Loads, ReplicaLoad};
-pub use planner::{BalanceTiming, Pause, Plan, Planner};
+pub use planner::{BalanceTiming, Pause, Plan, Planner, reason_not_to_repair};
 pub use requests::{check_room, with_factor};
+pub use voters::{VoteObstacle, VoterReplacement, vote_candidates, vote_successor};

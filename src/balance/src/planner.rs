@@ -15,6 +15,7 @@ use crate::drain::{Outage, obstacles};
 use crate::finding::Finding;
 use crate::layout::{BrokerShare, Layout};
 use crate::loads::Loads;
+use crate::voters::{VoterReplacement, next_replacement};
 
 /// The maximum number of draining or dead brokers whose obstacles one run reports. Each costs a pass over all partitions.
 const MAX_EXPLAINED: usize = 16;
@@ -76,7 +77,8 @@ pub enum Pause {
 pub struct Plan {
     /// At most [`ReplicaChange::MAX_IN_COMMAND`] changes.
     pub changes: Vec<ReplicaChange>,
-    /// Brokers that are marked as leaving and have no replicas left. Each can be removed unless it is a voter (OPS-43).
+    /// Brokers that are marked as leaving and have no replicas left. Each can be removed once it is not a voter
+    /// (OPS-43).
     pub emptied_brokers: Vec<(NodeId, BrokerEpoch)>,
     /// The brokers' loads before these changes.
     pub shares: Vec<BrokerShare>,
@@ -84,6 +86,14 @@ pub struct Plan {
     pub pause: Option<Pause>,
     /// Other reasons why replicas stay where they are. Never empty if there is neither a pause nor a change.
     pub findings: Vec<Finding>,
+}
+
+/// Returns the reason why the planner moves no replicas off dead and draining brokers, if any (OPS-13, OPS-18).
+pub fn reason_not_to_repair(image: &MetadataImage) -> Option<Pause> {
+    match image.settings().balance {
+        BalanceMode::Off => Some(Pause::Off),
+        BalanceMode::On | BalanceMode::Repair => Outage::of(image).map(Pause::Outage),
+    }
 }
 
 /// Plans replica moves. Each active controller starts with a new planner.
@@ -116,11 +126,7 @@ impl Planner {
         let dead = self.find_dead(image, now);
         let mut layout = Layout::new(image, &self.loads);
         let shares = layout.shares();
-        let blocker = match image.settings().balance {
-            BalanceMode::Off => Some(Pause::Off),
-            BalanceMode::On | BalanceMode::Repair => Outage::of(image).map(Pause::Outage),
-        };
-        let pause = blocker.or_else(|| {
+        let pause = reason_not_to_repair(image).or_else(|| {
             layout.repair(&dead);
             self.reason_to_wait(image, &layout, now)
         });
@@ -151,6 +157,21 @@ impl Planner {
             pause,
             findings,
         }
+    }
+
+    /// Plans the next move of a vote in the metadata quorum (OPS-22). Call it with each [`Self::plan`]. Dead voters
+    /// keep their votes while repairs are paused, but leaving ones do not.
+    pub fn plan_voters(
+        &mut self,
+        image: &MetadataImage,
+        voters: &BTreeSet<NodeId>,
+        now: Duration,
+    ) -> Option<VoterReplacement> {
+        let mut dead = self.find_dead(image, now);
+        if !dead.is_disjoint(voters) && reason_not_to_repair(image).is_some() {
+            dead.clear();
+        }
+        next_replacement(image, voters, &dead)
     }
 
     /// Returns findings for the draining and dead brokers whose replicas cannot leave.

@@ -1,5 +1,7 @@
 //! The planner with real images, whose copies end when a test says so.
 
+mod voters;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

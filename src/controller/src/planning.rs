@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::{StreamExt, stream};
-use quorate_balance::{BalanceTiming, BrokerLoad, Loads, Plan, Planner};
+use quorate_balance::{BalanceTiming, BrokerLoad, Loads, Plan, Planner, VoterReplacement};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, NodeId, Term, Timestamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::debug;
+use tracing::{debug, info, warn};
 
 /// The interval between checks of whether the planner needs to run.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -148,29 +148,44 @@ async fn plan_in_term(
         .await;
 
         let image = quorum.image();
+        let voters = quorum.describe().voting_nodes();
         let task = tokio::task::spawn_blocking(move || {
             let plan = planner.plan(&image, start.elapsed(), Timestamp::now());
-            (planner, plan)
+            let replacement = planner.plan_voters(&image, &voters, start.elapsed());
+            (planner, plan, replacement)
         });
-        let Ok((updated_planner, plan)) = task.await else {
+        let Ok((updated_planner, plan, replacement)) = task.await else {
             return;
         };
         planner = updated_planner;
 
         propose(quorum, term, &plan).await;
-        if !plan.changes.is_empty() {
-            // A short move can begin and end between two polls, where `needs_replanning` would not notice it.
+        if !plan.changes.is_empty() || replacement.is_some() {
+            // `needs_replanning` notices neither new voters nor a short move that begins and ends between two polls.
             next_run = next_run.min(Instant::now() + POLL_INTERVAL);
         }
         last_plan.send_replace(Some(Arc::new(plan)));
+
+        if let Some(replacement) = replacement {
+            replace_voter(quorum, replacement).await;
+        }
+    }
+}
+
+/// Moves a vote (OPS-22). A failure is not retried here, because the next run plans the replacement again.
+async fn replace_voter(quorum: &QuorumHandle, replacement: VoterReplacement) {
+    let VoterReplacement { old, new } = replacement;
+    info!(%old, %new, "moving the vote of a dead or leaving controller");
+    if let Err(error) = quorum.replace_voter(old, new).await {
+        warn!(%old, %new, %error, "the vote of a dead or leaving controller has not moved");
     }
 }
 
 /// Proposes the plan's moves, and the removal of leaving brokers that have no replicas left, unless they are voters.
 async fn propose(quorum: &QuorumHandle, term: Term, plan: &Plan) {
-    let voters = quorum.describe().voters;
+    let voters = quorum.describe().voting_nodes();
     let emptied = plan.emptied_brokers.iter().copied();
-    let non_voters = emptied.filter(|(node, _)| voters.iter().all(|voter| voter.id.node != *node));
+    let non_voters = emptied.filter(|(node, _)| !voters.contains(node));
     let mut commands: Vec<_> = non_voters
         .map(|(node, epoch)| Command::ForgetBroker { node, epoch })
         .collect();
