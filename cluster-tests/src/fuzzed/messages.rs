@@ -36,6 +36,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         DescribePartitionsRequest, DescribePartitionsResponse, LogLevelRequest, LogLevelResponse,
         SetFeatureRequest, SetFeatureResponse,
         WatchEventsRequest, ClusterEvent,
+        SetVotersRequest, QuorumDescription,
         SubscribeRequest, SubscribeResponse, HeartbeatRequest, HeartbeatResponse,
         CommitOffsetsRequest, CommitOffsetsResponse, FetchOffsetsRequest, FetchOffsetsResponse,
         ListGroupsRequest, ListGroupsResponse, DescribeGroupRequest, DescribeGroupResponse,

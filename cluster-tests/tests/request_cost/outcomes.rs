@@ -24,6 +24,7 @@ const CLUSTER_CALLS: &[&str] = &[
     "quorate.v1.Cluster/LogLevel",
     "quorate.v1.Cluster/ReadHistory",
     "quorate.v1.Cluster/SetFeature",
+    "quorate.v1.Cluster/SetVoters",
     "quorate.v1.Cluster/WatchEvents",
     "quorate.v1.Replicas/",
     "quorate.v1.Security/",

@@ -431,6 +431,24 @@ impl Client {
         self.describe(all_topics, state).await
     }
 
+    /// Makes exactly these 1, 3 or 5 nodes the voters of the metadata quorum, and returns the quorum after the change.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the number is wrong, or if a node is unknown, down, or being drained or removed.
+    /// After an error that is retriable, the change may still take effect.
+    #[boxed]
+    pub async fn set_voters(
+        &self,
+        voters: &[NodeId],
+    ) -> Result<v1::QuorumDescription, ClientError> {
+        self.call(Resend::Allowed, |channel| {
+            let voters = voters.iter().map(|node| node.get()).collect();
+            let message = v1::SetVotersRequest { voters };
+            async move { ClusterClient::new(channel).set_voters(message).await }
+        })
+        .await
+    }
+
     /// Lists what happened in the cluster, newest first. Events with a common cause form one incident.
     ///
     /// # Errors

@@ -64,7 +64,8 @@ settings! {
     /// Directory in which this node stores all its data
     data_dir: PathBuf = key("data-dir", Kind::Path, None);
     /// The controllers (the nodes that vote in the metadata quorum) with their internal addresses.
-    /// List 1, 3 or 5 nodes, and use the same list on every node
+    /// List 1, 3 or 5 nodes. A new cluster needs the same list on every node; after that, it only says
+    /// whom to ask, and `quorate cluster voters` changes who votes
     controllers: Vec<(NodeId, Endpoint)> = key("controllers", Kind::Controllers, None);
     // With port 0, the kernel chooses one.
     /// Address to listen on for gRPC clients and the web console. Kafka clients can also connect to it

@@ -1,4 +1,4 @@
-//! Cluster administration: requested leader elections, the feature level, and the state of the metadata quorum.
+//! Cluster administration: requested leader elections, the feature level, and the metadata quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage};
-use quorate_quorum::QuorumDescription;
+use quorate_quorum::{QuorumDescription, VoterSet};
 use quorate_types::{ErrorCode, RequestError, TopicPartition};
 
-use crate::caller::{Caller, Topics};
+use crate::caller::{Caller, Replicas, Topics};
 
 /// How long the quorum may take to decide a change of the feature level.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -132,6 +132,25 @@ impl<'a> Topics<'a> {
             }
         });
         Ok(outcomes.collect())
+    }
+}
+
+impl<'a> Replicas<'a> {
+    /// Changes the voters of the metadata quorum (OPS-21). This node must be the active controller.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` if a node cannot vote; `NOT_CONTROLLER`; `BROKER_NOT_AVAILABLE` if a new voter does not
+    /// respond; `REQUEST_TIMED_OUT`, after which the change may still take effect.
+    #[boxed('a)]
+    pub async fn set_voters(self, voters: VoterSet) -> Result<(), RequestError> {
+        let caller = self.caller;
+        caller
+            .authorize(Operation::Alter, Resource::CLUSTER)
+            .await?;
+
+        // The change is not a metadata command, so no cluster event records who asked for it.
+        tracing::info!(by = %caller.login(), ?voters, "a change of voters was requested");
+        Ok(caller.gateway.quorum().set_voters(&voters).await?)
     }
 }
 

@@ -7,6 +7,7 @@ mod moves;
 mod pulses;
 mod security;
 mod transactions;
+mod voters;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -160,13 +161,8 @@ impl Evidence<'_> {
             self.add(Severity::Critical, Subject::Cluster, what, why, advice);
         }
 
-        let controller_list_warnings = self.quorum.controller_list_mismatch.iter().cloned();
-        let addresses = self.image.shared_addresses();
-        let shared_address_warnings = addresses.iter().map(ToString::to_string);
-        for warning in controller_list_warnings
-            .chain(shared_address_warnings)
-            .collect::<Vec<_>>()
-        {
+        for shared_address in self.image.shared_addresses() {
+            let warning = shared_address.to_string();
             let what = "The nodes have conflicting settings".to_owned();
             self.add(
                 Severity::Warning,
@@ -539,6 +535,7 @@ impl Insight {
             evidence.check_min_isr();
         }
         evidence.check_nodes();
+        evidence.check_voters();
         evidence.check_pulses();
         evidence.check_security();
         evidence.check_disks();

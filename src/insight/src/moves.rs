@@ -7,8 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_balance::{Loads, Outage, Pause, obstacles};
-use quorate_config::BalanceMode;
+use quorate_balance::{Loads, obstacles, reason_not_to_repair, vote_successor};
 use quorate_config::Throttle;
 use quorate_controller::gather_loads;
 use quorate_macros::boxed;
@@ -117,14 +116,6 @@ impl Drain {
             ),
         }
     }
-}
-
-/// Why the planner is not moving replicas off dead and draining brokers, if it is paused.
-fn planner_pause(image: &MetadataImage) -> Option<Pause> {
-    if image.settings().balance == BalanceMode::Off {
-        return Some(Pause::Off);
-    }
-    Outage::of(image).map(Pause::Outage)
 }
 
 /// Why a move is not copying, or `None` if it is.
@@ -277,11 +268,8 @@ impl Insight {
     /// The state of a broker's drain, assuming that it has the given mark.
     pub fn drain(&self, image: &MetadataImage, node: NodeId, mark: BrokerMark) -> Drain {
         let replicas = self.counts(image).node(node).replicas;
-        let is_voter = self
-            .quorum()
-            .voters
-            .iter()
-            .any(|voter| voter.id.node == node);
+        let voters = self.quorum().voting_nodes();
+        let is_voter = voters.contains(&node);
 
         let stuck = if mark.stays() {
             Vec::new()
@@ -314,15 +302,17 @@ impl Insight {
 
         let mut obstacles: Vec<String> = lines.collect();
         let pause = if replicas > 0 && !mark.stays() {
-            planner_pause(image)
+            reason_not_to_repair(image)
         } else {
             None
         };
         obstacles.extend(pause.as_ref().map(ToString::to_string));
-        if is_voter && mark == BrokerMark::Leaves {
-            obstacles.push(format!(
-                "node {node} is a controller, so it can be drained but not removed"
-            ));
+        // Only the active controller knows which of the voters that are down count as dead.
+        if is_voter
+            && mark == BrokerMark::Leaves
+            && let Err(obstacle) = vote_successor(image, &voters, &BTreeSet::new(), node)
+        {
+            obstacles.push(format!("node {node} is a controller, and {obstacle}"));
         }
 
         let stuck_count = if pause.is_some() {

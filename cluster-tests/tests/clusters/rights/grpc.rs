@@ -128,6 +128,7 @@ fn rows_of_the_cluster(actor: &Actor) -> Vec<Row> {
         row!("Cluster/DescribeNode", DescribeNodeRequest { node_id: 1u32 }, may(Describe)),
         row!("Cluster/ReadHistory", ReadHistoryRequest {}, may(Describe)),
         row!("Cluster/ListIncidents", ListIncidentsRequest {}, may(Describe)),
+        row!("Cluster/SetVoters", SetVotersRequest {}, may(Alter)),
         row!("Cluster/WatchEvents", WatchEventsRequest {}, may(Describe)),
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32 }, may(DescribeConfigs)),
         row!("Cluster/LogLevel", LogLevelRequest { node_id: 1u32, level: "info".to_owned() }, may(AlterConfigs)),

@@ -165,6 +165,13 @@ impl Cluster for FakeCluster {
         unimplemented()
     }
 
+    async fn set_voters(
+        &self,
+        _: Request<v1::SetVotersRequest>,
+    ) -> Result<Response<v1::QuorumDescription>, Status> {
+        unimplemented()
+    }
+
     async fn describe_log(
         &self,
         _: Request<v1::DescribeLogRequest>,

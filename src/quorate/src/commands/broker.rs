@@ -40,7 +40,7 @@ pub enum BrokerCommand {
     #[command(after_help = "Example:\n  \
         quorate broker remove 4 --wait\n\n\
         A removed node can never rejoin with the same data directory. A controller (a voting \
-        node of the metadata quorum) is drained but not removed.")]
+        node of the metadata quorum) first gives its vote to a node that has none.")]
     Remove {
         #[command(flatten)]
         args: DrainArgs,
@@ -151,8 +151,9 @@ async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
         is_listed = current_drain.is_some();
         drain.clone_from(current_drain?);
 
+        let is_vote_stuck = drain.is_voter && !drain.obstacles.is_empty();
         let awaits_removal =
-            drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaves && !drain.is_voter;
+            drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaves && !is_vote_stuck;
         let moved = initial_replicas.saturating_sub(drain.replicas);
         let line = || {
             format!(

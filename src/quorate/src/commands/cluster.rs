@@ -6,6 +6,7 @@ mod balance;
 pub(crate) mod events;
 mod incidents;
 mod status;
+mod voters;
 
 use quorate_client::{Client, ClientError};
 use quorate_config::SettingDefinition;
@@ -27,6 +28,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Status => status::run(global, &describe(&client).await?),
         ClusterCommand::Brokers => print_brokers(global, &describe(&client).await?),
         ClusterCommand::Quorum => print_quorum(global, &describe(&client).await?),
+        ClusterCommand::Voters { nodes } => voters::run(global, &client, &nodes).await,
         ClusterCommand::Balance => balance::run(global, &client).await,
         ClusterCommand::Set { settings, unset } => {
             balance::set(global, &client, settings, unset).await

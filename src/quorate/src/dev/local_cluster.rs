@@ -24,7 +24,7 @@ pub struct LocalClusterOptions {
     pub nodes: Vec<NodePlan>,
     /// The parent directory. Node N keeps its data in `node-N`, and appends its log output to `node-N.log`.
     pub directory: PathBuf,
-    /// Additional arguments of `quorate server`, passed to every node.
+    /// Additional arguments of `quorate server`, passed to every node. They may include `--controllers`.
     pub server_arguments: Vec<String>,
 }
 
@@ -193,8 +193,6 @@ impl LocalCluster {
             &node.to_string(),
             "--data-dir",
             data,
-            "--controllers",
-            &controllers(&self.options.nodes),
             "--listen",
             &plan.client.to_string(),
             "--internal-listen",
@@ -211,6 +209,10 @@ impl LocalCluster {
         ]
         .map(str::to_owned)
         .into();
+        let flag = "--controllers".to_owned();
+        if !self.options.server_arguments.contains(&flag) {
+            arguments.extend([flag, controllers(&self.options.nodes)]);
+        }
         arguments.extend(self.options.server_arguments.iter().cloned());
         Ok(arguments)
     }

@@ -13,7 +13,8 @@ use quorate_insight::ClusterHistory;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_server::Cluster;
-use quorate_types::{ErrorCode, NodeId, RaftIndex, TopicName};
+use quorate_quorum::VoterSet;
+use quorate_types::{ErrorCode, NodeId, RaftIndex, RequestError, TopicName};
 use quorate_wire::ErrorInfo;
 use tokio::sync::{broadcast, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,6 +29,9 @@ use crate::server::access::caller_of;
 use crate::services::GrpcServices;
 
 const LOG_LEVEL: &str = "/quorate.v1.Cluster/LogLevel";
+const SET_VOTERS: &str = "/quorate.v1.Cluster/SetVoters";
+/// The longest time that the active controller takes for a change of voters.
+const SET_VOTERS_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Returns the requested topics that exist and that the caller may describe. Topics requested by name are sorted by
 /// name.
@@ -229,6 +233,41 @@ impl Cluster for GrpcServices {
             .map(describe::incident)
             .collect();
         Ok(Response::new(v1::ListIncidentsResponse { incidents }))
+    }
+
+    async fn set_voters(
+        &self,
+        request: Request<v1::SetVotersRequest>,
+    ) -> Result<Response<v1::QuorumDescription>, Status> {
+        let caller = caller_of(&request)?;
+        let message = request.into_inner();
+        let voters = VoterSet::new(message.voters.iter().copied().map(NodeId::new));
+        let voters = voters.map_err(|error| into_status(RequestError::from(error)))?;
+
+        let image = caller.metadata();
+        if let Some(controller) = self.insight().controller()
+            && controller != self.me()
+            && caller.may_forward()
+            && let Some(broker) = image.broker(controller)
+        {
+            let timeout = SET_VOTERS_TIMEOUT + NETWORK_TIMEOUT;
+            let peers = self.peers();
+            let call = peers.call(
+                &broker.internal,
+                SET_VOTERS,
+                message,
+                timeout,
+                caller.login(),
+            );
+            let result = call
+                .await
+                .map_err(|error| error.into_node_error(controller));
+            return result.map(Response::new).map_err(into_status);
+        }
+
+        let result = caller.replicas().set_voters(voters).await;
+        result.map_err(into_status)?;
+        Ok(Response::new(describe::quorum(&self.insight().quorum())))
     }
 
     async fn describe_log(
