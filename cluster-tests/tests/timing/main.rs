@@ -19,6 +19,7 @@ mod size;
 mod steady;
 mod unread_subscriptions;
 mod vanished;
+mod voters;
 
 /// The program under test.
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
