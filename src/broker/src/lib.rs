@@ -35,7 +35,7 @@ pub use groups::offset_commits::{CommitCall, RefusedOffsets};
 pub use metrics::{Queue, describe as describe_metrics};
 pub use quorate_log::Space;
 pub use quorum::lifecycle::{LifecycleConfig, ShutdownOutcome};
-pub use replicas::hosted::HostedPartition;
+pub use replicas::hosted::{HostedPartition, TopicUsage};
 pub use streams::receiver::MessagesToFollower;
 pub use totals::{LATENCY_BUCKETS, Totals, latency_bucket_start};
 pub use transport::{

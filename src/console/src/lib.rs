@@ -32,6 +32,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use futures::future::BoxFuture;
 use futures::stream;
 use quorate_auth::{Operation, Resource, Tenant};
 use quorate_gateway::Gateway;
@@ -50,7 +51,7 @@ pub use crate::metrics::{Metrics, install as install_metrics};
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Renders the metrics that are computed for each scrape instead of being recorded, in the Prometheus text format.
-pub type ComputedMetrics = Arc<dyn Fn() -> String + Send + Sync>;
+pub type ComputedMetrics = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
 
 /// The content type of the Prometheus text format.
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -150,13 +151,18 @@ pub fn router(
         }
 
         let tenant = caller.tenant();
-        let response = async { scrape(&permits, &tenant, || recorded.render() + &computed()) };
+        let text = async { recorded.render() + &computed().await };
+        let response = scrape(&permits, &tenant, text);
         caller.quotas().metered(response).await
     };
     router.route("/metrics", get(render))
 }
 
-fn scrape(permits: &SharedLimit, tenant: &Tenant, text: impl FnOnce() -> String) -> Response {
+async fn scrape(
+    permits: &SharedLimit,
+    tenant: &Tenant,
+    text: impl Future<Output = String>,
+) -> Response {
     let Some(permit) = permits.try_acquire(tenant, 1) else {
         let message = "too many concurrent requests for /metrics; try again later\n";
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
@@ -164,7 +170,7 @@ fn scrape(permits: &SharedLimit, tenant: &Tenant, text: impl FnOnce() -> String)
 
     (
         [(CONTENT_TYPE, PROMETHEUS_TEXT)],
-        body_with_permit(text().into(), permit),
+        body_with_permit(text.await.into(), permit),
     )
         .into_response()
 }
@@ -190,6 +196,7 @@ fn health(state: Result<(), String>) -> (StatusCode, Json<Value>) {
 
 #[cfg(test)]
 mod tests {
+    use futures::future::join_all;
     use quorate_auth::Principal;
 
     use super::*;
@@ -207,29 +214,31 @@ mod tests {
         let permits = SharedLimit::new(MAX_SCRAPES);
         let admin = Tenant::Privileged;
         let text = || "figures ".repeat(CHUNK_BYTES);
-        let mut unread: Vec<_> = (0..MAX_SCRAPES)
-            .map(|_| scrape(&permits, &admin, text))
-            .collect();
-        let refused = scrape(&permits, &admin, || panic!("nothing is looked up"));
+        let scrape_text = || scrape(&permits, &admin, async { text() });
+        let mut unread = join_all((0..MAX_SCRAPES).map(|_| scrape_text())).await;
+        let refused = scrape(&permits, &admin, async { panic!("nothing is looked up") }).await;
         assert_eq!(refused.status(), StatusCode::SERVICE_UNAVAILABLE);
         let first = unread.remove(0);
         assert_eq!(first.status(), StatusCode::OK);
         let read = axum::body::to_bytes(first.into_body(), usize::MAX).await;
         assert_eq!(read.unwrap(), text());
-        assert_eq!(scrape(&permits, &admin, text).status(), StatusCode::OK);
+        assert_eq!(scrape_text().await.status(), StatusCode::OK);
     }
 
-    #[test]
-    fn unread_metrics_of_one_tenant_do_not_keep_another_out() {
+    #[tokio::test]
+    async fn unread_metrics_of_one_tenant_do_not_keep_another_out() {
         let permits = SharedLimit::new(MAX_SCRAPES);
-        let scrape_as = |name: &str| {
+        let scrape_as = async |name: &str| {
             let tenant = Tenant::Principal(Principal::new(name).unwrap());
-            scrape(&permits, &tenant, || "figures".to_owned())
+            scrape(&permits, &tenant, async { "figures".to_owned() }).await
         };
 
-        let _unread: Vec<_> = (0..MAX_SCRAPES).map(|_| scrape_as("eve")).collect();
+        let _unread = join_all((0..MAX_SCRAPES).map(|_| scrape_as("eve"))).await;
 
-        assert_eq!(scrape_as("eve").status(), StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(scrape_as("bob").status(), StatusCode::OK);
+        assert_eq!(
+            scrape_as("eve").await.status(),
+            StatusCode::SERVICE_UNAVAILABLE
+        );
+        assert_eq!(scrape_as("bob").await.status(), StatusCode::OK);
     }
 }

@@ -1,8 +1,12 @@
 //! The metrics that are computed for each request to `/metrics` instead of being counted continuously: the state of the
-//! partitions, the quorum, the queues and the disk.
+//! partitions, the topics, the quorum, the queues, the disk and the process, and the findings.
 //!
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
 //! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
+
+mod findings;
+mod process;
+mod topics;
 
 use std::fmt::Write;
 use std::sync::Arc;
@@ -13,6 +17,8 @@ use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{ConflictKind, QuorumHandle};
 use quorate_types::NodeId;
+
+use self::findings::FindingsGauge;
 
 /// A node that leads more partitions than this reports only their sums, not each partition.
 const MAX_PARTITION_LINES: usize = 2_000;
@@ -26,6 +32,7 @@ pub(crate) struct Gauges {
     broker: Broker,
     quorum: QuorumHandle,
     insight: Insight,
+    findings: FindingsGauge,
 }
 
 /// A page of metrics in the Prometheus text format.
@@ -73,12 +80,17 @@ impl Gauges {
             broker,
             quorum,
             insight,
+            findings: FindingsGauge::default(),
         }
     }
 
     /// Renders the current values.
-    pub(crate) fn render(&self) -> String {
+    pub(crate) async fn render(&self) -> String {
         let mut out = Exposition::default();
+        self.findings
+            .write(&mut out, &self.insight, &self.quorum)
+            .await;
+
         let image = self.quorum.image();
 
         out.gauge("quorate_build_info", "The running version");
@@ -98,6 +110,8 @@ impl Gauges {
         self.conflicts(&mut out);
         self.queues(&mut out);
         self.disk(&mut out);
+        topics::write(&mut out, &image, self.broker.topic_usage());
+        process::write(&mut out, self.insight.started());
         out.0
     }
 

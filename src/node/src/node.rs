@@ -131,7 +131,11 @@ fn computed_metrics(
         quorum.clone(),
         insight.clone(),
     );
-    Arc::new(move || gauges.render())
+    let gauges = Arc::new(gauges);
+    Arc::new(move || {
+        let gauges = Arc::clone(&gauges);
+        async move { gauges.render().await }.boxed()
+    })
 }
 
 /// Creates the gateway and the insight service, which all frontends use, and the connections to peers that they share.

@@ -5,6 +5,7 @@ use quorate_types::{Timestamp, TopicPartition};
 
 use super::Broker;
 use crate::calls::{FetchError, LogDescription};
+use crate::replicas::hosted::TopicUsage;
 
 impl Broker {
     /// Describes the log of a partition that this node leads. Reads the oldest batch from the disk.
@@ -63,6 +64,11 @@ impl Broker {
         });
         let replicas = replicas.map(|(id, replica)| (id, replica.load())).collect();
         BrokerLoad { disk, replicas }
+    }
+
+    /// The traffic and the size of each topic that has a replica on this node. Visits every replica.
+    pub fn topic_usage(&self) -> Vec<TopicUsage> {
+        self.inner.hosted.topic_usage()
     }
 
     /// The size of all logs on this node, in bytes.

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use quorate_balance::ReplicaLoad;
 use quorate_log::LogReader;
 use quorate_replication::{ReadHistory, ReadView};
-use quorate_types::{Isolation, Offset, TopicPartition};
+use quorate_types::{Isolation, Offset, PartitionId, TopicId, TopicPartition};
 
 use crate::Disk;
 use crate::fetch::changes::Changes;
@@ -32,6 +32,28 @@ pub struct HostedPartition {
     pub lag_end: Offset,
 }
 
+/// The traffic and the size of a topic on this node. The traffic is counted for as long as the node has any replica of
+/// the topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TopicUsage {
+    /// The topic.
+    pub id: TopicId,
+    /// Bytes of the batches that producers have sent to its replicas, including rejected batches and retries.
+    pub written_bytes: u64,
+    /// Bytes of the batches read for consumers.
+    pub read_bytes: u64,
+    /// The size of its replicas, in bytes.
+    pub size: u64,
+}
+
+/// The counters that all replicas of a topic share. A sum over the replicas would fall when one of them moves away,
+/// which Prometheus would take for a restart.
+#[derive(Default)]
+struct TopicTraffic {
+    written_bytes: AtomicU64,
+    read_bytes: AtomicU64,
+}
+
 /// A hosted partition as the fetch path reads it.
 pub(crate) struct HostedReplica {
     id: TopicPartition,
@@ -47,6 +69,7 @@ pub(crate) struct HostedReplica {
     is_repairing: AtomicBool,
     written_bytes: AtomicU64,
     read_bytes: AtomicU64,
+    topic_traffic: Arc<TopicTraffic>,
 }
 
 impl HostedReplica {
@@ -56,12 +79,15 @@ impl HostedReplica {
     }
 
     pub(crate) fn count_written(&self, bytes: usize) {
-        self.written_bytes
-            .fetch_add(bytes as u64, Ordering::Relaxed);
+        for counter in [&self.written_bytes, &self.topic_traffic.written_bytes] {
+            counter.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn count_read(&self, bytes: usize) {
-        self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        for counter in [&self.read_bytes, &self.topic_traffic.read_bytes] {
+            counter.fetch_add(bytes as u64, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn load(&self) -> ReplicaLoad {
@@ -155,6 +181,15 @@ impl HostedReplicas {
     }
 
     pub(crate) fn insert(&self, id: TopicPartition, reader: LogReader<Disk>) -> Arc<HostedReplica> {
+        let mut partitions = self.partitions.write();
+        let first_of_topic = TopicPartition::new(id.topic_id, PartitionId::ZERO);
+        let topic_traffic = match partitions.range(first_of_topic..).next() {
+            Some((other, hosted)) if other.topic_id == id.topic_id => {
+                Arc::clone(&hosted.topic_traffic)
+            }
+            _ => Arc::default(),
+        };
+
         let hosted = Arc::new(HostedReplica {
             id,
             reader,
@@ -165,8 +200,9 @@ impl HostedReplicas {
             is_repairing: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
+            topic_traffic,
         });
-        self.partitions.write().insert(id, Arc::clone(&hosted));
+        partitions.insert(id, Arc::clone(&hosted));
         hosted
     }
 
@@ -189,6 +225,24 @@ impl HostedReplicas {
             }
         };
         partitions.iter().map(describe).collect()
+    }
+
+    /// The usage of each topic. The lock is taken for one replica at a time, so that the replica loop never waits long.
+    pub(crate) fn topic_usage(&self) -> Vec<TopicUsage> {
+        let mut topics = BTreeMap::new();
+        let mut last = None;
+        while let Some((id, hosted)) = self.next_after(last) {
+            let traffic = &hosted.topic_traffic;
+            let usage = topics.entry(id.topic_id).or_insert_with(|| TopicUsage {
+                id: id.topic_id,
+                written_bytes: traffic.written_bytes.load(Ordering::Relaxed),
+                read_bytes: traffic.read_bytes.load(Ordering::Relaxed),
+                size: 0,
+            });
+            usage.size += hosted.reader.size();
+            last = Some(id);
+        }
+        topics.into_values().collect()
     }
 
     /// The number of partitions that this node leads.

@@ -396,9 +396,6 @@ impl ReplicaLoop {
         self.unanswered.insert(id, unanswered);
 
         self.unsettled_bytes += call.batch.size();
-        if let Some(slot) = self.slots.get(&partition) {
-            slot.hosted.count_written(call.batch.size());
-        }
 
         let produce = Produce {
             id,
@@ -451,8 +448,11 @@ impl ReplicaLoop {
         };
 
         let now = self.clock.now();
-        if let Some(Event::View(view)) = &event {
-            slot.replica.set_log_options(log_options(&view.settings));
+        match &event {
+            Some(Event::View(view)) => slot.replica.set_log_options(log_options(&view.settings)),
+            // Counted here and not on arrival, when the replica may be absent.
+            Some(Event::Produce(produce)) => slot.hosted.count_written(produce.batch.size()),
+            _ => {}
         }
         let event = match event {
             Some(event) if slot.replica.waits_for_disk(now, &event) => {
