@@ -15,6 +15,7 @@ pub(crate) mod controller_lists;
 pub(crate) mod directory_age;
 pub(crate) mod older_copy;
 pub(crate) mod other_clusters;
+mod rejection;
 pub(crate) mod removal;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -92,6 +93,8 @@ enum JoinProgress {
     Member,
     /// Not a member yet, for this reason.
     Waiting(String),
+    /// Not a member, because the controllers close its connections. An operator must act on this explanation.
+    Rejected(String),
     /// Already a member, but it has not checked in, or the leader does not have its new address or `--controllers`
     /// yet.
     Updating,
@@ -122,6 +125,7 @@ async fn become_member(core: &Core) {
             None => try_join(core).await,
         };
 
+        let is_rejected = matches!(progress, JoinProgress::Rejected(_));
         match progress {
             JoinProgress::Member => {
                 // For an older copy, keep the outage message that explains it until the node restarts.
@@ -130,13 +134,17 @@ async fn become_member(core: &Core) {
                 }
                 return;
             }
-            JoinProgress::Waiting(why) if why != last_reason => {
-                tracing::info!(me = %core.me(), %why, "not yet in the metadata quorum");
+            JoinProgress::Waiting(why) | JoinProgress::Rejected(why) if why != last_reason => {
+                if is_rejected {
+                    tracing::warn!(me = %core.me(), %why, "the controllers reject this node");
+                } else {
+                    tracing::info!(me = %core.me(), %why, "not yet in the metadata quorum");
+                }
                 let outage = format!("this node is not a member of the metadata quorum yet: {why}");
                 *core.outage.lock() = Some(outage.into());
                 last_reason = why;
             }
-            JoinProgress::Waiting(_) | JoinProgress::Updating => {}
+            JoinProgress::Waiting(_) | JoinProgress::Rejected(_) | JoinProgress::Updating => {}
         }
 
         sleep(RETRY_INTERVAL).await;
@@ -196,6 +204,9 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
         CheckInResult::Unanswered if was_member => Some(JoinProgress::Updating),
         CheckInResult::Unanswered => {
             let answers = ask_controllers(&core.config, &core.peers).await;
+            if let Some(why) = rejection::explain(core, &answers).await {
+                return Some(JoinProgress::Rejected(why));
+            }
             Some(
                 refuse_foreign_controller(core, &answers)
                     .unwrap_or_else(|| waiting_for_leader(core, &answers)),
@@ -271,8 +282,8 @@ fn waiting_for_leader(core: &Core, answers: &ControllerAnswers) -> JoinProgress 
 }
 
 /// The hint to append to `silent`, which describes the controllers that do not respond and is empty if all do. A node
-/// with an empty disk does not fall back to plaintext (SEC-10), and it cannot distinguish a secured controller that
-/// rejects it from one that is down.
+/// with an empty disk does not fall back to plaintext (SEC-10), so a mismatch of certificates can look like a
+/// controller that is down.
 fn tls_hint(core: &Core, silent: &str) -> &'static str {
     if silent.is_empty() {
         ""
