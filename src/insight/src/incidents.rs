@@ -253,8 +253,20 @@ impl Incident {
 
     /// Whether the event belongs to the incident.
     pub fn contains(&self, event: &ClusterEvent) -> bool {
+        let (kind, subject) = classify(event);
+        let is_first_sign = (self.kind, kind) == (IncidentKind::Left, IncidentKind::FellBehind);
         (self.first..=self.last).contains(&event.index)
-            && classify(event) == (self.kind, self.subject.clone())
+            && subject == self.subject
+            && (kind == self.kind || is_first_sign)
+    }
+
+    /// Whether this incident was only the first sign of the failure that `event` reports. Leaders may remove a dead node
+    /// from their ISRs before the controller fences it.
+    fn is_first_sign_of(&self, event: &ClusterEvent) -> bool {
+        let delay = event.time.millis().saturating_sub(self.began.millis());
+        self.kind == IncidentKind::FellBehind
+            && event.kind == EventKind::BrokerFenced
+            && delay <= MAX_PAUSE_MS
     }
 
     /// Whether something stopped working.
@@ -317,12 +329,14 @@ impl Incidents {
         let mut recent = newest.take_while(|incident| !is_opposite(incident));
         let incident = recent.find(|incident| {
             let pause = event.time.millis().saturating_sub(incident.ended.millis());
-            (incident.kind, &incident.subject) == (kind, &subject) && pause <= MAX_PAUSE_MS
+            let is_same_cause = incident.kind == kind || incident.is_first_sign_of(event);
+            is_same_cause && incident.subject == subject && pause <= MAX_PAUSE_MS
         });
 
         if !starts_incident(event)
             && let Some(incident) = incident
         {
+            incident.kind = kind;
             incident.add(event);
             return;
         }
@@ -503,6 +517,30 @@ mod tests {
                 IncidentKind::Returned
             ]
         );
+    }
+
+    #[test]
+    fn a_dead_node_that_leaves_the_isrs_before_it_is_fenced_only_went_down() {
+        let node = NodeId::new(2);
+        let shrink = elected(1, 100, BrokerChange::FellBehind(node));
+        for (fenced_at, headlines) in [
+            (102, &["Node 2 went down"][..]),
+            (160, &["Node 2 went down", "Node 2 fell out of sync"]),
+        ] {
+            let mut incidents = Incidents::default();
+            incidents.add(&shrink);
+            incidents.add(&of_node(2, fenced_at, node, EventKind::BrokerFenced));
+
+            let newest_first = incidents.newest_first();
+            let actual: Vec<_> = newest_first
+                .map(|incident| incident.what.as_str())
+                .collect();
+            assert_eq!(actual, headlines);
+            let containing = incidents
+                .newest_first()
+                .filter(|incident| incident.contains(&shrink));
+            assert_eq!(containing.count(), 1);
+        }
     }
 
     #[test]
