@@ -66,3 +66,20 @@ pub(crate) async fn notice_outage(client: &Client) {
         output::notice(outage);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_does_not_respond_may_be_waiting_for_a_quorum() {
+        let error = ClientError::Connection("node1:7070: no response in time".to_owned());
+        let Failure::Message {
+            hint: Some(hint), ..
+        } = client_failure("cannot create the topic", &error)
+        else {
+            panic!("there is no hint");
+        };
+        assert!(hint.contains("whether the cluster has formed"), "{hint}");
+    }
+}

@@ -3,8 +3,9 @@
 //! It keeps at most [`MAX_ENTRIES`] clients and as many denials. It logs at most one line per minute for each entry,
 //! and [`MAX_LINES`] per minute in total.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_auth::{
@@ -16,6 +17,8 @@ use tracing::{info, warn};
 
 const MAX_ENTRIES: usize = 500;
 const MAX_LINES: u32 = 1_000;
+/// The maximum number of client IDs that an entry names. Some programs use a new one for each thread.
+const MAX_CLIENT_IDS: usize = 3;
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
 
@@ -28,6 +31,19 @@ struct AuditEntry {
     logged: Option<(Timestamp, u64)>,
     /// In `trial` mode, the permission that the caller lacked although its request was served.
     trial: Option<(Operation, ResourceType, String)>,
+    /// The first client IDs that the caller used. They tell the programs on one host apart.
+    client_ids: BTreeSet<Arc<str>>,
+}
+
+impl AuditEntry {
+    /// Prefixes a reason with the entry's client IDs. They are quoted and escaped, because clients choose them.
+    fn with_client_ids(&self, why: String) -> String {
+        if self.client_ids.is_empty() {
+            return why;
+        }
+        let client_ids: Vec<_> = self.client_ids.iter().map(|id| format!("{id:?}")).collect();
+        format!("client.id {}: {why}", client_ids.join(", "))
+    }
 }
 
 /// Entries by principal, address and an additional key.
@@ -55,9 +71,13 @@ impl<K: Ord> AuditTable<K> {
             last: now,
             logged: None,
             trial: None,
+            client_ids: BTreeSet::new(),
         });
         if entry.login.method != login.method {
             entry.login = login.clone();
+        }
+        if !login.client_id.is_empty() && entry.client_ids.len() < MAX_CLIENT_IDS {
+            entry.client_ids.insert(Arc::clone(&login.client_id));
         }
 
         entry.count += 1;
@@ -200,7 +220,11 @@ impl Audit {
         let refusal = |entry: &AuditEntry, why: String, is_trial| SeenRefusal {
             principal: entry.login.principal.to_string(),
             host: entry.login.host.to_string(),
-            why,
+            why: if is_trial {
+                entry.with_client_ids(why)
+            } else {
+                why
+            },
             is_trial,
             count: entry.count,
             last_seen_at: entry.last,
@@ -288,6 +312,33 @@ mod tests {
 
         security.apply(&trial, RaftIndex::new(3)).unwrap();
         assert_eq!(audit.report(&security).1, []);
+    }
+
+    #[test]
+    fn a_trial_names_a_few_client_ids() {
+        let audit = Audit::default();
+        let security = Security::default();
+        for client_id in ["", "billing", "billing", "a\nb", "shipping", "one-too-many"] {
+            let login = Login {
+                client_id: client_id.into(),
+                ..Login::anonymous([10, 0, 0, 7].into(), true, true)
+            };
+            let topic = Resource::topic("orders");
+            audit.record_trial(
+                &security,
+                &login,
+                Operation::Read,
+                topic,
+                "no ACL".to_owned(),
+            );
+        }
+
+        let (_, refusals) = audit.report(&security);
+        let reasons: Vec<_> = refusals.iter().map(|refusal| &refusal.why).collect();
+        assert_eq!(
+            reasons,
+            [r#"client.id "a\nb", "billing", "shipping": no ACL"#]
+        );
     }
 
     #[test]

@@ -233,10 +233,12 @@ fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
     .collect()
 }
 
-fn problems(node: &v1::NodeSecurity) -> Vec<String> {
+fn problems(security: &SecurityDescription, node: &v1::NodeSecurity) -> Vec<String> {
     let unreached: BTreeMap<_, _> = node.unreached.iter().collect();
     let links = unreached
         .into_iter()
+        // A node that is down cannot be reached either, but that is not a certificate problem.
+        .filter(|(other, _)| !security.silent_nodes.contains(other))
         .map(|(other, reason)| format!("it does not reach node {other} by TLS: {reason}"));
     node.problems.iter().cloned().chain(links).collect()
 }
@@ -245,7 +247,7 @@ fn to_json(security: &SecurityDescription) -> Value {
     let node = |node: &v1::NodeSecurity| {
         let certificate = node.certificate.as_ref();
         let certificate = certificate.map(|certificate| json!({ "name": certificate.name, "ends_ms": certificate.ends_ms, "fingerprint": certificate.fingerprint }));
-        json!({ "node_id": node.node_id, "certificate": certificate, "problems": problems(node) })
+        json!({ "node_id": node.node_id, "certificate": certificate, "problems": problems(security, node) })
     };
     let caller = |[principal, host, method, tls]: [String; 4]| json!({ "principal": principal, "host": host, "method": method, "tls": tls == "yes" });
     let refusal = |[principal, host, last, why]: [String; 4]| json!({ "principal": principal, "host": host, "last": last, "why": why });
@@ -292,7 +294,11 @@ fn node_lines(security: &SecurityDescription) -> Vec<String> {
             node.node_id,
             certificate.as_deref().unwrap_or("no certificate")
         ));
-        lines.extend(problems(node).iter().map(|problem| format!("  {problem}")));
+        lines.extend(
+            problems(security, node)
+                .iter()
+                .map(|problem| format!("  {problem}")),
+        );
     }
     lines.extend(
         security
@@ -377,4 +383,26 @@ fn show(global: &Global, security: &SecurityDescription) -> Outcome {
         );
     }
     output::line(lines.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_down_is_no_tls_problem() {
+        let node = v1::NodeSecurity {
+            unreached: [(2, "refused".to_owned()), (3, "expired".to_owned())].into(),
+            ..v1::NodeSecurity::default()
+        };
+        let security = SecurityDescription {
+            silent_nodes: vec![2],
+            ..SecurityDescription::default()
+        };
+
+        assert_eq!(
+            problems(&security, &node),
+            ["it does not reach node 3 by TLS: expired"]
+        );
+    }
 }
