@@ -232,8 +232,9 @@ const PAGES: [(&str, &str); 13] = [
 ];
 
 /// Pages of the group and the topic that the test creates.
-const MORE_PAGES: [(&str, &str); 4] = [
+const MORE_PAGES: [(&str, &str); 5] = [
     ("group", "/groups/readers"),
+    ("reset-form", "/groups/readers/reset?topic=demo"),
     ("reset", "/groups/readers/reset?topic=demo&to=latest"),
     ("records", "/topics/demo/records"),
     ("long-name", "/topics?q=long"),
@@ -418,6 +419,42 @@ async fn one_login_lasts_when_the_page_moves_to_another_node() {
     browser.click("Security").await;
     browser.wait_for_text("localhost").await;
     browser.save_picture(&pictures.join("security.png")).await;
+
+    let phone = Look {
+        name: "phone",
+        width: 390,
+        is_dark: false,
+    };
+    browser.set_look(phone).await;
+    browser
+        .save_picture(&pictures.join("security-phone.png"))
+        .await;
+    assert_eq!(
+        browser.value(include_str!("console/accessible.js")).await,
+        json!([])
+    );
+    let top =
+        |selector| format!("document.querySelector('{selector}').getBoundingClientRect().top");
+    let is_one_row = format!("{} == {}", top(".find input"), top(".bar form>button"));
+    assert_eq!(
+        browser.value(&is_one_row).await,
+        true,
+        "Log out has a row of its own"
+    );
+
+    // A browser keeps a cookie for one host name, so a node under another name asks again, and says why.
+    let other_host = format!("https://localhost:{}/nodes", cluster.addresses[1].port);
+    browser.open(&other_host).await;
+    browser
+        .wait_for_text("log in again when the console fails over")
+        .await;
+    let fill = format!(
+        "document.forms[0].user.value = '{user}'; document.forms[0].password.value = '{password}'"
+    );
+    browser.value(&fill).await;
+    browser.click("Log in").await;
+    browser.wait_for_text("Metadata quorum").await;
+
     browser.click("Log out").await;
     browser.wait_for_text("Password").await;
 }

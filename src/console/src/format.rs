@@ -107,4 +107,10 @@ mod tests {
         );
         assert!(html.contains(">31 Jan 12:00<"), "{html}");
     }
+
+    #[test]
+    fn a_user_name_is_not_capitalized() {
+        let sentence = error_sentence(ErrorCode::ClusterAuthorizationFailed, "alice may not");
+        assert_eq!(sentence, "alice may not.");
+    }
 }

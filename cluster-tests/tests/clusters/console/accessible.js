@@ -31,6 +31,10 @@
     if (!picture.ariaLabel && picture.ariaHidden !== 'true') found.push(`no words for a picture: ${picture.outerHTML.slice(0, 120)}`)
   }
   if (document.documentElement.scrollWidth > innerWidth) found.push(`the page is ${document.documentElement.scrollWidth} wide, the window ${innerWidth}`)
+  // On a phone, nothing indicates that a table or the navigation bar continues beyond the edge.
+  for (const part of innerWidth <= 600 ? document.querySelectorAll('.scroll, nav, .panel') : []) {
+    if (part.scrollWidth > part.clientWidth) found.push(`cut off at the right: ${name(part)}`)
+  }
   if (document.querySelectorAll('h1').length !== 1) found.push('there is not one heading')
   return [...new Set(found)]
 })()

@@ -46,7 +46,7 @@ impl Browser {
             ""
         };
         let command = format!(
-            "exec chromium --headless {sandbox} --disable-gpu --no-first-run --disable-background-networking \
+            "exec chromium --headless {sandbox} --disable-gpu --hide-scrollbars --no-first-run --disable-background-networking \
              --disable-component-update --disable-sync --disable-quic --ignore-certificate-errors --user-data-dir='{}' --remote-debugging-pipe \
              about:blank 3<&0 4>&1 >/dev/null 2>/dev/null",
             profile.path().display()

@@ -23,6 +23,18 @@ function localTimes(root) {
   }
 }
 
+// On a phone, the cells of a row wrap, and each shows the heading of its column.
+function labelCells(root) {
+  for (const table of root.querySelectorAll('.scroll>table:has(thead):not(.show,.set)')) {
+    const headings = [...table.tHead.rows[0].cells]
+    table.classList.add('cards')
+    for (const cell of table.querySelectorAll('td:not([colspan],.age)')) {
+      const label = headings[cell.cellIndex]?.textContent
+      if (label && !cell.textContent.startsWith(label + ' ')) cell.dataset.label = label
+    }
+  }
+}
+
 // Replaces a region. What has the focus, and how far its tables are scrolled, stay as they are.
 function replace({ id, html }) {
   const old = document.getElementById(id)
@@ -31,6 +43,7 @@ function replace({ id, html }) {
   template.innerHTML = html
   const region = template.content.firstElementChild
   localTimes(region)
+  labelCells(region)
   if (region.isEqualNode(old)) return
   const focused = old.contains(document.activeElement) && place(old, document.activeElement)
   const scrolled = [...old.querySelectorAll('.scroll')].map(of => of.scrollLeft)
@@ -174,4 +187,5 @@ for (const type of ['pointermove', 'pointerdown']) addEventListener(type, event 
 addEventListener('scroll', () => { pointer = null; showValue() }, { passive: true })
 
 localTimes(document)
+labelCells(document)
 listen()

@@ -153,3 +153,26 @@ fn permissions(security: &Security) -> Markup {
         "Add users with `quorate user create` and ACLs with `quorate acl allow`.",
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_down_is_no_certificate_problem() {
+        let [first, second, dead] = [1, 2, 3].map(NodeId::new);
+        let report = SecurityReport {
+            unreached: vec![
+                (second, "run `renew`".to_owned()),
+                (dead, "refused".to_owned()),
+            ],
+            ..SecurityReport::default()
+        };
+
+        let html =
+            certificates(&[(first, report), (second, SecurityReport::default())]).into_string();
+
+        assert!(html.contains("node 2: run <code>renew</code>"), "{html}");
+        assert!(!html.contains("node 3"), "{html}");
+    }
+}
