@@ -125,6 +125,23 @@ prepare_console() {
     install_commands chromium:chromium
 }
 
+# For .ci/monitoring: prometheus and promtool in target/prometheus/usr/bin.
+prepare_monitoring() {
+    with_lock apt unpack_prometheus
+}
+
+# The package is only unpacked, because installing it would start a service.
+unpack_prometheus() {
+    [ ! -d "$target/prometheus" ] || return 0
+    local download log
+    download=$(mktemp --directory --tmpdir="$target")
+    log=$(cd "$download" && { apt-get download prometheus || { apt-get update -qq && apt-get download prometheus; }; } 2>&1) ||
+        fail "apt-get download prometheus failed: $(tail -n 5 <<<"$log")"
+    dpkg-deb --extract "$download"/prometheus_*.deb "$download/files"
+    mv "$download/files" "$target/prometheus"
+    rm -r "$download"
+}
+
 # For .ci/docs: the Kafka clients, other commands that the pages use, and the packages that the pages install.
 prepare_docs() {
     prepare_kafka_clients

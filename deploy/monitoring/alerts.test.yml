@@ -1,0 +1,145 @@
+# Cases for `promtool test rules`. Each checks the complete set of alerts that fire, so a false alarm fails it too.
+# A series has one value per minute.
+
+rule_files:
+  - alerts.yml
+
+evaluation_interval: 30s
+
+tests:
+  - name: a node is down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="a"}', values: 1x9 }
+      - { series: 'up{job="quorate", instance="b"}', values: 1 0x8 }
+      - { series: 'up{job="other", instance="c"}', values: 0x9 }
+    promql_expr_test:
+      - { expr: &firing 'sum without (alertstate) (ALERTS{alertstate="firing"})', eval_time: 2m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="QuorateNodeDown", severity="warning", job="quorate", instance="b"}', value: 1 }
+
+  - name: one of two clusters is down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="a"}', values: 1x9 }
+      - { series: 'up{job="quorate-test", instance="b"}', values: 0x9 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="QuorateClusterDown", severity="critical", job="quorate-test"}', value: 1 }
+
+  - name: service discovery finds no node
+    interval: 1m
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="QuorateClusterDown", severity="critical"}', value: 1 }
+
+  - name: first one node and then all of them know no controller
+    interval: 1m
+    input_series:
+      - &up { series: 'up{job="quorate", instance="a"}', values: 1x90 }
+      - { series: 'quorate_raft_leader_known{job="quorate", instance="a"}', values: 0x9 }
+      - { series: 'quorate_raft_leader_known{job="quorate", instance="b"}', values: 1x4 0x4 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="QuorateNoActiveController", severity="critical", job="quorate"}', value: 1 }
+
+  - name: partitions are offline, and later reject writes
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_partitions_offline{job="quorate", instance="a"}', values: 0 2 2 0 0 0 }
+      - { series: 'quorate_partitions_offline{job="quorate", instance="b"}', values: 0 2 2 0 0 0 }
+      - { series: 'quorate_partitions_under_min_isr{job="quorate", instance="a"}', values: 0 0 0 2 2 0 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 1m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="QuoratePartitionsOffline", severity="critical", job="quorate"}', value: 1 }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="QuoratePartitionsRejectWrites", severity="critical", job="quorate"}', value: 1 }
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+
+  - name: a new loss is reported for an hour, and an old one is not reported after a restart
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_ready{job="quorate", instance="a"}', values: 1 1 0 1x87 }
+      - { series: 'quorate_offsets_lost{job="quorate", instance="a"}', values: 5 5 0 5x6 9x80 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: &lost
+          - { labels: '{alertname="QuorateRecordsLost", severity="critical", job="quorate"}', value: 1 }
+      - { expr: *firing, eval_time: 75m, exp_samples: [] }
+
+  - name: no replica has reported what an unclean election lost
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_ready{job="quorate", instance="a"}', values: 1x9 }
+      - { series: 'quorate_offsets_lost{job="quorate", instance="a"}', values: 0x9 }
+      - { series: 'quorate_partitions_unclean{job="quorate", instance="a"}', values: 0 0 1x7 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m, exp_samples: *lost }
+
+  - name: findings persist
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_findings{job="quorate", instance="a", severity="critical", subject="node"}', values: 1x9 0x9 }
+      - { series: 'quorate_findings{job="quorate", instance="b", severity="critical", subject="node"}', values: 1x9 0x9 }
+      - { series: 'quorate_findings{job="quorate", instance="a", severity="warning", subject="group"}', values: 2x19 }
+      - { series: 'quorate_findings{job="quorate", instance="a", severity="warning", subject="topic"}', values: 0x19 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="QuorateCriticalFinding", severity="critical", job="quorate", subject="node"}', value: 1 }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="QuorateWarningFinding", severity="warning", job="quorate", subject="group"}', value: 1 }
+
+  - name: one node starts slowly, and another never becomes ready
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_ready{job="quorate", instance="a"}', values: 0x9 1x9 }
+      - { series: 'quorate_ready{job="quorate", instance="b"}', values: 0x19 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="QuorateNodeNotReady", severity="warning", job="quorate", instance="b"}', value: 1 }
+
+  - name: only a lag that is both large and growing is reported
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_group_lag{job="quorate", group="slow", topic="t", partition="0"}', values: 6000+10x30 }
+      - { series: 'quorate_group_lag{job="quorate", group="slow", topic="t", partition="1"}', values: 6000x30 }
+      - { series: 'quorate_group_lag{job="quorate", group="small", topic="t", partition="0"}', values: 0+10x30 }
+      - { series: 'quorate_group_lag{job="quorate", group="steady", topic="t", partition="0"}', values: 90000x30 }
+      - { series: 'quorate_group_lag{job="quorate", group="recovering", topic="t", partition="0"}', values: 90000-10x30 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 24m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 25m
+        exp_samples:
+          - labels: '{alertname="QuorateConsumerLagGrowing", severity="warning", job="quorate", group="slow", topic="t"}'
+            value: 1
