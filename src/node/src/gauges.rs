@@ -4,11 +4,11 @@
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
 //! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
 
+mod exposition;
 mod findings;
 mod process;
 mod topics;
 
-use std::fmt::Write;
 use std::sync::Arc;
 
 use quorate_broker::{Broker, HostedPartition};
@@ -18,6 +18,7 @@ use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{ConflictKind, QuorumHandle};
 use quorate_types::NodeId;
 
+use self::exposition::Exposition;
 use self::findings::FindingsGauge;
 
 /// A node that leads more partitions than this reports only their sums, not each partition.
@@ -33,37 +34,6 @@ pub(crate) struct Gauges {
     quorum: QuorumHandle,
     insight: Insight,
     findings: FindingsGauge,
-}
-
-/// A page of metrics in the Prometheus text format.
-#[derive(Default)]
-struct Exposition(String);
-
-impl Exposition {
-    /// Writes the header of a gauge. Its values must follow.
-    fn gauge(&mut self, name: &str, help: &str) {
-        self.header(name, "gauge", help);
-    }
-
-    fn header(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
-
-    fn value(&mut self, name: &str, labels: &str, value: impl std::fmt::Display) {
-        let braced = if labels.is_empty() {
-            String::new()
-        } else {
-            format!("{{{labels}}}")
-        };
-        let _ = writeln!(self.0, "{name}{braced} {value}");
-    }
-
-    /// Writes a gauge that has one value and no labels.
-    fn single(&mut self, name: &str, help: &str, value: impl std::fmt::Display) {
-        self.gauge(name, help);
-        self.value(name, "", value);
-    }
 }
 
 impl Gauges {

@@ -8,7 +8,7 @@ use quorate_quorum::QuorumHandle;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::Exposition;
+use super::exposition::Exposition;
 
 /// How long the counts are reused. Computing them queries the other nodes, which frequent scrapes must not multiply.
 const MAX_AGE: Duration = Duration::from_secs(1);

@@ -5,7 +5,7 @@ use std::fs;
 
 use quorate_types::Timestamp;
 
-use super::Exposition;
+use super::exposition::Exposition;
 
 /// The unit of the CPU times in `/proc`, which Linux keeps fixed regardless of the kernel's timer frequency.
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use quorate_broker::TopicUsage;
 use quorate_metadata::MetadataImage;
 
-use super::Exposition;
+use super::exposition::Exposition;
 
 /// The maximum number of topics that a node reports.
 const MAX_TOPICS: usize = 2_000;
