@@ -1,10 +1,14 @@
 //! The metrics that are computed for each request to `/metrics` instead of being counted continuously: the state of the
-//! partitions, the quorum, the queues and the disk.
+//! partitions, the topics, the quorum, the queues, the disk and the process, and the findings.
 //!
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
 //! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
 
-use std::fmt::Write;
+mod exposition;
+mod findings;
+mod process;
+mod topics;
+
 use std::sync::Arc;
 
 use quorate_broker::{Broker, HostedPartition};
@@ -13,6 +17,9 @@ use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_quorum::{ConflictKind, QuorumHandle};
 use quorate_types::NodeId;
+
+use self::exposition::Exposition;
+use self::findings::FindingsGauge;
 
 /// A node that leads more partitions than this reports only their sums, not each partition.
 const MAX_PARTITION_LINES: usize = 2_000;
@@ -26,37 +33,7 @@ pub(crate) struct Gauges {
     broker: Broker,
     quorum: QuorumHandle,
     insight: Insight,
-}
-
-/// A page of metrics in the Prometheus text format.
-#[derive(Default)]
-struct Exposition(String);
-
-impl Exposition {
-    /// Writes the header of a gauge. Its values must follow.
-    fn gauge(&mut self, name: &str, help: &str) {
-        self.header(name, "gauge", help);
-    }
-
-    fn header(&mut self, name: &str, kind: &str, help: &str) {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
-
-    fn value(&mut self, name: &str, labels: &str, value: impl std::fmt::Display) {
-        let braced = if labels.is_empty() {
-            String::new()
-        } else {
-            format!("{{{labels}}}")
-        };
-        let _ = writeln!(self.0, "{name}{braced} {value}");
-    }
-
-    /// Writes a gauge that has one value and no labels.
-    fn single(&mut self, name: &str, help: &str, value: impl std::fmt::Display) {
-        self.gauge(name, help);
-        self.value(name, "", value);
-    }
+    findings: FindingsGauge,
 }
 
 impl Gauges {
@@ -73,12 +50,17 @@ impl Gauges {
             broker,
             quorum,
             insight,
+            findings: FindingsGauge::default(),
         }
     }
 
     /// Renders the current values.
-    pub(crate) fn render(&self) -> String {
+    pub(crate) async fn render(&self) -> String {
         let mut out = Exposition::default();
+        self.findings
+            .write(&mut out, &self.insight, &self.quorum)
+            .await;
+
         let image = self.quorum.image();
 
         out.gauge("quorate_build_info", "The running version");
@@ -98,6 +80,8 @@ impl Gauges {
         self.conflicts(&mut out);
         self.queues(&mut out);
         self.disk(&mut out);
+        topics::write(&mut out, &image, self.broker.topic_usage());
+        process::write(&mut out, self.insight.started());
         out.0
     }
 
