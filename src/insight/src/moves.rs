@@ -307,9 +307,12 @@ impl Insight {
             None
         };
         obstacles.extend(pause.as_ref().map(ToString::to_string));
+        // While a vote is moving, its old and its new holder both vote, which looks like a lack of observers.
+        let is_vote_moving = voters.len().is_multiple_of(2);
         // Only the active controller knows which of the voters that are down count as dead.
         if is_voter
             && mark == BrokerMark::Leaves
+            && !is_vote_moving
             && let Err(obstacle) = vote_successor(image, &voters, &BTreeSet::new(), node)
         {
             obstacles.push(format!("node {node} is a controller, and {obstacle}"));
