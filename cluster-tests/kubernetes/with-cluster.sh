@@ -160,7 +160,9 @@ import_image() (
 import_images() {
     mkdir -p "$work"/image/{bin,usr/local/bin}
     cp "$(command -v busybox)" "$work/image/bin"
-    ldd "$BINARY_UNDER_TEST" | grep -o '/[^ ]*' | xargs cp --dereference --parents --target-directory "$work/image"
+    # The machine may already have a BusyBox that is linked dynamically. For a static one, ldd fails.
+    { ldd "$BINARY_UNDER_TEST" && { ldd "$work/image/bin/busybox" 2>/dev/null || true; }; } |
+        grep -o '/[^ ]*' | sort --unique | xargs cp --dereference --parents --target-directory "$work/image"
     chroot "$work/image" /bin/busybox --install -s /bin
     import_image sandbox:test '{"Entrypoint": ["/bin/sleep", "86400"]}'
 
