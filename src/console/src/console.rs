@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_auth::Login;
+use quorate_auth::{Login, Operation, Resource};
 use quorate_client::{Client, ClientError, ClientOptions, Credentials};
 use quorate_config::ConsoleMode;
 use quorate_gateway::{Caller, Gateway};
@@ -87,6 +87,11 @@ impl Console {
     /// The sender of the current request.
     pub(crate) fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// Whether the caller may describe the cluster. If not, the console shows only the caller's topics (console U8).
+    pub(crate) fn shows_cluster(&self) -> bool {
+        self.caller.may(Operation::Describe, Resource::CLUSTER)
     }
 
     /// Creates a client with the caller's permissions, for changes that another node must handle. It connects to the

@@ -1,7 +1,7 @@
 //! The middleware in front of every console route.
 //!
-//! It rejects requests that originate from other websites (console U8), admits only callers with Describe permission
-//! on the cluster (SEC-16), and adds the security headers to every response.
+//! It rejects requests that originate from other websites (console U8), admits only authorized callers (SEC-16),
+//! and adds the security headers to every response.
 
 use std::net::IpAddr;
 
@@ -20,9 +20,11 @@ use quorate_config::ConsoleMode;
 use quorate_gateway::Logins;
 use quorate_net::Peer;
 
+use crate::address::PageUrl;
 use crate::console::Console;
 use crate::format::error_sentence;
 use crate::login::{LOGIN_PAGE, error_response, identify, login_page};
+use crate::pages::is_topic_page;
 use crate::quotas::within_quota;
 
 /// The HSTS lifetime of one week. Browsers apply HSTS to every port of the host, so a mistake should expire soon.
@@ -123,6 +125,17 @@ fn is_public_route(request: &Request) -> bool {
     [LOGIN_PAGE, "/logout"].contains(&path) || path.starts_with("/assets/")
 }
 
+/// Whether a route is open to users who may not describe the cluster. Its handler checks the permission for the topic.
+fn is_topic_route(url: &PageUrl) -> bool {
+    let segments = url.segments();
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    is_topic_page(url)
+        || matches!(
+            segments[..],
+            ["topics", _, "download"] | ["do", "produce"] | ["search", "stop"] | ["live"]
+        )
+}
+
 /// Authenticates and authorizes a request. Returns the console for its sender, or the response that rejects it.
 async fn admit(
     console: &Console,
@@ -152,9 +165,8 @@ async fn admit(
     if !is_public {
         let next = if is_reading { &target } else { "/" };
         // Every visitor starts without a login, so this is not recorded as a denied request.
-        if caller.login().method == LoginMethod::None
-            && !caller.may(Operation::Describe, Resource::CLUSTER)
-        {
+        let may_describe = caller.may(Operation::Describe, Resource::CLUSTER);
+        if caller.login().method == LoginMethod::None && !may_describe {
             return Err(login_page(StatusCode::UNAUTHORIZED, next, "", None));
         }
 
@@ -162,13 +174,25 @@ async fn admit(
             .on_connection(peer)
             .arrive()
             .map_err(|error| error_response(None, &error))?;
+
+        // No expensive work may be done for a user without any permission (SEC-34).
+        if !may_describe && caller.has_permissions() {
+            let url = PageUrl::parse(&target);
+            if url.path() == "/" {
+                return Err(Redirect::to("/topics").into_response());
+            }
+            if is_topic_route(&url) {
+                return Ok((console.for_caller(caller), Request::from_parts(head, body)));
+            }
+        }
+
         let authorization = caller
             .authorize(Operation::Describe, Resource::CLUSTER)
             .await;
         authorization.map_err(|error| {
             let reason = error_sentence(error.code, &error.message);
             let problem =
-                format!("The console requires Describe permission on the cluster: {reason}");
+                format!("This page requires Describe permission on the cluster: {reason}");
             login_page(StatusCode::FORBIDDEN, next, "", Some(&problem))
         })?;
     }

@@ -77,6 +77,12 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup 
     } else {
         None
     };
+    let shows_cluster = console.shows_cluster();
+    let (search_path, search_label) = if shows_cluster {
+        ("/find", "Find a topic, group or node")
+    } else {
+        ("/topics", "Find a topic")
+    };
 
     html! {
         (DOCTYPE)
@@ -91,12 +97,14 @@ pub(crate) fn document(console: &Console, url: &PageUrl, page: &Page) -> Markup 
                     a.mark href="/" { (logo()) "quorate" }
                     nav aria-label="Pages" {
                         @for (tab, path, name) in TABS {
-                            a href=(path) aria-current=[(page.tab == Some(tab)).then_some("page")] { (name) }
+                            @if shows_cluster || tab == Tab::Topics {
+                                a href=(path) aria-current=[(page.tab == Some(tab)).then_some("page")] { (name) }
+                            }
                         }
                     }
-                    form.find role="search" action="/find" {
-                        input type="search" name="q" value=[search] aria-label="Find a topic, group or node"
-                            placeholder="Find a topic, group or node" aria-keyshortcuts="/";
+                    form.find role="search" action=(search_path) {
+                        input type="search" name="q" value=[search] aria-label=(search_label)
+                            placeholder=(search_label) aria-keyshortcuts="/";
                         kbd { "/" }
                     }
                     button.live type="button" title="Updates every second. Press the period key to pause." hidden { i {} span { "Live" } }

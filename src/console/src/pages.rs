@@ -42,6 +42,17 @@ pub(crate) enum Visit {
 /// The page does not exist, or the caller may not see it. Contains the message to display.
 pub(crate) struct NotFound(pub(crate) String);
 
+/// Whether a page needs only permissions for topics. Such a page must not reveal anything else about the cluster
+/// unless [`Console::shows_cluster`] is true (console U8).
+pub(crate) fn is_topic_page(url: &PageUrl) -> bool {
+    let segments = url.segments();
+    let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
+    matches!(
+        segments[..],
+        ["topics"] | ["topics", _] | ["topics", _, "messages" | "produce" | "settings"]
+    )
+}
+
 /// Renders the page at a URL.
 pub(crate) async fn render(
     console: &Console,
@@ -49,17 +60,19 @@ pub(crate) async fn render(
     visit: Visit,
 ) -> Result<Page, NotFound> {
     // Check on every render, so that an open page stops updating when the permission is revoked (SEC-24).
-    console
-        .caller()
-        .check(Operation::Describe, Resource::CLUSTER)
-        .map_err(|error| NotFound(error.message))?;
+    if !is_topic_page(url) || !console.caller().has_permissions() {
+        console
+            .caller()
+            .check(Operation::Describe, Resource::CLUSTER)
+            .map_err(|error| NotFound(error.message))?;
+    }
 
     let mut page = content(console, url, visit).await?;
 
     // Add the outage banner. The overview and the failover page need none, because their headings report an outage. A
     // page without regions (parts that are updated while it is open) gets none, because the banner would become stale.
     let reports_outage = matches!(page.tab, Some(Tab::Overview | Tab::Failover));
-    if !reports_outage && !page.regions.0.is_empty() {
+    if console.shows_cluster() && !reports_outage && !page.regions.0.is_empty() {
         let outage = parts::outage(console).await;
         page.body = html! { (page.regions.add("outage", "", &outage)) (page.body) };
     }

@@ -1,5 +1,7 @@
 //! Every page and form of the console, and `/metrics`.
 
+use std::time::Duration;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt, stream};
@@ -8,6 +10,7 @@ use quorate_auth::Operation::{
 };
 use quorate_auth::ResourceType::{Cluster, Group, Topic};
 use quorate_types::{Endpoint, TopicId};
+use tokio::time::timeout;
 
 use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
 use crate::console::answer_to_form;
@@ -28,15 +31,16 @@ const AT_A_TIME: usize = 4;
 #[rustfmt::skip]
 fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
     let enters = actor.has(Cluster, Describe);
-    let topic = |operation| enters && actor.has(Topic, Describe) && actor.has(Topic, operation);
+    let topic_alone = |operation| actor.has(Topic, Describe) && actor.has(Topic, operation);
+    let topic = |operation| enters && topic_alone(operation);
     let group = |operation| enters && actor.has(Group, operation);
     let mut all = vec![
         ("GET /login", true), ("POST /logout", true), ("GET /assets/{name}", true), ("GET /healthz", true), ("GET /readyz", true),
-        ("GET /topics/{topic}", topic(Describe)),
-        ("GET /topics/{topic}/messages", topic(Read)),
-        ("GET /topics/{topic}/download?record=0-0", topic(Read)),
-        ("GET /topics/{topic}/settings", topic(DescribeConfigs)),
-        ("GET /topics/{topic}/produce", topic(Describe)),
+        ("GET /topics/{topic}", topic_alone(Describe)),
+        ("GET /topics/{topic}/messages", topic_alone(Read)),
+        ("GET /topics/{topic}/download?record=0-0", topic_alone(Read)),
+        ("GET /topics/{topic}/settings", topic_alone(DescribeConfigs)),
+        ("GET /topics/{topic}/produce", topic_alone(Describe)),
         ("GET /topics/{topic}/partitions", topic(Describe)),
         ("GET /topics/{topic}/records", topic(Describe)),
         ("GET /topics/{topic}/delete", topic(Describe)),
@@ -48,7 +52,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /failover/stop-writing", actor.has(Cluster, Alter)),
         ("POST /do/abort-transaction producer=0&epoch=0", actor.has(Cluster, Alter)),
         ("POST /do/create-topic name={topic}", enters && actor.may_create()),
-        ("POST /do/produce value=a", topic(Write)),
+        ("POST /do/produce value=a", topic_alone(Write)),
         ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),
         ("POST /do/reset-offsets group=rights-{topic}&to=earliest", topic(Read) && group(Read)),
         ("POST /do/delete-records confirm={topic}&to=latest", topic(Delete)),
@@ -57,10 +61,12 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /do/delete-topic confirm={topic}", topic(Delete)),
     ];
     let general = [
-        "GET /", "GET /topics", "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
-        "GET /security", "GET /find?q=rights", "HEAD /live", "POST /search/stop", "GET /metrics",
+        "GET /groups", "GET /create-topic", "GET /nodes", "GET /nodes/{node}", "GET /events", "GET /failover",
+        "GET /security", "GET /find?q=rights", "GET /metrics",
     ];
     all.splice(..0, general.map(|request| (request, enters)));
+    let with_any_right = ["GET /", "GET /topics", "HEAD /live", "POST /search/stop"];
+    all.splice(..0, with_any_right.map(|request| (request, !actor.rights.is_empty())));
     all
 }
 
@@ -115,6 +121,18 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
             actor.has(Topic, Read) || !answer.contains("marked-record"),
             "{row}"
         );
+    }
+
+    if !actor.has(Cluster, Describe) {
+        let partition = format!("/topics/{}?open=0", actor.topic);
+        for path in ["/topics", partition.as_str(), "/live?page=/nodes"] {
+            let request = format!("GET {path}\n{headers}");
+            let answer = timeout(Duration::from_secs(60), answer_to_form(node, &request, "")).await;
+            let answer = answer.expect("the stream of a forbidden page must end");
+            for sign in ["event: region", "href=\"/nodes", "class=\"why\""] {
+                assert!(!answer.contains(sign), "{path}: {answer}");
+            }
+        }
     }
     wrong
 }

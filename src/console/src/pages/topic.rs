@@ -76,6 +76,8 @@ struct TopicView<'a> {
     down: Vec<NodeId>,
     rows: Vec<PartitionRow>,
     readers: Vec<Reader>,
+    /// Whether the caller may see the events of a partition and the pages of groups.
+    shows_cluster: bool,
     /// The partition whose history is expanded.
     open: Option<PartitionId>,
     /// For the expanded partition, the time between the previous leader's last record and the current leader's first.
@@ -132,7 +134,8 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
     let readers = readers(console, &topic, &logs.collect()).await;
 
     let open = url.get("open").and_then(|open| open.parse().ok());
-    let open = open.map(PartitionId::new);
+    let shows_cluster = console.shows_cluster();
+    let open = open.map(PartitionId::new).filter(|_| shows_cluster);
     let pause = match rows.iter().find(|row| Some(row.number) == open) {
         Some(row) => pause(console, &topic, row).await,
         None => None,
@@ -146,6 +149,7 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
         down: console.insight().silent_nodes(),
         rows,
         readers,
+        shows_cluster,
         open,
         pause,
     };
@@ -235,7 +239,7 @@ impl TopicView<'_> {
 
         html! {
             tr.open[is_open] {
-                td { a.fold href=(link) aria-expanded=(is_open) { (number) } }
+                td { @if self.shows_cluster { a.fold href=(link) aria-expanded=(is_open) { (number) } } @else { (number) } }
                 @if has_columns {
                     @for node in &self.nodes { td.rep {
                         @if registration.has_replica(*node) {
@@ -319,7 +323,10 @@ impl TopicView<'_> {
             @else { div.scroll { table {
                 thead { tr { th { "Group" } th.n { "Members" } th.n { "Lag" } } }
                 tbody { @for reader in self.readers.iter().take(MAX_GROUPS) { tr {
-                    td { a href={ "/groups/" (segment(reader.group.as_str())) } { (reader.group) } }
+                    td {
+                        @if self.shows_cluster { a href={ "/groups/" (segment(reader.group.as_str())) } { (reader.group) } }
+                        @else { (reader.group) }
+                    }
                     td.n { (reader.members) }
                     td.n { (lag(reader)) }
                 } } }

@@ -35,9 +35,11 @@ pub(crate) fn frame(console: &Console, topic: &Topic, tab: TopicTab) -> Markup {
     };
     let actions = html! {
         a.btn href={ (path) "/produce" } { "Produce a record" }
-        a.btn href={ (path) "/partitions" } { "Add partitions" }
-        a.btn href={ (path) "/records" } { "Delete records" }
-        a.btn href={ (path) "/delete" } { "Delete" }
+        @if console.shows_cluster() {
+            a.btn href={ (path) "/partitions" } { "Add partitions" }
+            a.btn href={ (path) "/records" } { "Delete records" }
+            a.btn href={ (path) "/delete" } { "Delete" }
+        }
     };
     let actions = (console.config().mode == ConsoleMode::On).then_some(&actions);
     let link = |target: TopicTab, name: &str, suffix: &str| {

@@ -166,7 +166,7 @@ fn titles(url: &PageUrl) -> Markup {
 /// Renders a table of topics.
 pub(crate) fn table(console: &Console, rows: &[TopicRow], columns: Columns<'_>) -> Markup {
     if rows.is_empty() {
-        let may_create = console.config().mode == ConsoleMode::On;
+        let may_create = console.config().mode == ConsoleMode::On && console.shows_cluster();
         return html! { p.more.q { "No topics. " @if may_create { a href="/create-topic" { "Create a topic" } } } };
     }
 
@@ -211,14 +211,22 @@ pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
         sizes: true,
         ..HistoryQuery::latest()
     };
-    let latest = console.insight().history(query).await;
+    // The history requires Describe on the cluster (SEC-22). Its lag, for example, covers all groups.
+    let shows_cluster = console.shows_cluster();
+    let latest = if shows_cluster {
+        console.insight().history(query).await
+    } else {
+        Default::default()
+    };
     let order = url.get("sort").unwrap_or(DEFAULT_ORDER);
     let rows = sorted(console, &image, search, &latest, order);
 
-    let total = image.topics().len();
+    let topics = console.caller().topics();
+    let is_counted = |topic: &&Topic| shows_cluster || topics.is_visible(topic);
+    let total = image.topics().values().filter(is_counted).count();
     let subtitle = counted(total as u64, "topic", "topics");
     let filter = html! {
-        @if console.config().mode == ConsoleMode::On { a.btn href="/create-topic" { "Create a topic" } }
+        @if shows_cluster && console.config().mode == ConsoleMode::On { a.btn href="/create-topic" { "Create a topic" } }
         form action="/topics" {
             input type="search" name="q" value=(search) aria-label="Filter by name" placeholder="Filter by name";
             @if let Some(order) = url.get("sort") { input type="hidden" name="sort" value=(order); }

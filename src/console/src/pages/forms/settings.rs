@@ -33,7 +33,7 @@ pub(super) fn page(
     let selection = settings
         .iter()
         .find(|(setting, ..)| url.get("change") == Some(setting.name));
-    let may_change = console.config().mode == ConsoleMode::On;
+    let may_change = console.config().mode == ConsoleMode::On && console.shows_cluster();
 
     let body = html! {
         (frame(console, &topic, TopicTab::Settings))
