@@ -41,6 +41,8 @@ MONITORING = ROOT / "deploy/monitoring"
 RULES = (MONITORING / "alerts.yml").read_text()
 BINARY = os.environ["BINARY_UNDER_TEST"]
 DEADLINE_SECONDS = 60
+# The minimum time for which the healthy cluster is observed. It covers several evaluations of the rules.
+HEALTHY_SECONDS = 6
 # The values that Grafana would give the dashboard's variables.
 VARIABLES = {"$job": "quorate", "$instance": ".+", "$__rate_interval": "1m"}
 
@@ -225,8 +227,8 @@ def check_dashboard(cluster, prometheus):
 
 
 def check_healthy(prometheus, since):
+    time.sleep(max(0, since + HEALTHY_SECONDS - time.monotonic()))
     seconds = int(time.monotonic() - since)
-    assert seconds >= 2, "the rules have not been evaluated yet"
     alerts = prometheus.query(f"count_over_time(ALERTS[{seconds}s])")
     assert not alerts, f"a healthy cluster has alerts: {alerts}"
     failed = [(rule["name"], rule.get("lastError")) for rule in prometheus.rules() if rule["health"] != "ok"]
@@ -248,7 +250,9 @@ def check_failures(cluster, prometheus):
         print(f"{time.monotonic() - killed_at:.1f} s after node {node} was killed: {', '.join(names)}")
 
     node_down = {("QuorateNodeDown", cluster.addresses[2]): True, ("QuorateCriticalFinding", "node"): True}
-    kill(3, lambda alerts: alerts == node_down)
+    # The quorum cannot survive another failure now, which is worth a warning.
+    warning = ("QuorateWarningFinding", "cluster")
+    kill(3, lambda alerts: {alert: fires for alert, fires in alerts.items() if alert != warning} == node_down)
 
     no_quorum = [
         ("QuorateNoActiveController", None),
