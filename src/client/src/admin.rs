@@ -518,11 +518,25 @@ impl Client {
         .await
     }
 
+    /// Asks a node for its version, its resource use and its settings.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if there is no such node, or if it does not respond.
+    #[boxed]
+    pub async fn describe_node(&self, node: NodeId) -> Result<v1::NodeDescription, ClientError> {
+        let node_id = Some(node.get());
+        self.call(Resend::Allowed, |channel| async move {
+            let request = v1::DescribeNodeRequest { node_id };
+            ClusterClient::new(channel).describe_node(request).await
+        })
+        .await
+    }
+
     /// Raises the cluster's feature level, which decides how metadata changes are applied. It can
     /// never be lowered.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] if a registered broker does not support the level.
+    /// [`ClientError::Refused`] if a registered broker is down or does not support the level.
     #[boxed]
     pub async fn set_feature(&self, level: u32) -> Result<v1::SetFeatureResponse, ClientError> {
         // Setting the same level twice does no harm.

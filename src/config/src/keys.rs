@@ -92,7 +92,8 @@ settings! {
     tls_dir: Option<PathBuf> = key("tls-dir", Kind::Path, None);
     /// Rack or availability zone of this node; a partition's replicas are spread across racks
     rack: Option<String> = key("rack", Kind::Text, None);
-    /// Time allowed for a controlled shutdown after SIGTERM
+    /// Time allowed for a controlled shutdown after SIGTERM, including the wait for replicas on
+    /// other nodes to catch up
     shutdown_timeout: Duration = key("shutdown-timeout", Kind::Duration(0..=HOUR), Some("10s"));
     /// How long a node may make no progress before it is fenced, which means that other nodes take
     /// over its partitions. A node is fenced sooner, after one sixth of this time, if a majority of
@@ -190,6 +191,8 @@ settings! {
     group_max_members: Option<usize> = hidden("group-max-members", Kind::Count(1..=10_000), None);
     /// Delay each fsync of a log file by this many milliseconds to simulate a slower disk
     test_fsync_delay_ms: u64 = hidden("test-fsync-delay-ms", Kind::Count(0..=MINUTE), Some("0"));
+    /// Claim support for one more feature level, which changes nothing, to test an upgrade
+    test_next_level: bool = hidden("test-next-level", Kind::Word(&["true", "false"]), Some("false"));
     /// Control socket of the `quorate dev` process that runs this node; used by the console
     dev_socket: Option<PathBuf> = hidden("dev-socket", Kind::Path, None);
 }

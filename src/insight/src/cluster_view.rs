@@ -29,7 +29,7 @@ impl Insight {
         self.state.quorum.outage().unwrap_or_default().silent
     }
 
-    /// Whether this node takes part in the cluster.
+    /// Whether this node takes part in the cluster and has caught up (OPS-26).
     ///
     /// # Errors
     /// The reason why it does not.

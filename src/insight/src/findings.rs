@@ -7,6 +7,7 @@ mod moves;
 mod pulses;
 mod security;
 mod transactions;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -544,6 +545,7 @@ impl Insight {
         evidence.check_disks();
         evidence.check_moves();
         evidence.check_groups();
+        evidence.check_upgrade();
         evidence.check_losses(&self.incidents().lock());
 
         let mut findings = evidence.findings;

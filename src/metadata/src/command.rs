@@ -353,7 +353,7 @@ pub enum Command {
         /// The partitions' IDs.
         partitions: Vec<TopicPartition>,
     },
-    /// Raises the feature level. Refused unless every registered broker supports the new level.
+    /// Raises the feature level. Refused unless every registered broker is running and supports the new level.
     SetFeature {
         /// The new level.
         level: u32,

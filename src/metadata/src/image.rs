@@ -51,6 +51,7 @@ pub struct MetadataImage {
     pub(crate) hash: u64,
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) feature_level: u32,
+    pub(crate) upgrade_began: Option<Timestamp>,
     pub(crate) brokers: OrdMap<NodeId, Broker>,
     pub(crate) topics: OrdMap<TopicId, Topic>,
     pub(crate) topic_ids: OrdMap<TopicName, TopicId>,
@@ -92,6 +93,7 @@ impl MetadataImage {
             hash: 0,
             cluster_id: None,
             feature_level: FIRST_LEVEL,
+            upgrade_began: None,
             brokers: OrdMap::new(),
             topics: OrdMap::new(),
             topic_ids: OrdMap::new(),
@@ -135,6 +137,12 @@ impl MetadataImage {
     /// The feature level, which decides what commands do. It starts at 1.
     pub fn feature_level(&self) -> u32 {
         self.feature_level
+    }
+
+    /// The time since which some broker has supported a higher feature level than the cluster's, or `None` if none does
+    /// (OPS-24). The time is from a proposer's clock, so use it only to inform operators.
+    pub fn upgrade_began(&self) -> Option<Timestamp> {
+        self.upgrade_began
     }
 
     /// The users, ACLs, quotas and security mode. Successive images share the `Arc` until one of them changes.

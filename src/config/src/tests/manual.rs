@@ -6,7 +6,7 @@ use crate::{KEYS, TOPIC_SETTINGS};
 const MANUAL: &str = include_str!("../../../../deploy/configuration.md");
 
 /// Node settings that only tests and `quorate dev` use.
-const UNDOCUMENTED: [&str; 2] = ["test-fsync-delay-ms", "dev-socket"];
+const UNDOCUMENTED: [&str; 3] = ["test-fsync-delay-ms", "test-next-level", "dev-socket"];
 
 /// Asserts that a table row begins with the setting's name and, if there is one, its default.
 fn assert_listed(name: &str, default: Option<&str>) {

@@ -174,6 +174,7 @@ impl PendingImage<'_> {
         };
 
         self.image.brokers.insert(node, broker);
+        self.track_upgrade();
         self.assign_shards();
         self.emit(node, EventKind::BrokerRegistered(epoch), cause);
         Outcome::Registered { epoch }

@@ -1,10 +1,12 @@
 //! Sets the ID and feature level of a new cluster, and raises the level (M7).
 
+use quorate_types::words::nodes;
 use quorate_types::{ClusterId, ErrorCode};
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::event::{EventKind, EventSubject};
+use crate::image::broker::BrokerState;
 
 impl PendingImage<'_> {
     pub(crate) fn bootstrap(&mut self, id: ClusterId, level: u32) -> Outcome {
@@ -42,29 +44,66 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::BrokerNotAvailable, message);
         }
 
-        let brokers = self.image.brokers.values();
-        let incompatible: Vec<String> = brokers
-            .filter(|broker| level < broker.min_level || level > broker.max_level)
-            .map(|broker| {
-                format!(
-                    "node {} supports {} to {}",
-                    broker.node, broker.min_level, broker.max_level
-                )
-            })
-            .collect();
-        if !incompatible.is_empty() {
-            let brokers = incompatible.join(", ");
-            let message = format!("not every node supports feature level {level}: {brokers}");
-            return Outcome::refused(ErrorCode::UnsupportedVersion, message);
+        if let Err(refusal) = self.check_brokers_support(level) {
+            return refusal;
         }
 
         self.image.feature_level = level;
+        self.track_upgrade();
         self.emit(
             EventSubject::Cluster,
             EventKind::FeatureLevelRaised(level),
             self.request_reason.clone(),
         );
         Outcome::Done
+    }
+
+    /// Refuses a level that some broker does not support. A broker that is down counts too, because its binary may have
+    /// been replaced since it registered (OPS-24).
+    fn check_brokers_support(&self, level: u32) -> Result<(), Outcome> {
+        let mut incompatible = Vec::new();
+        let mut down = Vec::new();
+        for broker in self.image.brokers.values() {
+            if !(broker.min_level..=broker.max_level).contains(&level) {
+                incompatible.push(format!(
+                    "node {} supports {} to {}",
+                    broker.node, broker.min_level, broker.max_level
+                ));
+            }
+            if broker.is_gone() || broker.state == BrokerState::ShuttingDown {
+                down.push(broker.node);
+            }
+        }
+
+        let mut reasons = Vec::new();
+        let mut code = ErrorCode::InvalidRequest;
+        if !incompatible.is_empty() {
+            let brokers = incompatible.join(", ");
+            reasons.push(format!(
+                "not every node supports feature level {level}: {brokers}"
+            ));
+            code = ErrorCode::UnsupportedVersion;
+        }
+        if !down.is_empty() {
+            let verb = if down.len() == 1 { "is" } else { "are" };
+            reasons.push(format!("{} {verb} down", nodes(down, "and")));
+        }
+
+        if reasons.is_empty() {
+            return Ok(());
+        }
+        Err(Outcome::refused(code, reasons.join("; ")))
+    }
+
+    /// Updates the start time of an unfinished upgrade. Call it whenever the level or the registered brokers change.
+    pub(crate) fn track_upgrade(&mut self) {
+        let level = self.image.feature_level;
+        let mut brokers = self.image.brokers.values();
+        if brokers.any(|broker| broker.max_level > level) {
+            self.image.upgrade_began.get_or_insert(self.time);
+        } else {
+            self.image.upgrade_began = None;
+        }
     }
 }
 
@@ -126,6 +165,57 @@ mod tests {
         ));
         let broker = cluster.image.broker(node(3)).unwrap();
         assert_eq!((broker.min_level, broker.max_level), (2, 9));
+    }
+
+    /// Restarts a broker with a binary that supports the levels from 1 to `max_level`.
+    fn restart(cluster: &mut Cluster, id: u32, life: u64, max_level: u32) {
+        cluster.run(Command::RegisterBroker(crate::RegisterBroker {
+            max_level,
+            ..register(id, life, id as u8, 1)
+        }));
+    }
+
+    #[test]
+    fn a_broker_that_is_down_prevents_a_new_level_even_if_it_supported_it() {
+        let mut cluster = Cluster::default();
+        restart(&mut cluster, 1, 1, 1);
+        restart(&mut cluster, 2, 1, 2);
+        cluster.fence(2);
+        let outcome = format!("{:?}", cluster.run(Command::SetFeature { level: 2 }));
+        assert!(
+            outcome.contains("node 1 supports 1 to 1; node 2 is down"),
+            "{outcome}"
+        );
+
+        restart(&mut cluster, 1, 2, 2);
+        let outcome = cluster.run(Command::SetFeature { level: 2 });
+        assert_eq!(refused(&outcome), ErrorCode::InvalidRequest);
+        assert_eq!(cluster.image.feature_level(), 1);
+
+        restart(&mut cluster, 2, 2, 2);
+        assert_eq!(cluster.run(Command::SetFeature { level: 2 }), Outcome::Done);
+    }
+
+    #[test]
+    fn an_upgrade_lasts_from_the_first_newer_broker_until_it_is_finished_or_undone() {
+        let mut cluster = Cluster::default();
+        restart(&mut cluster, 1, 1, 1);
+        restart(&mut cluster, 2, 1, 1);
+        assert_eq!(cluster.image.upgrade_began(), None);
+        restart(&mut cluster, 1, 2, 2);
+        assert!(cluster.image.upgrade_began().is_some());
+        restart(&mut cluster, 1, 3, 1);
+        assert_eq!(cluster.image.upgrade_began(), None);
+
+        restart(&mut cluster, 1, 4, 2);
+        let began = cluster.image.upgrade_began();
+        restart(&mut cluster, 2, 2, 2);
+        restart(&mut cluster, 1, 5, 2);
+        let snapshot = MetadataImage::decode(&cluster.image.encode()).unwrap();
+        assert_eq!(snapshot.upgrade_began(), began);
+
+        cluster.run(Command::SetFeature { level: 2 });
+        assert_eq!(cluster.image.upgrade_began(), None);
     }
 
     #[test]

@@ -71,6 +71,7 @@ impl PendingImage<'_> {
 
         self.release_transactions_of(node);
         self.image.brokers.remove(&node);
+        self.track_upgrade();
         self.image.transactions.settled.remove(&node);
         for throttle in Throttle::ALL {
             Arc::make_mut(&mut self.image.config).remove(&throttle.key(Some(node)));

@@ -7,8 +7,8 @@ use imbl::OrdMap;
 use quorate_auth::{Security, Tenant};
 use quorate_config::{ClusterSettings, TopicSettings};
 use quorate_types::{
-    ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
-    TopicPartition,
+    ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, Timestamp, TopicId,
+    TopicName, TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
@@ -36,6 +36,8 @@ pub(crate) struct StoredImage {
     hash: u64,
     cluster_id: Option<ClusterId>,
     feature_level: u32,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    upgrade_began: Option<Timestamp>,
     brokers: Vec<Broker>,
     topics: Vec<StoredTopic>,
     partitions: Vec<(TopicPartition, Registration)>,
@@ -109,6 +111,7 @@ impl MetadataImage {
             hash: self.hash,
             cluster_id: self.cluster_id,
             feature_level: self.feature_level,
+            upgrade_began: self.upgrade_began,
             brokers: self.brokers.values().cloned().collect(),
             topics: self
                 .topics
@@ -170,6 +173,7 @@ impl MetadataImage {
             hash: stored.hash,
             cluster_id: stored.cluster_id,
             feature_level: stored.feature_level,
+            upgrade_began: stored.upgrade_began,
             brokers: stored
                 .brokers
                 .into_iter()
