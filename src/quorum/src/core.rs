@@ -388,12 +388,15 @@ pub(crate) async fn follow_raft(core: Arc<Core>) {
         tokio::select! {
             () = core.cancel.cancelled() => return,
             () = core.view.ended.cancelled() => {
-                core.fail("the state machine has stopped, so no more entries can be applied".to_owned());
+                let error = core.view.error.lock().take();
+                let unknown = || "the state machine has stopped, so no more entries can be applied".to_owned();
+                core.fail(error.unwrap_or_else(unknown));
                 return;
             }
             changed = metrics.changed() => if changed.is_err() {
                 if !core.cancel.is_cancelled() {
-                    core.fail("Raft has stopped".to_owned());
+                    let error = core.view.error.lock().take();
+                    core.fail(error.unwrap_or_else(|| "Raft has stopped".to_owned()));
                 }
                 return;
             },

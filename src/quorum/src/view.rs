@@ -45,6 +45,8 @@ pub(crate) struct View {
     pub(crate) false_alarms: AtomicU64,
     /// Canceled when the state machine has stopped, after which the image never changes again.
     pub(crate) ended: CancellationToken,
+    /// Why the state machine has stopped, if it could not apply an entry or install a snapshot.
+    pub(crate) error: Mutex<Option<String>>,
 }
 
 impl View {
@@ -59,6 +61,7 @@ impl View {
             vanished: AtomicU64::new(0),
             false_alarms: AtomicU64::new(0),
             ended: CancellationToken::new(),
+            error: Mutex::default(),
         }
     }
 

@@ -79,6 +79,11 @@ impl StateMachine {
         }
     }
 
+    /// Keeps the error that stops the state machine, so that the node can name it when it exits.
+    fn report(&self, error: &io::Error) {
+        *self.view.error.lock() = Some(error.to_string());
+    }
+
     pub(crate) fn image(&self) -> &MetadataImage {
         &self.image
     }
@@ -143,7 +148,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut hashes = Vec::new();
         let mut responses = Vec::new();
         while let Some((entry, responder)) = entries.try_next().await? {
-            let reply = self.apply_entry(entry.log_id, entry.payload, &mut events)?;
+            let reply = self
+                .apply_entry(entry.log_id, entry.payload, &mut events)
+                .inspect_err(|error| self.report(error))?;
             hashes.push(hash_of(&self.image));
             responses.extend(responder.map(|caller| (caller, reply)));
         }
@@ -173,7 +180,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Bytes,
     ) -> Result<(), io::Error> {
-        let image = decode_image(&snapshot)?;
+        let image = decode_image(&snapshot).inspect_err(|error| self.report(error))?;
         save(self.snapshots.clone(), meta.clone(), snapshot).await?;
 
         self.image = image;
