@@ -4,8 +4,7 @@
 /// Functions over 100 lines and files over 800: their lines, and why they are not divided.
 pub const LONG: &[(&str, usize, &str)] = &[
     ("cluster-tests/sim/src/run.rs handle", 201, "an arm for each event"),
-    ("src/broker/src/broker/start.rs start", 148, "puts the broker together, in order"),
-    ("src/broker/src/quorum/lifecycle.rs send_heartbeats", 109, "one select loop"),
+    ("src/broker/src/broker/start.rs start", 151, "puts the broker together, in order"),
 ];
 
 /// Test functions over 100 lines, by crate.

@@ -7,6 +7,7 @@ mod fetch_set;
 mod health;
 mod lease;
 mod produce;
+mod readiness;
 mod start;
 mod transactions;
 
@@ -45,7 +46,7 @@ use crate::fetch::storage_result;
 use crate::groups::Groups;
 use crate::metrics::{FetchMetrics, Queue};
 use crate::progress::Progress;
-use crate::quorum::lifecycle::LifecycleConfig;
+use crate::quorum::lifecycle::{LifecycleConfig, ShutdownRequest};
 use crate::quorum::transaction_changes::TransactionChanges;
 use crate::replicas::hosted::{HostedPartition, HostedReplica, HostedReplicas};
 use crate::replicas::mailbox::{Mail, Mailbox};
@@ -117,10 +118,12 @@ struct BrokerInner {
     disk_pressure: Arc<DiskPressure>,
     next_stream: AtomicU64,
     epoch: watch::Receiver<Option<BrokerEpoch>>,
-    wants_shutdown: watch::Sender<bool>,
+    wants_shutdown: watch::Sender<ShutdownRequest>,
     may_stop: watch::Receiver<bool>,
     /// Why the controller keeps this broker fenced although the broker is ready.
     stays_fenced: watch::Receiver<Option<String>>,
+    /// Why this broker is not ready yet although it is active (OPS-26).
+    catching_up: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
     cancel: CancellationToken,
     replica_loop: Mutex<Option<std::thread::JoinHandle<()>>>,

@@ -69,6 +69,8 @@ pub struct Heartbeat {
     pub image_hash: u64,
     /// The broker asks for a controlled shutdown.
     pub wants_shutdown: bool,
+    /// That shutdown must not be delayed any longer (OPS-27).
+    pub insists: bool,
     /// The logs are recovered, and the image has reached the broker epoch.
     pub ready: bool,
     /// A sequence number, which the reply echoes.
@@ -99,6 +101,8 @@ pub struct HeartbeatReply {
     pub image_differs: Option<ImageDifference>,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<String>,
+    /// Why the controller delays the broker's controlled shutdown (OPS-27).
+    pub shutdown_delay: Option<String>,
     /// The median of the brokers' wall clocks (R15).
     pub cluster_time: Option<Timestamp>,
 }

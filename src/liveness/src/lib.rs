@@ -27,6 +27,7 @@ mod report;
 mod roster;
 mod sender;
 mod session;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 
@@ -36,7 +37,7 @@ pub use admission::{
 pub use liveness::Liveness;
 pub use messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
-    StaysFenced,
+    ShutdownDelay, StaysFenced,
 };
 pub use pulses::{Pulses, UnknownSender};
 pub use report::{PeerReport, PulseReport, SessionOnly};

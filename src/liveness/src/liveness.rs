@@ -11,15 +11,16 @@ use std::time::Duration;
 use quorate_metadata::{
     Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
 };
-use quorate_types::{BrokerEpoch, Bug, NodeId, Timestamp, is_injected};
+use quorate_types::{BrokerEpoch, Bug, DirectoryId, NodeId, Timestamp, is_injected};
 
 use crate::messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
-    StaysFenced,
+    ShutdownDelay, StaysFenced,
 };
 use crate::pulses::Pulses;
 use crate::rebalance::Rebalance;
 use crate::session::{Session, Suspicion};
+use crate::shutdown::ShutdownCheck;
 
 /// The delay before a `FenceBroker` command that has not taken effect is proposed again.
 const FENCE_RETRY: Duration = Duration::from_millis(50);
@@ -35,6 +36,7 @@ pub struct Liveness {
     timing: LivenessTiming,
     image: Arc<MetadataImage>,
     sessions: BTreeMap<NodeId, Session>,
+    voters: Vec<(NodeId, DirectoryId)>,
     active_since: Duration,
     last_tick: Duration,
     rebalance: Rebalance,
@@ -50,6 +52,7 @@ impl Liveness {
             timing,
             image: Arc::clone(&image),
             sessions: BTreeMap::new(),
+            voters: Vec::new(),
             active_since: now,
             last_tick: now,
             rebalance: Rebalance::new(now),
@@ -102,6 +105,12 @@ impl Liveness {
         self.image = image;
     }
 
+    /// Sets the voters of the metadata quorum, each with the data directory that holds its vote. They must be current when
+    /// a heartbeat requests a controlled shutdown (OPS-27).
+    pub fn set_voters(&mut self, voters: Vec<(NodeId, DirectoryId)>) {
+        self.voters = voters;
+    }
+
     /// Handles a broker's heartbeat.
     pub fn heartbeat(
         &mut self,
@@ -134,11 +143,13 @@ impl Liveness {
         session.last_heartbeat = Some(now);
         session.connection = Some(connection);
         session.applied = heartbeat.applied;
+        session.wants_shutdown |= heartbeat.wants_shutdown;
         session.suspicion = Suspicion::None;
         session.clock_ahead = heartbeat.wall.map(|wall| wall.millis() - millis(now));
 
         let has_caught_up = heartbeat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
+        let mut shutdown_delay = None;
         let must_withhold = session.fencing.is_some() && !is_injected(Bug::AnswerWhileFencing);
         match broker.state {
             // A stalled broker stays fenced. The response gives no reason for that, because the broker itself knows it.
@@ -159,15 +170,7 @@ impl Liveness {
                 }
             }
             BrokerState::Active if heartbeat.wants_shutdown && !session.is_proposing => {
-                session.is_proposing = true;
-                let command = Command::BeginControlledShutdown {
-                    node: broker.node,
-                    epoch: broker.epoch,
-                };
-                out.push(Action::Propose {
-                    node: Some(broker.node),
-                    command,
-                });
+                shutdown_delay = self.begin_shutdown(broker, heartbeat.insists, out).err();
             }
             _ => {}
         }
@@ -176,8 +179,42 @@ impl Liveness {
             may_stop: heartbeat.wants_shutdown && self.may_stop(broker),
             must_withhold,
             stays_fenced,
+            shutdown_delay,
             cluster_time: self.cluster_time(now),
         }
+    }
+
+    /// Proposes a broker's controlled shutdown, unless it should wait for another node and does not insist (OPS-27).
+    fn begin_shutdown(
+        &mut self,
+        broker: &Broker,
+        insists: bool,
+        out: &mut Vec<Action>,
+    ) -> Result<(), ShutdownDelay> {
+        if !insists && !is_injected(Bug::StopAtOnce) {
+            let check = ShutdownCheck {
+                node: broker.node,
+                image: &self.image,
+                sessions: &self.sessions,
+            };
+            check.partitions()?;
+            // Half of the interval between two heartbeats: an entry that is missing in both of them is a lag.
+            check.quorum(&self.voters, self.timing.session_timeout / 12)?;
+        }
+
+        if let Some(session) = self.sessions.get_mut(&broker.node) {
+            session.is_proposing = true;
+            session.is_shutdown_proposed = true;
+        }
+        let command = Command::BeginControlledShutdown {
+            node: broker.node,
+            epoch: broker.epoch,
+        };
+        out.push(Action::Propose {
+            node: Some(broker.node),
+            command,
+        });
+        Ok(())
     }
 
     /// Returns the lower median of the live brokers' wall clocks, if most of those clocks are known.

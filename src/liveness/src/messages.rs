@@ -56,6 +56,8 @@ pub struct Heartbeat {
     pub applied: RaftIndex,
     /// Whether the broker requests a controlled shutdown.
     pub wants_shutdown: bool,
+    /// Whether that shutdown must not be delayed any longer (OPS-27).
+    pub insists: bool,
     /// Whether the broker has recovered its logs.
     pub ready: bool,
     /// The time since the thread that owns the broker's replicas last made progress (M15).
@@ -74,9 +76,35 @@ pub struct HeartbeatAnswer {
     pub must_withhold: bool,
     /// Why the broker stays fenced although it is ready.
     pub stays_fenced: Option<StaysFenced>,
+    /// Why the broker's controlled shutdown has not begun (OPS-27).
+    pub shutdown_delay: Option<ShutdownDelay>,
     /// The median of the brokers' wall clocks. Retention uses it, so that one wrong clock cannot delete records (R15).
     /// `None` until most brokers have reported their clocks.
     pub cluster_time: Option<Timestamp>,
+}
+
+/// The reason why the controller delays a controlled shutdown (OPS-27).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownDelay {
+    /// A partition would have too few in-sync replicas, and its replica on this node is catching up.
+    Replica(NodeId),
+    /// The majority of the quorum would depend on this voter, which is catching up.
+    Voter(NodeId),
+}
+
+impl fmt::Display for ShutdownDelay {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Replica(node) => write!(
+                f,
+                "a partition would have fewer than min.insync.replicas in-sync replicas until node {node} has caught up"
+            ),
+            Self::Voter(node) => write!(
+                f,
+                "the metadata quorum would have no majority until node {node} has caught up"
+            ),
+        }
+    }
 }
 
 /// The reason why a broker stays fenced although it is ready.

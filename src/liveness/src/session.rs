@@ -67,6 +67,11 @@ pub(crate) struct Session {
     pub(crate) fence_count: u32,
     /// The broker is not unfenced before this time.
     pub(crate) fenced_until: Duration,
+    /// Whether the broker has requested a controlled shutdown.
+    pub(crate) wants_shutdown: bool,
+    /// Whether this controller has proposed that shutdown. It is never cleared, because an attempt that timed out may
+    /// still be applied.
+    pub(crate) is_shutdown_proposed: bool,
     /// The entry of the metadata log that began the broker's shutdown.
     pub(crate) shutdown_index: Option<RaftIndex>,
     /// The broker's wall clock minus this controller's monotonic clock, in milliseconds. Adding the current monotonic time
@@ -92,8 +97,18 @@ impl Session {
             fence_retry_at: Duration::ZERO,
             fence_count: 0,
             fenced_until: Duration::ZERO,
+            wants_shutdown: false,
+            is_shutdown_proposed: false,
             shutdown_index: None,
             clock_ahead: None,
+        }
+    }
+
+    /// How long the broker had been missing an entry of the metadata log when it sent its last heartbeat.
+    pub(crate) fn lag(&self) -> Duration {
+        match (self.behind, self.last_heartbeat) {
+            (Some((_, since)), Some(last)) => last.saturating_sub(since),
+            _ => Duration::ZERO,
         }
     }
 

@@ -173,6 +173,10 @@ pub enum Bug {
     ForgetSilence,
     /// Any number of brokers can be fenced for silence within one session timeout (violates M30).
     FenceWithoutBound,
+    /// A controlled shutdown does not wait for replicas that are catching up (violates OPS-27).
+    StopAtOnce,
+    /// A controlled shutdown is judged without those that are proposed but not applied yet (violates OPS-27).
+    IgnoreProposedStops,
     /// A member that does not release its partitions in time is removed at once, not when its
     /// session ends.
     ExpireOverdueAtOnce,

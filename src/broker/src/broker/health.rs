@@ -10,10 +10,11 @@ use quorate_types::BrokerEpoch;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
 
 use super::Broker;
 use crate::progress::Stall;
-use crate::quorum::lifecycle::{ShutdownOutcome, is_active};
+use crate::quorum::lifecycle::{ShutdownOutcome, ShutdownRequest, is_active};
 use crate::replicas::mailbox::Mail;
 
 /// How often the broker's threads and tasks are checked.
@@ -24,13 +25,16 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const LOG_CLOSE_MAX: Duration = Duration::from_secs(3);
 /// Extra time for closing the logs after the shutdown timeout, which may have been used up waiting for other nodes.
 const EXTRA_CLOSE_TIME: Duration = Duration::from_secs(5);
+/// The part of the shutdown timeout that is reserved for moving leader roles. The controller may delay the shutdown only
+/// until then (OPS-27).
+const HAND_OVER_TIME: Duration = Duration::from_secs(3);
 
 impl Broker {
-    /// Checks that this node can serve clients: it is registered and unfenced, it is not stalled, the controller responds
-    /// to its heartbeats, and it sees no outage of the quorum.
+    /// Checks that this node is ready: it is registered and unfenced, it is not stalled, the controller responds to its
+    /// heartbeats, it sees no outage of the quorum, and its replicas have caught up since it started (OPS-26).
     ///
     /// # Errors
-    /// The reason why it cannot.
+    /// The reason why it is not.
     pub fn ready(&self) -> Result<(), String> {
         let quorum = &self.inner.quorum;
         if let Some(conflict) = quorum.second_cluster() {
@@ -38,7 +42,8 @@ impl Broker {
         }
 
         match (self.check_session(), quorum.outage()) {
-            (session, None) => session,
+            (Ok(()), None) => self.inner.catching_up.borrow().clone().map_or(Ok(()), Err),
+            (Err(why), None) => Err(why),
             (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
             (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
         }
@@ -163,13 +168,29 @@ impl Broker {
 
     /// Asks the controller to move all leader roles to other nodes, and waits until it has. Returns immediately if the
     /// broker never registered, and gives up early if no controller has responded for a session timeout.
+    ///
+    /// The controller may first wait for other nodes to catch up, until 3 s before the end of `within` (OPS-27).
     #[boxed]
     pub async fn controlled_shutdown(&self, within: Duration) -> ShutdownOutcome {
         let inner = &self.inner;
         if !self.is_registered() {
             return ShutdownOutcome::Released;
         }
-        inner.wants_shutdown.send_replace(true);
+
+        let patience = within.saturating_sub(HAND_OVER_TIME);
+        let request_until_timeout = async {
+            if !patience.is_zero() {
+                inner.wants_shutdown.send_replace(ShutdownRequest::Patient);
+                sleep(patience).await;
+                warn!(
+                    "`shutdown-timeout` is about to expire, so this node no longer waits for other nodes to catch up"
+                );
+            }
+            inner
+                .wants_shutdown
+                .send_replace(ShutdownRequest::Insistent);
+            sleep(within - patience).await;
+        };
 
         let mut may_stop = inner.may_stop.clone();
         let release = may_stop.wait_for(|may_stop| *may_stop);
@@ -182,7 +203,7 @@ impl Broker {
         tokio::select! {
             Ok(_) = release => ShutdownOutcome::Released,
             () = no_controller => ShutdownOutcome::NoController,
-            () = sleep(within) => ShutdownOutcome::TimedOut,
+            () = request_until_timeout => ShutdownOutcome::TimedOut,
         }
     }
 

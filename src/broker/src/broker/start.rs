@@ -16,6 +16,7 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, info_span};
 
+use super::readiness::watch_catch_up;
 use super::{Broker, BrokerConfig, BrokerInner};
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::pressure::DiskPressure;
@@ -26,7 +27,7 @@ use crate::fetch::budget::FetchBudget;
 use crate::groups::Groups;
 use crate::metrics::{FetchMetrics, memory_wait};
 use crate::progress::Progress;
-use crate::quorum::lifecycle::Lifecycle;
+use crate::quorum::lifecycle::{Lifecycle, ShutdownRequest};
 use crate::quorum::transaction_changes::TransactionChanges;
 use crate::replicas::hosted::HostedReplicas;
 use crate::replicas::mailbox::{Inbox, Mail, Mailbox, mailbox};
@@ -88,7 +89,7 @@ impl Broker {
 
         let (failure_sender, failure) = watch::channel(None);
         let (epoch, epoch_receiver) = watch::channel(None);
-        let (wants_shutdown, shutdown_receiver) = watch::channel(false);
+        let (wants_shutdown, shutdown_receiver) = watch::channel(ShutdownRequest::None);
         let (may_stop, may_stop_receiver) = watch::channel(false);
         let (stays_fenced, fenced_receiver) = watch::channel(None);
         let lifecycle = Lifecycle {
@@ -150,7 +151,9 @@ impl Broker {
             Arc::clone(&directory),
             Arc::clone(&disk_pressure),
         );
+        let (catching_up, catch_up) = watch_catch_up(&quorum, directory.incarnation());
         let tasks = vec![
+            spawn_until_cancelled(cancel.clone(), catch_up),
             spawn_until_cancelled(cancel.clone(), watch_disk_space),
             spawn_until_cancelled(cancel.clone(), log_stalls),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
@@ -189,6 +192,7 @@ impl Broker {
                 wants_shutdown,
                 may_stop: may_stop_receiver,
                 stays_fenced: fenced_receiver,
+                catching_up,
                 failure,
                 cancel,
                 replica_loop: Mutex::new(Some(replica_loop)),
@@ -254,7 +258,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
         internal: config.internal.clone(),
         rack: config.rack.clone(),
         min_level: quorate_metadata::MIN_LEVEL,
-        max_level: quorate_metadata::MAX_LEVEL,
+        max_level: quorate_metadata::max_supported_level(),
         listeners: config.listeners.clone(),
         ..RegisterBroker::new(config.node, id, incarnation, config.client.clone())
     }

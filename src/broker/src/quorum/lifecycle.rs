@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quorate_log::DataDirectory;
 use quorate_metadata::{
-    Broker as Registered, BrokerState, Command, DamagedReplica, Outcome, RegisterBroker,
+    Broker as Registered, BrokerState, Command, DamagedReplica, MetadataImage, Outcome,
+    RegisterBroker,
 };
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
@@ -59,6 +60,17 @@ pub enum ShutdownOutcome {
     NoController,
 }
 
+/// How urgently this broker wants to stop (OPS-27).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ShutdownRequest {
+    /// The broker is not stopping.
+    None,
+    /// The controller may delay the shutdown until other nodes have caught up.
+    Patient,
+    /// The shutdown must begin now.
+    Insistent,
+}
+
 pub(crate) struct Lifecycle {
     pub(crate) config: LifecycleConfig,
     pub(crate) registration: RegisterBroker,
@@ -72,7 +84,7 @@ pub(crate) struct Lifecycle {
     pub(crate) cancel: CancellationToken,
     /// `None` until the registration is applied.
     pub(crate) epoch: watch::Sender<Option<BrokerEpoch>>,
-    pub(crate) wants_shutdown: watch::Receiver<bool>,
+    pub(crate) wants_shutdown: watch::Receiver<ShutdownRequest>,
     pub(crate) may_stop: watch::Sender<bool>,
     /// Why the controller keeps this broker fenced although it is ready.
     pub(crate) stays_fenced: watch::Sender<Option<String>>,
@@ -270,11 +282,12 @@ impl Lifecycle {
         let mut early_answers = EarlyAnswers::default();
         let mut number = 0;
         let mut has_reported_epoch = false;
+        let mut shutdown_delay = None;
 
         loop {
             let image = self.quorum.image();
             let has_reached_epoch = image.applied().index.get() >= epoch.get();
-            let shutting_down = *wants_shutdown.borrow();
+            let shutting_down = *wants_shutdown.borrow() != ShutdownRequest::None;
             tokio::select! {
                 _ = tick.tick() => {}
                 // Another node has begun to acknowledge this node's pulses (its node-to-node heartbeats). That extends
@@ -286,7 +299,7 @@ impl Lifecycle {
                     if changed.is_err() {
                         return None;
                     }
-                    if !has_reported_epoch && images.borrow().applied().index.get() < epoch.get() {
+                    if !self.is_awaited(&image, &images.borrow(), epoch, has_reported_epoch) {
                         continue;
                     }
                 }
@@ -310,6 +323,7 @@ impl Lifecycle {
                         self.may_stop.send_replace(true);
                     }
                     self.update_stays_fenced(answer.stays_fenced);
+                    log_shutdown_delay(&mut shutdown_delay, answer.shutdown_delay);
                     self.contact.set_cluster_time(self.clock.now(), answer.cluster_time);
                     continue;
                 }
@@ -341,20 +355,7 @@ impl Lifecycle {
             }
             unanswered.push_back((number, self.clock.now()));
 
-            let heartbeat = Heartbeat {
-                node: self.registration.node,
-                incarnation: self.registration.incarnation,
-                broker_epoch: Some(epoch),
-                applied: image.applied().index,
-                image_hash: image.rolling_hash(),
-                wants_shutdown: *wants_shutdown.borrow(),
-                ready: has_reported_epoch,
-                number,
-                led: self.hosted.count_led(),
-                stalled_for: self.progress.stall().duration,
-                wall: Clock::wall(),
-            };
-
+            let heartbeat = self.heartbeat(number, epoch, &image, has_reported_epoch);
             let send = session.outgoing.send(heartbeat);
             match timeout(self.config.session_timeout, send).await {
                 Ok(Ok(())) => {}
@@ -362,6 +363,55 @@ impl Lifecycle {
             }
         }
     }
+
+    /// Whether a starting or stopping broker should report a new image without waiting for its next heartbeat.
+    fn is_awaited(
+        &self,
+        old: &MetadataImage,
+        new: &MetadataImage,
+        epoch: BrokerEpoch,
+        has_reported_epoch: bool,
+    ) -> bool {
+        if !has_reported_epoch {
+            return new.applied().index.get() >= epoch.get();
+        }
+        // A delayed shutdown can last minutes, during which offset commits may change the image all the time.
+        !new.is_active(self.registration.node) || !new.brokers().ptr_eq(old.brokers())
+    }
+
+    fn heartbeat(
+        &self,
+        number: u64,
+        epoch: BrokerEpoch,
+        image: &MetadataImage,
+        ready: bool,
+    ) -> Heartbeat {
+        let request = *self.wants_shutdown.borrow();
+        Heartbeat {
+            node: self.registration.node,
+            incarnation: self.registration.incarnation,
+            broker_epoch: Some(epoch),
+            applied: image.applied().index,
+            image_hash: image.rolling_hash(),
+            wants_shutdown: request != ShutdownRequest::None,
+            insists: request == ShutdownRequest::Insistent,
+            ready,
+            number,
+            led: self.hosted.count_led(),
+            stalled_for: self.progress.stall().duration,
+            wall: Clock::wall(),
+        }
+    }
+}
+
+/// Logs why the controller delays this broker's shutdown, if the reason has changed.
+fn log_shutdown_delay(last: &mut Option<String>, current: Option<String>) {
+    if let Some(why) = &current
+        && *last != current
+    {
+        info!(why, "the controller is delaying the shutdown");
+    }
+    *last = current;
 }
 
 /// Heartbeat responses that do not count as contact yet, because the controller's image was ahead of this node's. A node

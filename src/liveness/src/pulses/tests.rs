@@ -108,6 +108,7 @@ impl Cluster {
                     broker_epoch: image.broker(node(from)).map(|broker| broker.epoch),
                     applied: image.applied().index,
                     wants_shutdown: false,
+                    insists: false,
                     ready: false,
                     stalled_for: Duration::ZERO,
                     wall: None,

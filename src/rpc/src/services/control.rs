@@ -60,6 +60,7 @@ impl ControllerService {
             broker_epoch: message.broker_epoch.map(BrokerEpoch::new),
             applied: RaftIndex::new(message.applied_index),
             wants_shutdown: message.wants_shutdown,
+            insists: message.insists,
             ready: message.ready,
             stalled_for: Duration::from_millis(message.stalled_ms),
             wall: (message.wall_ms != 0).then(|| Timestamp::from_millis(message.wall_ms)),
@@ -79,6 +80,7 @@ impl ControllerService {
                     number,
                     may_stop: reply.answer.may_stop,
                     stays_fenced: reply.answer.stays_fenced.map(|why| why.to_string()),
+                    shutdown_delay: reply.answer.shutdown_delay.map(|why| why.to_string()),
                     applied_index: reply.applied.get(),
                     cluster_time_ms: reply.answer.cluster_time.map(Timestamp::millis),
                     image_differs,
@@ -212,6 +214,7 @@ fn to_proto(heartbeat: &Heartbeat) -> proto::Heartbeat {
         broker_epoch: heartbeat.broker_epoch.map(BrokerEpoch::get),
         applied_index: heartbeat.applied.get(),
         wants_shutdown: heartbeat.wants_shutdown,
+        insists: heartbeat.insists,
         ready: heartbeat.ready,
         number: heartbeat.number,
         led: heartbeat.led,
@@ -234,6 +237,7 @@ fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
             broker: difference.broker_hash,
         }),
         stays_fenced: answer.stays_fenced,
+        shutdown_delay: answer.shutdown_delay,
         cluster_time: answer.cluster_time_ms.map(Timestamp::from_millis),
     }
 }
