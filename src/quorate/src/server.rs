@@ -198,6 +198,10 @@ pub(crate) async fn run(
         });
     }
 
+    if settings.test_next_level {
+        quorate_metadata::claim_next_level();
+    }
+
     let id = settings.node_id;
     let what = format!("node {id} failed");
     let stop = stop_signal(log.clone())?;

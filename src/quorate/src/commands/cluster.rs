@@ -1,11 +1,12 @@
-//! `quorate cluster`: dispatches the subcommands, and implements those for brokers, the metadata quorum, the feature
-//! level and log levels.
+//! `quorate cluster`: dispatches the subcommands, and implements those for brokers, the metadata quorum and log
+//! levels.
 
 pub(crate) mod args;
 mod balance;
 pub(crate) mod events;
 mod incidents;
 mod status;
+mod upgrade;
 
 use quorate_client::{Client, ClientError};
 use quorate_config::SettingDefinition;
@@ -33,7 +34,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         }
         ClusterCommand::Events { all: true, follow } => events::run(global, follow).await,
         ClusterCommand::Events { follow, .. } => incidents::run(global, &client, follow).await,
-        ClusterCommand::SetFeature { level } => set_feature(global, &client, level).await,
+        ClusterCommand::Upgrade { action } => upgrade::run(global, &client, action).await,
         ClusterCommand::LogLevel { node, level } => log_level(global, &client, node, level).await,
     }
 }
@@ -42,22 +43,6 @@ pub(crate) async fn describe(client: &Client) -> Result<v1::DescribeClusterRespo
     let all_topics = true;
     let response = client.describe_state(all_topics).await;
     response.map_err(|error| client_failure("cannot describe the cluster", &error))
-}
-
-async fn set_feature(global: &Global, client: &Client, level: u32) -> Outcome {
-    let response = client.set_feature(level).await.map_err(|error| {
-        let what = match &error {
-            ClientError::Refused(info) if !info.code.is_retriable() => {
-                "the feature level was not raised"
-            }
-            _ => "the feature level may not have been raised",
-        };
-        client_failure(what, &error)
-    })?;
-    match global.output {
-        OutputFormat::Json => output::json(&json!({ "feature_level": response.level })),
-        OutputFormat::Text => output::line(format!("feature level {}", response.level)),
-    }
 }
 
 async fn log_level(

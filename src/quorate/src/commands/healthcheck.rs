@@ -9,7 +9,7 @@ use quorate_net::Conn;
 use quorate_types::Endpoint;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::healthcheck::args::HealthcheckArgs;
 use crate::failure::{Failure, Outcome};
@@ -18,6 +18,12 @@ use crate::output;
 
 /// The maximum number of bytes to read from a response.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
+/// The default time limit for one response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between two checks with `--wait`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often `--wait` prints what it is waiting for.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The HTTP status of a node's response, and the reason given in its body.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,41 +62,79 @@ pub(crate) async fn run(global: &Global, args: HealthcheckArgs) -> Outcome {
     } else {
         ("/readyz", "ready")
     };
-    let error_summary = format!("{node} is not {state}");
+    let check = HealthCheck { node, path, state };
 
-    let time_limit = args.timeout.unwrap_or(Duration::from_secs(3));
-    let response = match timeout(time_limit, http_get(node, path)).await {
-        Err(_) => {
-            return Err(Failure::new(
-                error_summary,
-                format!("no response within {time_limit:?}"),
-            ));
-        }
-        Ok(Err(error)) => {
-            return Err(Failure::new(error_summary, error)
-                .hint("start the node, or check the address in --bootstrap"));
-        }
-        Ok(Ok(response)) => response,
-    };
+    if args.wait {
+        check.wait(args.timeout).await?;
+    } else {
+        check.run(args.timeout.unwrap_or(RESPONSE_TIMEOUT)).await?;
+    }
 
-    match parse(&response) {
-        Some(HealthResponse { status: 200, .. }) => match global.output {
-            OutputFormat::Text => output::line(format!("{node} is {state}")),
-            OutputFormat::Json => output::json(&json!({ "node": node.to_string(), state: true })),
-        },
-        Some(HealthResponse { status, reason }) => {
-            let reason =
-                reason.unwrap_or_else(|| format!("the node responded with HTTP status {status}"));
-            Err(Failure::new(error_summary, reason))
-        }
-        None => Err(Failure::new(
-            error_summary,
-            "this address is not the gRPC port of a Quorate node",
-        )
-        .hint(
-            "set --bootstrap to the node's gRPC port, 7070 by default; the Kafka port, \
+    match global.output {
+        OutputFormat::Text => output::line(format!("{node} is {state}")),
+        OutputFormat::Json => output::json(&json!({ "node": node.to_string(), state: true })),
+    }
+}
+
+/// A check of one node's liveness or readiness.
+struct HealthCheck<'a> {
+    node: &'a Endpoint,
+    path: &'static str,
+    /// The word for a node that passes the check.
+    state: &'static str,
+}
+
+impl HealthCheck<'_> {
+    fn failure(&self, why: impl std::fmt::Display) -> Failure {
+        Failure::new(format!("{} is not {}", self.node, self.state), why)
+    }
+
+    async fn run(&self, time_limit: Duration) -> Outcome {
+        let response = timeout(time_limit, http_get(self.node, self.path))
+            .await
+            .map_err(|_| self.failure(format!("no response within {time_limit:?}")))?
+            .map_err(|error| {
+                self.failure(error)
+                    .hint("start the node, or check the address in --bootstrap")
+            })?;
+
+        match parse(&response) {
+            Some(HealthResponse { status: 200, .. }) => Ok(()),
+            Some(HealthResponse { status, reason }) => {
+                let reason = reason
+                    .unwrap_or_else(|| format!("the node responded with HTTP status {status}"));
+                Err(self.failure(reason))
+            }
+            None => Err(self
+                .failure("this address is not the gRPC port of a Quorate node")
+                .hint(
+                    "set --bootstrap to the node's gRPC port, 7070 by default; the Kafka port, \
                  9092 by default, serves only Kafka clients",
-        )),
+                )),
+        }
+    }
+
+    /// Repeats the check until it succeeds, and prints the reason for a long wait. At the time limit, returns the last
+    /// failure.
+    async fn wait(&self, time_limit: Option<Duration>) -> Outcome {
+        let time_limit = time_limit.unwrap_or(Duration::MAX);
+        let mut last_failure = self.failure(format!("no response within {time_limit:?}"));
+
+        let attempts = async {
+            let mut next_notice = Instant::now() + NOTICE_INTERVAL;
+            while let Err(failure) = self.run(RESPONSE_TIMEOUT).await {
+                if let Failure::Message { why, .. } = &failure
+                    && Instant::now() >= next_notice
+                {
+                    output::notice(format!("waiting for {}: {why}", self.node));
+                    next_notice = Instant::now() + NOTICE_INTERVAL;
+                }
+                last_failure = failure;
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        let result = timeout(time_limit, attempts).await;
+        result.map_err(|_| last_failure)
     }
 }
 
@@ -120,8 +164,12 @@ mod tests {
             stream.write_all(answer.as_bytes()).await.unwrap();
             String::from_utf8(request[..read].to_vec()).unwrap()
         });
-        let timeout = None;
-        let outcome = run(&global, HealthcheckArgs { live, timeout }).await;
+        let args = HealthcheckArgs {
+            live,
+            wait: false,
+            timeout: None,
+        };
+        let outcome = run(&global, args).await;
         (outcome, server.await.unwrap())
     }
 
@@ -169,6 +217,7 @@ mod tests {
         let timeout = Some(Duration::from_millis(50));
         let args = HealthcheckArgs {
             live: false,
+            wait: false,
             timeout,
         };
         let message = run(&global, args).await.unwrap_err().to_string();

@@ -18,7 +18,12 @@ pub(crate) fn run(global: &Global, command: LogCommand) -> Outcome {
     silence_sled_panics();
     match command {
         LogCommand::Dump(args) => dump::run(&open(&args.path)?, &args, global.output),
-        LogCommand::Verify(args) => verify::run(&open(&args.path)?, &args.path, global.output),
+        LogCommand::Verify(args) => {
+            if args.test_next_level {
+                quorate_metadata::claim_next_level();
+            }
+            verify::run(&open(&args.path)?, &args.path, global.output)
+        }
     }
 }
 

@@ -108,10 +108,21 @@ impl LocalCluster {
 
     /// Starts a node that is down, with its existing data.
     pub fn start_node(&mut self, node: NodeId) -> io::Result<()> {
-        let arguments = self.arguments(node)?;
         let binary = self.options.binary.clone();
+        self.start_node_with(node, &binary, &[])
+    }
+
+    /// Like [`start_node`](Self::start_node), but with another binary and additional arguments, for this start only.
+    pub fn start_node_with(
+        &mut self,
+        node: NodeId,
+        binary: &Path,
+        extra_arguments: &[&str],
+    ) -> io::Result<()> {
+        let mut arguments = self.arguments(node)?;
+        arguments.extend(extra_arguments.iter().copied().map(str::to_owned));
         let directory = self.options.directory.clone();
-        self.node_mut(node)?.start(&binary, &arguments, &directory)
+        self.node_mut(node)?.start(binary, &arguments, &directory)
     }
 
     /// Kills a node with SIGKILL, and waits for it to exit.

@@ -39,6 +39,7 @@ fn is_read_only(command: &Command) -> bool {
                 | ClusterCommand::Brokers
                 | ClusterCommand::Quorum
                 | ClusterCommand::Balance
+                | ClusterCommand::Upgrade { action: None }
                 | ClusterCommand::Events { follow: false, .. }
         ),
         Command::Security(args) => args.action.is_none(),

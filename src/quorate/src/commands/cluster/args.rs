@@ -50,16 +50,15 @@ pub enum ClusterCommand {
         #[arg(short = 'f', long)]
         follow: bool,
     },
-    /// Raise the cluster's feature level after an upgrade; it cannot be lowered again
-    #[command(
-        after_help = "To see the current level and the highest level that all nodes support:\n  \
-            quorate cluster status\n\n\
-            Every node must run a version that supports the new level. After the change, nodes \
-            that run an older version can no longer join the cluster."
-    )]
-    SetFeature {
-        /// The new feature level
-        level: u32,
+    /// Show each node's version and the next step of an upgrade, or finish the upgrade
+    #[command(after_help = "Examples:\n  \
+        quorate cluster upgrade\n  \
+        quorate cluster upgrade finish\n\n\
+        To upgrade, restart the nodes with the new version, one at a time, and then finish the \
+        upgrade. Until you finish it, you can return to the previous version in the same way.")]
+    Upgrade {
+        #[command(subcommand)]
+        action: Option<UpgradeAction>,
     },
     /// Show a node's log levels, or change them until the node restarts
     #[command(after_help = "Examples:\n  \
@@ -75,5 +74,20 @@ pub enum ClusterCommand {
         /// New log level (error, warn, info, debug or trace), optionally per module; `default`
         /// restores the levels that the node started with
         level: Option<String>,
+    },
+}
+
+/// `quorate cluster upgrade`.
+#[derive(Debug, Subcommand)]
+pub enum UpgradeAction {
+    /// Enable the features of the new version; afterward, the previous version can no longer run
+    #[command(after_help = "Example:\n  \
+        quorate cluster upgrade finish\n\n\
+        This raises the cluster's feature level, and cannot be undone. Every node must be running \
+        the new version.")]
+    Finish {
+        /// Skip the confirmation prompt, which appears only in a terminal
+        #[arg(short = 'y', long)]
+        yes: bool,
     },
 }

@@ -6,6 +6,7 @@ use quorate_proto::v1;
 use quorate_types::{ByteSize, Timestamp};
 use serde_json::{Value, json};
 
+use super::upgrade::next_level;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output;
@@ -223,19 +224,13 @@ fn print_finding(finding: &v1::Finding) -> Outcome {
     Ok(())
 }
 
-/// Formats the current feature level, and mentions a higher one if all brokers support it.
+/// Formats the current feature level, and mentions an unfinished upgrade.
 fn feature_level(cluster: &v1::DescribeClusterResponse) -> String {
     let level = cluster.feature_level;
-    let common_level = cluster
-        .brokers
-        .iter()
-        .map(|broker| broker.max_feature_level)
-        .min();
-    match common_level.filter(|highest| *highest > level) {
-        Some(highest) => {
+    match next_level(cluster) {
+        Some(next) => {
             format!(
-                "{level}; all nodes support level {highest}, which you can enable with `quorate \
-                 cluster set-feature {highest}`"
+                "{level}; an upgrade to level {next} is in progress, see `quorate cluster upgrade`"
             )
         }
         None => level.to_string(),
