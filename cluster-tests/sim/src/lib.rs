@@ -36,5 +36,5 @@ pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_duplicates,
     seeds_with_fixed_policies, seeds_with_groups, seeds_with_moves, seeds_with_pulses,
-    seeds_with_setting_changes, seeds_with_transactions,
+    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_transactions,
 };

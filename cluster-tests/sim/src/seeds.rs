@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 
 use super::counts::Counts;
 use super::groups::GroupsPlan;
-use super::plan::Plan;
+use super::plan::{Fault, Plan};
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
@@ -137,6 +137,11 @@ fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
 /// The seeds whose runs have pulses.
 pub fn seeds_with_pulses() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.has_pulses)
+}
+
+/// The seeds whose runs have controlled shutdowns.
+pub fn seeds_with_shutdowns() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.enabled.contains(&Fault::Shutdown))
 }
 
 /// The seeds whose runs have moves.

@@ -23,6 +23,7 @@ use crate::cluster::quorum::Quorum;
 use crate::environment::clock::{NodeClock, ms, us};
 use crate::environment::disk::SimDisk;
 use crate::environment::network::{SimNetwork, Streams};
+use crate::invariants::rules::ops27_stops_wait::Shutdowns;
 use crate::workload::clients::Clients;
 use crate::workload::settings_plan::SettingChanges;
 
@@ -59,6 +60,7 @@ pub(super) struct World {
     pub(super) step_events: Vec<StepEvent>,
     pub(super) entry_checkers: Vec<Box<dyn EntryChecker>>,
     pub(super) silences: Silences,
+    pub(super) shutdowns: Shutdowns,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
@@ -120,6 +122,7 @@ impl World {
             step_events: Vec::new(),
             entry_checkers: invariants::entries(),
             silences: Silences::default(),
+            shutdowns: Shutdowns::default(),
             violation: None,
             trace: Trace::new(traced),
             counts: Counts::default(),

@@ -7,7 +7,7 @@ use quorate_sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
     seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
     seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes,
-    seeds_with_transactions,
+    seeds_with_shutdowns, seeds_with_transactions,
 };
 use quorate_types::Bug;
 
@@ -86,6 +86,10 @@ mutants! {
         an_answer_to_a_broker_whose_fencing_is_undecided: AnswerWhileFencing,
         a_new_controller_that_forgets_what_it_has_heard: ForgetSilence,
         silence_that_fences_half_of_the_brokers: FenceWithoutBound,
+    }
+    seeds_with_shutdowns().take(1_000) => {
+        a_stop_that_does_not_wait: StopAtOnce,
+        two_stops_that_are_judged_by_one_image: IgnoreProposedStops,
     }
     seeds_with_compaction() => {
         tombstones_that_go_before_the_horizon: DropTombstones,

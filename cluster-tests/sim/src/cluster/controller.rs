@@ -184,10 +184,23 @@ impl World {
             return;
         }
         let clock = self.clock_of(controller);
+        let image = self.process(controller).map_or(0, |process| process.image);
+        let applied_term = self.quorum.images[image].applied().term;
+        let voters = (1..=CONTROLLERS).map(NodeId::new);
+        let voters = voters
+            .map(|node| (node, self.node(node).directory))
+            .collect();
         let process = self.process_mut(controller);
         let Some(active) = process.and_then(|running| running.controller.as_mut()) else {
             return;
         };
+        if beat.wants_shutdown {
+            // A real controller has applied the entries of earlier terms, so it knows the shutdowns that they began.
+            if applied_term < active.term {
+                return;
+            }
+            active.liveness.set_voters(voters);
+        }
         let mut actions = Vec::new();
         let answer = active
             .liveness
@@ -270,6 +283,8 @@ impl World {
                     command,
                 } => {
                     self.check_witnesses(node, &command);
+                    let image = self.process(node).map_or(0, |process| process.image);
+                    self.shutdowns.on_proposal(&command, image);
                     self.propose(
                         node,
                         ProposalPurpose::Controller(term, about),

@@ -242,6 +242,12 @@ impl World {
                 }
             }
         }
+        if let Err((partition, why)) =
+            self.shutdowns
+                .check_entry(&entry, &self.quorum.images, self.now)
+        {
+            self.report_violation(partition, why);
+        }
         let found = self.silences.on_entry(&entry, self.now);
         self.counts.vanished = self.silences.fencings();
         if let Err(why) = found {

@@ -11,6 +11,7 @@ use crate::cluster::node::{ControllerSession, Process, ProposalPurpose};
 use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
+use crate::plan::Fault;
 use crate::trace::note;
 use crate::world::World;
 
@@ -77,6 +78,21 @@ impl World {
         state.replaced = false;
         state.may_be_marked = state.disk_failed;
         self.replica_loop_catches_up(node);
+        self.continue_rolling_restart(node);
+    }
+
+    /// Acts like an impatient operator, who stops more nodes as soon as a restarted one has registered.
+    fn continue_rolling_restart(&mut self, restarted: NodeId) {
+        let is_possible = self.plan.enabled.contains(&Fault::Shutdown) && self.life(restarted) > 1;
+        if !is_possible || self.settling || !self.rng.random_bool(0.4) {
+            return;
+        }
+
+        for node in self.node_ids() {
+            if node != restarted && self.rng.random_bool(0.7) {
+                self.begin_shutdown(node);
+            }
+        }
     }
 
     pub(crate) fn schedule_heartbeat(&mut self, node: NodeId) {
@@ -117,6 +133,7 @@ impl World {
         });
         let (now, sent) = (self.now, self.clock_of(node));
         let stalled_for = self.stalled_for(node);
+        let insists = self.shutdowns.insists(epoch, now);
         let blocked = self
             .network
             .blocked(node, controller, Traffic::Control, now);
@@ -131,6 +148,7 @@ impl World {
             broker_epoch: Some(epoch),
             applied: RaftIndex::new(applied),
             wants_shutdown: process.wants_shutdown,
+            insists,
             ready: applied >= epoch.get(),
             stalled_for,
             wall: None,
@@ -243,11 +261,16 @@ impl World {
     }
 
     pub(crate) fn begin_shutdown(&mut self, node: NodeId) {
-        let Some(process) = self.process_mut(node).filter(|p| p.epoch.is_some()) else {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        let Some(epoch) = process.epoch else {
             return;
         };
         process.wants_shutdown = true;
         let life = process.life;
+        let patience = ms(self.rng.random_range(0..300));
+        self.shutdowns.on_request(epoch, self.now + patience);
         note!(self, None, "node {node} wishes to stop");
         self.after(ms(1), SimEvent::SendHeartbeat { node, life });
     }

@@ -37,7 +37,7 @@ impl EntryChecker for MovesHarmNothing {
     }
 }
 
-fn is_writable(registration: &Registration, settings: &TopicSettings) -> bool {
+pub(super) fn is_writable(registration: &Registration, settings: &TopicSettings) -> bool {
     registration.leader.is_some()
         && registration.isr.len() >= registration.effective_min_isr(settings)
 }

@@ -1,6 +1,7 @@
 //! Checkers for individual rules of the replication and metadata protocols.
 
 pub(crate) mod k903_members;
+pub(crate) mod ops27_stops_wait;
 pub(crate) mod q01_named_term;
 pub(crate) mod r01_by_epoch;
 pub(crate) mod r03_success_is_committed;
