@@ -99,6 +99,12 @@ impl Cluster {
         Self::start_cluster(binary, flags, None, prepare).await
     }
 
+    /// Like [`start_in`](Self::start_in), for a cluster of one node.
+    pub async fn start_one_in(binary: &Path, flags: &[&str], prepare: impl FnOnce(&Path)) -> Self {
+        let plans = NodePlan::on_free_ports(1).expect("loopback has free ports");
+        Self::start_cluster(binary, flags, Some(plans), prepare).await
+    }
+
     async fn start_cluster(
         binary: &Path,
         flags: &[&str],
@@ -170,6 +176,33 @@ impl Cluster {
             })
             .await;
         }
+    }
+
+    /// The client address of a node.
+    pub fn address_of(&self, node: NodeId) -> Endpoint {
+        let ids = self.processes.node_ids();
+        let position = ids.iter().position(|id| *id == node);
+        self.processes.addresses()[position.expect("the node is known")].clone()
+    }
+
+    /// Everything that the processes of a node have logged.
+    pub fn log_of(&self, node: NodeId) -> String {
+        let path = self.processes.log_path(node).expect("the node is known");
+        let bytes = std::fs::read(path).expect("the node has a log");
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// Waits up to 90 s until a node that got SIGTERM has exited, and asserts that it has succeeded.
+    pub async fn stopped_cleanly(&mut self, node: NodeId) {
+        let exit = self
+            .processes
+            .wait_down(node, Duration::from_secs(90))
+            .await;
+        let status = exit.expect("the node stops");
+        assert!(
+            status.is_some_and(|status| status.success()),
+            "node {node} exited with {status:?}"
+        );
     }
 
     /// CPU seconds of a running node since its start.

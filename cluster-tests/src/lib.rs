@@ -1,5 +1,6 @@
 //! Shared code of the tests that run whole clusters of real processes.
 
+mod command;
 mod containers;
 mod dev_cluster;
 pub mod fuzzed;
@@ -16,6 +17,7 @@ mod stopped_thread;
 mod subscription;
 mod view;
 
+pub use command::CommandResult;
 pub use containers::Containers;
 pub use dev_cluster::DevCluster;
 pub use gaps::{GapStats, SurvivorLogs};

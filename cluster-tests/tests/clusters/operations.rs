@@ -1,3 +1,6 @@
 //! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
 
+mod recorded_data;
+mod restarts;
 mod unclean;
+mod upgrades;
