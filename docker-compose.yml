@@ -37,7 +37,7 @@ x-node: &node
   ulimits:
     nofile: 16384
   healthcheck:
-    # The container is healthy when the node is an active member of the cluster.
+    # The container is healthy when the node is an active member of the cluster and its replicas have caught up.
     test: ["CMD", "quorate", "healthcheck"]
     interval: 2s
     timeout: 5s
