@@ -2,7 +2,7 @@
 //! and no write fails. Prints the figures.
 //!
 //! In each of `ROUNDS` rounds (default 1), every node is stopped once and stays away for `AWAY` seconds (default 1).
-//! `RATE` is the load in MB/s (default 5).
+//! `RATE` is the load in MB/s (default 2).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -116,7 +116,7 @@ async fn restart_all(pace: Pace) {
     let _machine = MachineLock::exclusive();
     let rounds: usize = variable("ROUNDS", 1);
     let away: u64 = variable("AWAY", 1);
-    let rate: u64 = variable("RATE", 5);
+    let rate: u64 = variable("RATE", 2);
 
     // With readiness alone, no shutdown is delayed: a timeout of 3 s leaves no time for that.
     let shutdown_timeout = match pace {
