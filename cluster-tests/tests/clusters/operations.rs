@@ -1,5 +1,8 @@
 //! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
 
 mod monitoring;
+mod recorded_data;
+mod restarts;
 mod unclean;
+mod upgrades;
 mod voters;
