@@ -150,13 +150,14 @@ impl Cluster {
 
 /// These methods ask every node, as one that has just started may still show an old state.
 impl Cluster {
-    /// Waits until every node reports that it is ready, and all are active.
+    /// Waits until every node serves clients, and all are active. Their replicas may still be catching up.
     pub async fn all_active(&self) {
         for node in self.processes.addresses() {
             eventually("every node to be ready", || async {
-                match ready(&node).await {
-                    Ok(true) => Ok(()),
-                    Ok(false) => Err(format!("{node} is not")),
+                match get(&node, "/readyz").await {
+                    Ok(response) if response.starts_with("HTTP/1.1 200") => Ok(()),
+                    Ok(response) if response.contains("catching up") => Ok(()),
+                    Ok(_) => Err(format!("{node} is not")),
                     Err(error) => Err(format!("{node}: {error}")),
                 }
             })
