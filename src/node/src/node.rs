@@ -239,7 +239,7 @@ impl Node {
             let computed = computed_metrics(&settings, &directory, &broker, &handle, &insight);
             (metrics, computed)
         });
-        let endpoints = quorate_console::router(gateway.clone(), readiness.clone(), metrics);
+        let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);
         let console = endpoints.merge(console(&gateway, insight.clone(), &settings));
 
         let has_listeners = !kafka_listeners.is_empty();
@@ -251,7 +251,7 @@ impl Node {
             grpc: grpc.clone(),
             console,
             kafka: kafka_connections,
-            is_ready: Box::new(move || readiness().is_ok()),
+            can_serve: grpc_health_of(broker.clone()),
         };
         let clients = ServerTask::spawn(|cancel| {
             serve_clients(client_listener, settings.clone(), services, cancel)
@@ -539,6 +539,10 @@ fn spawn_until_cancelled(
 
 fn readiness_of(broker: Broker) -> Readiness {
     Arc::new(move || broker.ready())
+}
+
+fn grpc_health_of(broker: Broker) -> Box<dyn Fn() -> bool + Send> {
+    Box::new(move || broker.can_serve().is_ok())
 }
 
 /// Registers the help texts and units of the metrics.

@@ -151,15 +151,15 @@ fn with_health<H: Health>(router: Router, health: HealthServer<H>) -> Router {
     router.route_service(&path, health)
 }
 
-/// Keeps `grpc.health.v1` up to date with the node's readiness: for the node as a whole, and for the
-/// services that need a ready node.
-async fn update_health(reporter: HealthReporter, is_ready: impl Fn() -> bool) -> Infallible {
+/// Keeps `grpc.health.v1` up to date with whether the node can serve clients: for the node as a whole, and for the
+/// services that depend on it.
+async fn update_health(reporter: HealthReporter, can_serve: impl Fn() -> bool) -> Infallible {
     let mut last_status = None;
     let mut tick = quorate_net::aligned_interval(HEALTH_INTERVAL);
 
     loop {
         tick.tick().await;
-        let status = if is_ready() {
+        let status = if can_serve() {
             ServingStatus::Serving
         } else {
             ServingStatus::NotServing
@@ -229,8 +229,8 @@ pub struct ClientServices {
     pub console: Router,
     /// Receives the connections on which a client speaks Kafka's protocol.
     pub kafka: mpsc::Sender<Accepted>,
-    /// Whether the node is ready, for the gRPC health service.
-    pub is_ready: Box<dyn Fn() -> bool + Send>,
+    /// Whether the node can serve clients, for the gRPC health service. It can while it is catching up (OPS-26).
+    pub can_serve: Box<dyn Fn() -> bool + Send>,
 }
 
 /// Serves clients until `cancel`, and then until their open calls have ended.
@@ -285,7 +285,7 @@ pub async fn serve_clients(
 
     tokio::select! {
         result = try_join(dispatching, try_join_all(servers)) => result.map(drop),
-        never = update_health(reporter, services.is_ready) => match never {},
+        never = update_health(reporter, services.can_serve) => match never {},
     }
 }
 

@@ -10,6 +10,10 @@ use quorate::NodeState;
 use quorate_proto::v1;
 use quorate_types::NodeId;
 use tokio::time::Instant;
+use tonic::transport::Endpoint;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::BINARY;
 
@@ -81,6 +85,22 @@ impl StalledRestart {
         async move { CommandResult::of(Path::new(BINARY), &arguments).await }
     }
 
+    /// Waits until the gRPC health service of the restarted node reports that it serves clients.
+    async fn wait_until_serving(&self) {
+        let address = self.cluster.address_of(self.restarted);
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        let channel = endpoint.connect().await.unwrap();
+        eventually("the gRPC health service to report SERVING", || async {
+            let mut client = HealthClient::new(channel.clone());
+            let response = client.check(HealthCheckRequest::default()).await;
+            let status = response.unwrap().into_inner().status();
+            (status == ServingStatus::Serving)
+                .then_some(())
+                .ok_or(status.as_str_name())
+        })
+        .await;
+    }
+
     async fn partition(&self) -> v1::PartitionDescription {
         let topic = describe_raw(&self.cluster.address_of(self.controller), TOPIC).await;
         topic.unwrap().partitions.swap_remove(self.partition)
@@ -92,6 +112,7 @@ async fn readiness_and_the_next_shutdown_wait_until_a_restarted_node_is_in_sync(
     let mut test = StalledRestart::begin("2m").await;
     let leader = test.leader;
     let until_ready = tokio::spawn(test.healthcheck("--wait"));
+    test.wait_until_serving().await;
 
     test.cluster.processes.terminate(leader).unwrap();
     let reason = format!("until node {} has caught up", test.restarted);

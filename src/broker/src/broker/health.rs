@@ -30,20 +30,28 @@ const EXTRA_CLOSE_TIME: Duration = Duration::from_secs(5);
 const HAND_OVER_TIME: Duration = Duration::from_secs(3);
 
 impl Broker {
-    /// Checks that this node is ready: it is registered and unfenced, it is not stalled, the controller responds to its
-    /// heartbeats, it sees no outage of the quorum, and its replicas have caught up since it started (OPS-26).
+    /// Checks that this node is ready: it can serve clients, and its replicas have caught up since it started (OPS-26).
     ///
     /// # Errors
     /// The reason why it is not.
     pub fn ready(&self) -> Result<(), String> {
+        self.can_serve()?;
+        self.inner.catching_up.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    /// Checks that this node can serve clients: it is registered and unfenced, it is not stalled, the controller
+    /// responds to its heartbeats, and it sees no outage of the quorum.
+    ///
+    /// # Errors
+    /// The reason why it cannot.
+    pub fn can_serve(&self) -> Result<(), String> {
         let quorum = &self.inner.quorum;
         if let Some(conflict) = quorum.second_cluster() {
             return Err(conflict.describe());
         }
 
         match (self.check_session(), quorum.outage()) {
-            (Ok(()), None) => self.inner.catching_up.borrow().clone().map_or(Ok(()), Err),
-            (Err(why), None) => Err(why),
+            (session, None) => session,
             (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
             (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
         }
