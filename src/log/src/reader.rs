@@ -44,6 +44,8 @@ pub(crate) struct LogShared<D: Dir> {
     pub(crate) is_repair_waiting: AtomicBool,
     /// The number of times that segments have been replaced or deleted.
     pub(crate) rewrites: AtomicU64,
+    /// The log's generation. A truncation raises it before it removes anything.
+    pub(crate) generation: AtomicU64,
     /// The number of times that compaction has been canceled. A pass stops early when this number changes.
     pub(crate) cancellations: AtomicU64,
 }
@@ -61,6 +63,7 @@ impl<D: Dir> LogShared<D> {
             rewriting: Mutex::default(),
             is_repair_waiting: AtomicBool::new(false),
             rewrites: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             cancellations: AtomicU64::new(0),
         }
     }
@@ -157,6 +160,12 @@ impl<D: Dir> LogReader<D> {
         // Their lists of aborted transactions are dropped with them (TX-6).
         self.shared.rewrites.fetch_add(1, Ordering::AcqRel);
         segments.clear();
+    }
+
+    /// The log's current [generation](crate::PartitionLog::generation). If it is unchanged after a read, no truncation
+    /// has affected that read.
+    pub fn generation(&self) -> u64 {
+        self.shared.generation.load(Ordering::Acquire)
     }
 
     /// The size of all segments, in bytes.

@@ -2,6 +2,7 @@
 //! for this work. A *ticket* is a self-contained piece of disk work that another thread runs.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_types::Offset;
@@ -132,6 +133,9 @@ impl<D: Dir> PartitionLog<D> {
     /// in the generation in which it was created.
     pub(crate) fn next_generation(&mut self) {
         self.generation += 1;
+        self.shared
+            .generation
+            .store(self.generation, Ordering::Release);
         self.settled = SettledEnd::default();
         if let Some(flight) = &mut self.in_flight {
             flight.start = Offset::ZERO;
