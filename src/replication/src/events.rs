@@ -350,7 +350,8 @@ pub enum Action<D: Dir> {
     /// Propose to abort this transaction (TX-9). No result is reported.
     AbortTransaction(TransactionKey),
     /// Publish a new [`ReadHistory`](crate::ReadHistory) to readers, because the role has changed, the log was
-    /// truncated, or the image shows another range of records that an unclean election has lost.
+    /// truncated or has a new leader epoch, or the image shows another range of records that an unclean election has
+    /// lost.
     PublishHistory,
 }
 

@@ -69,6 +69,10 @@ pub(crate) struct ReplicaFollower {
     pub(crate) pace: CopyPace,
     /// Whether the quorum knows that this follower is about to reset its log.
     pub(crate) copy_report: CopyReport,
+    /// Whether the stream from the leader was silent when the replica last settled.
+    pub(crate) is_stream_silent: bool,
+    /// When a consumer was last known to read from this follower.
+    pub(crate) consumed_at: Option<Duration>,
 }
 
 /// What the replica must do after its follower has handled a message.
@@ -103,6 +107,8 @@ impl ReplicaFollower {
             space_needed: None,
             pace: CopyPace::default(),
             copy_report: CopyReport::None,
+            is_stream_silent: false,
+            consumed_at: None,
         }
     }
 

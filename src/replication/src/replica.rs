@@ -365,6 +365,7 @@ impl<D: Dir> Replica<D> {
                 leader.push(cx, self.id, &self.log, &self.timing, &self.counters, out);
             }
             Role::Follower(follower) => {
+                follower.check_stream(cx, &self.timing);
                 follower.ack_if_due(cx, self.id, &self.log, &self.timing, out);
                 if follower.next_subscribe_at(cx, &self.timing) <= cx.now {
                     let subscription = SubscriptionId::new(self.counters.next_id());

@@ -26,8 +26,8 @@ use tempfile::TempDir;
 
 use crate::{
     Action, ConfirmedImage, Context, Event, FirstSequence, FollowerMessage, NodeCounters,
-    PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult, Replica, RequestId,
-    StreamId, Streams, Timing,
+    PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult, ReadHistory, Replica,
+    RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -69,6 +69,8 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     pub(crate) flushes: bool,
     pub(crate) has_evicted: bool,
+    /// The history that the replica last published to its readers.
+    pub(crate) history: ReadHistory,
     /// It gets no newer metadata.
     pub(crate) has_old_image: bool,
     /// While set, passes of compaction are kept here instead of being run.
@@ -232,6 +234,7 @@ impl Cluster {
             paused: false,
             flushes: true,
             has_evicted: false,
+            history: ReadHistory::default(),
             has_old_image: false,
             kept_passes: None,
         };
@@ -449,7 +452,10 @@ impl Cluster {
                     let result = ticket.run(|range| self.copy(&sources, range));
                     self.events.push_back((id, Event::Repaired(result)));
                 }
-                Action::Flush(_) | Action::PublishHistory => {}
+                Action::PublishHistory => {
+                    self.node_mut(id.get()).history = self.replica(id.get()).read_history();
+                }
+                Action::Flush(_) => {}
             }
         }
     }

@@ -21,6 +21,10 @@ use crate::replica::{Replica, Role};
 pub struct ReadView {
     /// The leader epoch and its first offset, if this replica leads.
     pub leading: Option<(LeaderEpoch, Offset)>,
+    /// Whether this replica is a follower that may serve consumers (OPS-44).
+    pub serves_as_follower: bool,
+    /// The log's generation. The offsets in this view are void once a truncation has begun the next one.
+    pub generation: u64,
     /// The newest leader epoch that this replica knows.
     pub leader_epoch: LeaderEpoch,
     pub log_start: Offset,
@@ -38,8 +42,8 @@ pub struct ReadView {
     pub unclean: Option<(LeaderEpoch, Option<DataLoss>)>,
 }
 
-/// The leader epochs of a log, and the offset ranges that unclean elections have lost. To keep it up to date while the
-/// replica leads, call [`Replica::read_history`] again at every [`Action::PublishHistory`].
+/// The leader epochs of a log, and the offset ranges that unclean elections have lost. To keep it up to date, call
+/// [`Replica::read_history`] again at every [`Action::PublishHistory`]. The losses are complete only on a leader.
 ///
 /// [`Action::PublishHistory`]: crate::Action::PublishHistory
 #[derive(Debug, Clone, Default)]
@@ -72,6 +76,8 @@ impl<D: Dir> Replica<D> {
 
         ReadView {
             leading,
+            serves_as_follower: self.serves_as_follower(),
+            generation: log.generation(),
             leader_epoch: role_epoch.or(log.last_epoch()).unwrap_or_default(),
             log_start: log.log_start(),
             settled_start: self.settled_start().unwrap_or_default(),
@@ -149,7 +155,15 @@ impl ReadView {
         history: impl FnOnce() -> H,
     ) -> Result<Readable, FetchError> {
         self.check_leading(position.current_epoch)?;
+        self.readable(position, history)
+    }
 
+    /// What this log has for a reader, whatever the replica's role.
+    pub(crate) fn readable<H: Deref<Target = ReadHistory>>(
+        &self,
+        position: &FetchPosition,
+        history: impl FnOnce() -> H,
+    ) -> Result<Readable, FetchError> {
         let offset = position.offset;
         let last_epoch = position.last_fetched_epoch;
         let log_start = self.log_start;

@@ -40,13 +40,15 @@ impl<D: Dir> Replica<D> {
 
         let work = self.log.take_file_work(now).into_iter();
         out.extend(work.map(Action::FileWork));
-        // Evict a follower's log from the page cache, because nothing reads it regularly (S71). Compacted logs are the
-        // exception: compaction reads them.
+        // Evict a follower's log from the page cache, unless consumers or compaction read it (S71).
         let is_compacted = self
             .view
             .as_ref()
             .is_some_and(|view| view.settings.cleanup.compacts);
-        if matches!(self.role, Role::Follower(_)) && !is_compacted {
+        if let Role::Follower(follower) = &self.role
+            && !is_compacted
+            && !follower.has_consumers(now)
+        {
             out.extend(self.log.take_eviction().map(Action::FileWork));
         }
 

@@ -146,9 +146,10 @@ impl<D: Dir> Replica<D> {
                 .on_batches(&follower.view, &self.counters, batches, cx.now);
         }
 
+        let last_epoch = self.log.last_epoch();
         match follower.handle_message(cx, &mut self.log, &timing, message) {
             MessageOutcome::Done => {
-                if may_truncate {
+                if may_truncate || self.log.last_epoch() != last_epoch {
                     out.push(Action::PublishHistory);
                 }
             }

@@ -2,5 +2,6 @@
 
 mod disk;
 mod failover;
+mod follower_reads;
 mod loss;
 mod moves;

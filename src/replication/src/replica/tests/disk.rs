@@ -490,11 +490,25 @@ fn the_only_in_sync_replica_continues_with_the_readable_records() {
 }
 
 #[test]
-fn only_followers_that_do_not_compact_drop_records_from_the_page_cache() {
-    for (policy, followers_evict) in [("delete", true), ("compact", false)] {
+fn only_followers_without_consumers_or_compaction_drop_records_from_the_page_cache() {
+    // Each case has the seconds that have passed since a consumer read from the followers.
+    for (policy, unread_seconds, followers_evict) in [
+        ("delete", None, true),
+        ("compact", None, false),
+        ("delete", Some(0), false),
+        ("delete", Some(60), true),
+    ] {
         let mut cluster = Cluster::new();
         cluster.set_topic("cleanup.policy", policy);
         let leader = cluster.leader();
+        if let Some(seconds) = unread_seconds {
+            let read_at = cluster.now - Duration::from_secs(seconds);
+            for id in 1..=3 {
+                let replica = cluster.node_mut(id).replica.as_mut().unwrap();
+                replica.note_consumer(read_at);
+            }
+        }
+
         // The pauses bring saves and checkpoints.
         for number in 1..=15 {
             if number % 5 == 0 {
