@@ -53,6 +53,11 @@ pub fn describe() {
         "Bytes of batches read for consumers"
     );
     describe_counter!(
+        "quorate_follower_fetched_bytes_total",
+        Unit::Bytes,
+        "Bytes of batches read from followers, for consumers in this node's rack"
+    );
+    describe_counter!(
         "quorate_fetch_reads_total",
         "Reads for consumers, from memory and from disk"
     );
@@ -194,6 +199,7 @@ pub(crate) enum ReadSource {
 pub(crate) struct FetchMetrics {
     totals: Arc<TotalCounters>,
     bytes: Counter,
+    pub(crate) follower_bytes: Counter,
     memory: Counter,
     disk: Counter,
 }
@@ -204,6 +210,7 @@ impl FetchMetrics {
         Self {
             totals,
             bytes: counter!("quorate_fetched_bytes_total"),
+            follower_bytes: counter!("quorate_follower_fetched_bytes_total"),
             memory: reads("memory"),
             disk: reads("disk"),
         }

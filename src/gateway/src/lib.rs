@@ -31,6 +31,7 @@ pub use forward::{Forward, ForwardError, Retry};
 pub use gateway::{Gateway, GatewayConfig};
 pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
+pub use logs::racks::RackView;
 pub use offsets::MAX_OFFSETS;
 pub use produce::{PartitionBatch, StartedProduce, batch_error};
 pub use replicas::{ReassignOptions, Reassigned, Target};

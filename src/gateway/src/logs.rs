@@ -1,6 +1,8 @@
 //! The read path: fetches records and looks up offsets at a partition's leader, on this node or another one. It also
 //! deletes records on request.
 
+pub(crate) mod racks;
+
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;

@@ -14,6 +14,7 @@ mod frames;
 mod listener;
 mod metrics;
 mod reader;
+mod redirects;
 mod refresh;
 mod response;
 mod session;

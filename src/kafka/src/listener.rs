@@ -19,6 +19,7 @@ use crate::all_topics::AllTopicsCache;
 use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
+use crate::redirects::RedirectHistory;
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
 use crate::skipping::SkippingReader;
 
@@ -209,6 +210,7 @@ impl Connections {
         let caller = self.gateway.caller(logins.by_connection(), may_forward);
         let mut session = Session {
             fetch_set: caller.logs().fetch_set(),
+            redirects: RedirectHistory::default(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
             caller,

@@ -14,6 +14,7 @@ use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 use crate::all_topics::AllTopicsCache;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
+use crate::redirects::RedirectHistory;
 use crate::refresh::RefreshPrompt;
 use crate::skipping::SkippingReader;
 
@@ -89,6 +90,8 @@ pub(crate) struct Session {
     pub(crate) connection: ClientConnection,
     /// The partitions that the client is fetching.
     pub(crate) fetch_set: FetchSet,
+    /// The partitions that a client with a rack was recently told to read from another node.
+    pub(crate) redirects: RedirectHistory,
     /// The connection's slot in the connection quota.
     pub(crate) open: OpenConnection,
 }

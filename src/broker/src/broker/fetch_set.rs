@@ -40,6 +40,8 @@ pub struct FetchSet {
     /// The partition at which the last response stopped. The next one starts after it, so that the first partitions do
     /// not starve the others.
     last: Option<TopicPartition>,
+    /// Whether in-sync followers serve the set too (OPS-44).
+    allows_followers: bool,
 }
 
 /// A partition of the set.
@@ -85,7 +87,22 @@ impl Broker {
             partitions: BTreeMap::new(),
             changes: Arc::default(),
             last: None,
+            allows_followers: false,
         }
+    }
+
+    /// The watermarks for a consumer that this node sends to a follower instead of serving it (OPS-44). `None` unless
+    /// this node leads the partition and every in-sync replica can serve the position.
+    pub fn watermarks_for_redirect(
+        &self,
+        id: &TopicPartition,
+        position: &FetchPosition,
+    ) -> Option<Fetched> {
+        let hosted = self.inner.hosted.get(id)?;
+        let state = hosted.state();
+        state
+            .may_redirect(position, || hosted.history.read())
+            .then(|| Read::empty(state, position.offset).into_fetched())
     }
 
     /// Reads records of one partition below the high watermark, with memory from the share of `tenant`.
@@ -116,6 +133,12 @@ impl FetchSet {
     /// Sets the tenant whose share of the fetch memory the following reads use. A new set reads for the node itself.
     pub fn charge_to(&mut self, tenant: Tenant) {
         self.budget = self.broker.fetch_memory(tenant);
+    }
+
+    /// Sets whether the following reads are also served by this node's in-sync followers (OPS-44). A new set reads only
+    /// from leaders.
+    pub fn allow_followers(&mut self, allows_followers: bool) {
+        self.allows_followers = allows_followers;
     }
 
     /// Replaces the set's partitions and their fetch positions.
@@ -166,7 +189,9 @@ impl FetchSet {
     pub fn without_records(&self, id: &TopicPartition) -> Result<Fetched, FetchError> {
         let reader = self.partitions.get(id).ok_or(FetchError::NotLeader)?;
         let state = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?.state();
-        state.check_leading(None)?;
+        if !(self.allows_followers && state.serves_as_follower) {
+            state.check_leading(None)?;
+        }
         Ok(Read::empty(state, reader.position.offset).into_fetched())
     }
 
@@ -280,10 +305,19 @@ impl FetchSet {
         let position = &reader.position;
         let hosted = reader.hosted.as_ref().ok_or(FetchError::NotLeader)?;
         let state = hosted.state();
-        let readable = state.next_read(position, || hosted.history.read())?;
+        let history = || hosted.history.read();
+        let readable = if self.allows_followers && state.leading.is_none() {
+            Readable::UpTo(state.next_follower_read(position, history)?)
+        } else {
+            state.next_read(position, history)?
+        };
 
         let entry = response.partitions.remove(id).and_then(Result::ok);
         let mut partition_read = entry.unwrap_or(Read::empty(state, position.offset));
+        // The log was truncated while this fetch waited, so it may no longer have the records that were read before.
+        if partition_read.state.generation != state.generation {
+            return Err(FetchError::NotLeader);
+        }
         partition_read.state = state;
         let up_to = match readable {
             Readable::UpTo(end) => {
@@ -309,18 +343,17 @@ impl FetchSet {
             let rewrites_before = hosted.reader.rewrites();
             let mut slice = self
                 .read_records(hosted, *id, range, max_bytes, response)
-                .await?;
+                .await
+                .map_err(|error| state.read_error(error))?;
 
             if position.isolation == Isolation::Committed
                 && state.has_markers
                 && !slice.bytes.is_empty()
             {
                 let aborted = hosted.reader.aborted(slice.from..slice.to);
-                // A truncation or compaction since the read may have removed markers, and aborted records would then look
-                // committed. Discard what was read in that case (TX-6).
-                if hosted.state().leading != state.leading
-                    || hosted.reader.rewrites() != rewrites_before
-                {
+                // A compaction since the read may have removed markers, and aborted records would then look committed.
+                // Discard what was read in that case (TX-6).
+                if hosted.reader.rewrites() != rewrites_before {
                     slice.bytes = Bytes::new();
                     slice.to = partition_read.next;
                 } else {
@@ -332,6 +365,8 @@ impl FetchSet {
                 }
                 response.is_complete |= !partition_read.aborted.is_empty();
             }
+
+            self.check_read(hosted, &state, &slice)?;
 
             // Batches are returned whole and rarely fill the limits exactly. If the log has more records,
             // the next one did not fit, and waiting would not help.
@@ -351,6 +386,26 @@ impl FetchSet {
             }
         }
         response.partitions.insert(*id, Ok(partition_read));
+        Ok(())
+    }
+
+    /// Checks that the log was not truncated between `state` and the end of a read, and accounts for a follower's read.
+    /// A truncation may remove markers, or put uncommitted records below the high watermark in `state` (OPS-44).
+    fn check_read(
+        &self,
+        hosted: &HostedReplica,
+        state: &ReadView,
+        slice: &LogSlice,
+    ) -> Result<(), FetchError> {
+        if hosted.reader.generation() != state.generation {
+            return Err(FetchError::NotLeader);
+        }
+
+        if state.serves_as_follower {
+            hosted.note_follower_read();
+            let metrics = &self.broker.inner.fetch_metrics;
+            metrics.follower_bytes.increment(slice.bytes.len() as u64);
+        }
         Ok(())
     }
 

@@ -39,8 +39,10 @@ pub(crate) struct HostedReplica {
     state: RwLock<ReadView>,
     /// The changed-partition lists of the fetches that watch this partition. [`Self::publish`] adds the partition to each.
     watchers: Mutex<Vec<Arc<Changes>>>,
-    /// The log's leader epochs, and the offset ranges whose records were lost. Complete only while this node leads.
+    /// The log's leader epochs, and the offset ranges whose records were lost.
     pub(crate) history: RwLock<ReadHistory>,
+    /// Whether a consumer has read from this replica as a follower since the replica loop last checked.
+    has_follower_reads: AtomicBool,
     /// Whether a reader has reported a damaged batch that the replica loop has not handled yet.
     damage_reported: AtomicBool,
     /// Whether a damaged segment is being repaired.
@@ -88,8 +90,20 @@ impl HostedReplica {
         self.set_repairing(false);
         self.publish(ReadView {
             leading: None,
+            serves_as_follower: false,
             ..self.state()
         });
+    }
+
+    pub(crate) fn note_follower_read(&self) {
+        self.has_follower_reads.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`Self::note_follower_read`] was called since the last call of this function.
+    pub(crate) fn take_follower_reads(&self) -> bool {
+        // The load spares the replica loop a write for the replicas without such reads.
+        self.has_follower_reads.load(Ordering::Relaxed)
+            && self.has_follower_reads.swap(false, Ordering::Relaxed)
     }
 
     /// Adds the partition to `changes` whenever its state changes, until [`Self::unwatch`].
@@ -161,6 +175,7 @@ impl HostedReplicas {
             state: RwLock::default(),
             watchers: Mutex::default(),
             history: RwLock::default(),
+            has_follower_reads: AtomicBool::new(false),
             damage_reported: AtomicBool::new(false),
             is_repairing: AtomicBool::new(false),
             written_bytes: AtomicU64::new(0),

@@ -486,6 +486,9 @@ impl ReplicaLoop {
             slot.replica.handle(&cx, event, &mut self.actions);
         }
         if settles {
+            if slot.hosted.take_follower_reads() {
+                slot.replica.note_consumer(now);
+            }
             slot.replica.settle(&cx, &mut self.actions);
         }
 

@@ -1,22 +1,25 @@
 //! Fetch: reads from many partitions, and waits for records if there are none. Fetch sessions are not implemented, so
 //! every response lists every requested partition, as Java clients require.
 
+mod racks;
+
 use std::collections::BTreeMap;
 use std::iter::repeat;
 use std::time::Duration;
 
 use quorate_auth::{Operation, QuotaKind};
-use quorate_broker::{FetchError, FetchLimits, FetchPosition, Fetched};
+use quorate_broker::{FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet};
 use quorate_gateway::{Caller, PartitionMetadata, TopicKey};
 use quorate_record::AbortedTransaction;
 use quorate_types::{ErrorCode, Isolation, NodeId, Offset, RequestError, TopicId};
 
+use crate::api::fetch::racks::{Redirect, Routes};
 use crate::api::produce::{current_leader, node_endpoints, throttle_time};
 use crate::api::{isolation, leader_epoch, map_concurrently};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
-use crate::session::Session;
+use crate::session::{Session, node_number};
 use crate::skipping::RecordFormat;
 use crate::versions::ApiKey;
 use crate::writer::Writer;
@@ -38,6 +41,8 @@ struct FetchRequest<'a> {
     reads_committed: bool,
     /// Whether the request lists only the changes since the previous request of a fetch session (KIP-227).
     is_incremental: bool,
+    /// The consumer's `client.rack`, or an empty string.
+    rack: &'a str,
     topics: Vec<FetchTopic<'a>>,
 }
 
@@ -103,15 +108,14 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<FetchRequest<'a
             topic.list(Reader::i32)
         })?;
     }
-    if version >= 11 {
-        let _rack = request.string()?;
-    }
+    let rack = if version >= 11 { request.string()? } else { "" };
     request.tags()?;
 
     Ok(FetchRequest {
         limits,
         reads_committed: level == Isolation::Committed,
         is_incremental,
+        rack,
         topics,
     })
 }
@@ -177,6 +181,7 @@ pub(crate) async fn handle(
         mut limits,
         reads_committed,
         is_incremental,
+        rack,
         topics,
     } = decode(version, &mut request)?;
     if is_incremental {
@@ -193,14 +198,15 @@ pub(crate) async fn handle(
     })
     .await;
 
+    let mut routes = Routes::begin(session, &caller, rack);
     let mut positions = BTreeMap::new();
     for ((_, requested), lookup) in partitions.iter().zip(&lookups) {
         match lookup {
-            Ok(partition) => {
+            Ok(partition) if routes.reads_here(session, partition, &requested.position) => {
                 positions.entry(partition.id).or_insert(requested.position);
             }
-            // Do not wait for records if any partition has an error.
-            Err(_) => limits.max_wait = Duration::ZERO,
+            // Do not wait for records if any partition has an error or is read from another node.
+            _ => limits.max_wait = Duration::ZERO,
         }
     }
 
@@ -226,6 +232,42 @@ pub(crate) async fn handle(
         fetched.memory = None;
     }
 
+    let mut results = collect_results(session, &mut routes, lookups, &mut fetched).await;
+
+    let mut memory = fetched.memory;
+    if version < BATCHES_FROM {
+        drop(memory);
+        let with_offsets = partitions
+            .iter()
+            .map(|(_, partition)| partition.position.offset)
+            .zip(&mut results)
+            .collect();
+        let magic = if version < 2 { 0 } else { 1 };
+        memory = session
+            .shared
+            .conversions
+            .message_sets(&caller.logs().fetch_memory(), magic, with_offsets)
+            .await;
+    }
+
+    let response = FetchResponse {
+        caller: &caller,
+        listener: &session.listener,
+        version,
+        reads_committed,
+        redirects: routes.into_redirects(),
+    };
+    let out = response.encode(&topics, results);
+    Ok(Body::new(out, memory))
+}
+
+/// The result of each partition, in the order of the request.
+async fn collect_results(
+    session: &mut Session,
+    routes: &mut Routes<'_>,
+    lookups: Vec<Result<Box<PartitionMetadata>, RequestError>>,
+    fetched: &mut FetchedSet,
+) -> Vec<Result<Fetched, RequestError>> {
     let mut results = Vec::with_capacity(lookups.len());
     for lookup in lookups {
         results.push(match lookup {
@@ -238,34 +280,18 @@ pub(crate) async fn handle(
                     }
                     Some(result) => result,
                 };
-                caller.logs().check_fetched(&partition, result).await
+                let result = session
+                    .caller
+                    .logs()
+                    .check_fetched(&partition, result)
+                    .await;
+                routes.on_result(session, &partition, results.len(), &result);
+                result
             }
             Err(error) => Err(error),
         });
     }
-
-    let mut memory = fetched.memory;
-    if version < BATCHES_FROM {
-        drop(memory);
-        let with_offsets = partitions
-            .iter()
-            .map(|(_, partition)| partition.position.offset)
-            .zip(&mut results)
-            .collect();
-        let magic = if version < 2 { 0 } else { 1 };
-        memory = conversions
-            .message_sets(&caller.logs().fetch_memory(), magic, with_offsets)
-            .await;
-    }
-
-    let response = FetchResponse {
-        caller: &caller,
-        listener: &session.listener,
-        version,
-        reads_committed,
-    };
-    let out = response.encode(&topics, results);
-    Ok(Body::new(out, memory))
+    results
 }
 
 /// Returns the response to an incremental fetch, which makes the client fall back to full fetches.
@@ -284,6 +310,8 @@ struct FetchResponse<'a> {
     listener: &'a str,
     version: i16,
     reads_committed: bool,
+    /// The partitions that the client should read from another node, by their place in the request.
+    redirects: BTreeMap<usize, Redirect>,
 }
 
 impl FetchResponse<'_> {
@@ -303,7 +331,7 @@ impl FetchResponse<'_> {
         }
 
         let mut leaders = Vec::new();
-        let mut remaining = results.into_iter();
+        let mut remaining = results.into_iter().enumerate();
         out.count(Some(topics.len()));
         for topic in topics {
             match version {
@@ -311,9 +339,9 @@ impl FetchResponse<'_> {
                 _ => out.string(topic.name),
             }
             out.count(Some(topic.partitions.len()));
-            for (partition, result) in topic.partitions.iter().zip(remaining.by_ref()) {
+            for (partition, (place, result)) in topic.partitions.iter().zip(remaining.by_ref()) {
                 out.i32(partition.index);
-                leaders.extend(self.encode_result(&mut out, result));
+                leaders.extend(self.encode_result(&mut out, result, self.redirects.get(&place)));
             }
             out.tags(&[]);
         }
@@ -341,11 +369,13 @@ impl FetchResponse<'_> {
         &self,
         out: &mut Writer,
         result: Result<Fetched, RequestError>,
+        redirect: Option<&Redirect>,
     ) -> Option<NodeId> {
         let version = self.version;
-        let (code, fetched, leader) = match result {
-            Ok(fetched) => (NONE, Some(fetched), None),
-            Err(error) => {
+        let (code, fetched, leader) = match (result, redirect) {
+            (_, Some(redirect)) => (NONE, redirect.watermarks.clone(), None),
+            (Ok(fetched), None) => (NONE, Some(fetched), None),
+            (Err(error), None) => {
                 let code = errors::code(ApiFamily::Fetch(version), error.code).number();
                 (code, None, error.leader)
             }
@@ -379,8 +409,7 @@ impl FetchResponse<'_> {
             self.encode_aborted(out, aborted.unwrap_or_default());
         }
         if version >= 11 {
-            // There is no preferred read replica.
-            out.i32(-1);
+            out.i32(node_number(redirect.map(|redirect| redirect.node)));
         }
         let diverging = fetched.as_ref().and_then(|fetched| fetched.diverging);
         out.records(fetched.map(|fetched| fetched.bytes).unwrap_or_default());

@@ -12,6 +12,7 @@ pub(crate) mod logins;
 mod members;
 mod old_versions;
 pub(crate) mod produce;
+mod racks;
 mod reads;
 mod restarts;
 mod security;

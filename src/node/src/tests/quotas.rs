@@ -18,7 +18,11 @@ const CONNECTIONS: usize = 6;
 const LEAST_TIME: Duration = Duration::from_millis(1_500);
 
 /// Sets a quota for every user, and opens the connections that share it.
-async fn connect_with_quota(node: &Running, at: &Endpoint, quota: &str) -> Vec<KafkaClient> {
+pub(crate) async fn connect_with_quota(
+    node: &Running,
+    at: &Endpoint,
+    quota: &str,
+) -> Vec<KafkaClient> {
     let every_user = EntityData::default()
         .with_entity_type(text("user"))
         .with_entity_name(None);

@@ -94,6 +94,7 @@ impl SecureNode {
                 settings.kafka_listeners = vec![listener(&kafka)];
             }
             settings.default_replication_factor = 1;
+            settings.rack = Some(format!("rack-{}", settings.node_id));
             settings.tls_dir = Some(root.path().join("node"));
         })
         .await;
