@@ -12,6 +12,8 @@ pub struct Counts {
     pub faults: u64,
     /// Batches acknowledged with `acks=all`.
     pub acked: u64,
+    /// Reads of records from followers (OPS-44).
+    pub follower_reads: u64,
     /// Changes of a partition's leader epoch.
     pub elections: u64,
     /// Unclean elections.
@@ -53,6 +55,7 @@ impl Counts {
         self.events += other.events;
         self.faults += other.faults;
         self.acked += other.acked;
+        self.follower_reads += other.follower_reads;
         self.elections += other.elections;
         self.unclean += other.unclean;
         self.truncations += other.truncations;

@@ -218,6 +218,7 @@ impl std::fmt::Display for Totals {
             events,
             faults,
             acked,
+            follower_reads,
             elections,
             unclean,
             truncations,
@@ -238,7 +239,7 @@ impl std::fmt::Display for Totals {
         write!(
             f,
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
-             {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
+             {:.1} acknowledged, {:.1} follower reads, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.2} duplicates, {:.3} takeovers, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
              taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves",
@@ -248,6 +249,7 @@ impl std::fmt::Display for Totals {
             each(events),
             each(faults),
             each(acked),
+            each(follower_reads),
             each(elections),
             each(unclean),
             each(truncations),

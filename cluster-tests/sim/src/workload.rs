@@ -2,6 +2,7 @@
 
 pub(crate) mod clients;
 mod consume;
+mod follower_reads;
 mod moves;
 mod produce;
 mod settings;

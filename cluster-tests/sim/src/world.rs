@@ -37,6 +37,9 @@ pub(super) struct World {
     pub(super) streams: Streams,
     pub(super) last_connection: u64,
     pub(super) clients: Clients,
+    /// The choices of consumers that read from followers. They are a separate stream, so that these reads do not change
+    /// the rest of the run.
+    pub(super) follower_reads_rng: StdRng,
     pub(super) topics: Vec<SimTopic>,
     pub(super) topics_made: u16,
     pub(super) partitions: BTreeMap<TopicPartition, PartitionMonitor>,
@@ -106,6 +109,7 @@ impl World {
             streams: Streams::default(),
             last_connection: 0,
             clients: Clients::default(),
+            follower_reads_rng: StdRng::seed_from_u64(seed ^ 0x7261_636b),
             topics: Vec::new(),
             topics_made: 0,
             partitions: BTreeMap::new(),

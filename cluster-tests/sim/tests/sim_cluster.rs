@@ -32,6 +32,12 @@ fn seeds_with_moves_hold() {
 }
 
 #[test]
+fn consumers_also_read_from_followers() {
+    let totals = first_failure(None, 0..20).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(totals.counts.follower_reads > 0, "{totals}");
+}
+
+#[test]
 fn the_same_seed_is_the_same_run() {
     for seed in 0..5 {
         let (once, again) = (run(None, seed, true), run(None, seed, true));

@@ -32,17 +32,21 @@ impl World {
         leads.then_some((core, registration.tombstone_horizon.get()))
     }
 
-    /// A consumer of a compacted partition reads some records, if this node leads it.
+    /// A consumer of a compacted partition reads some records, if this node leads it or serves as a follower of its leader.
     pub(crate) fn read_latest_values(&mut self, id: TopicPartition, node: NodeId) {
-        let registration = self.quorum.latest().partition(&id);
-        let leads = registration.is_some_and(|known| known.leader == Some(node));
         let monitor = self.partitions.get_mut(&id);
         let Some(kept) = monitor.and_then(|known| known.latest_values.as_mut()) else {
             return;
         };
         let mut values = std::mem::take(kept);
-        if leads && let Some((core, horizon)) = self.leader_of_compacted(id) {
-            values.read(core, horizon, core.log().high_watermark().get(), AT_A_TIME);
+        if let Some((leader, horizon)) = self.leader_of_compacted(id)
+            && let Some(hosted) = self.process(node).and_then(|it| it.replicas.get(&id))
+        {
+            let view = hosted.core.read_view();
+            let serves = view.leading.is_some() || view.serves_as_follower;
+            if serves && view.leader_epoch == leader.read_view().leader_epoch {
+                values.read(&hosted.core, horizon, view.high_watermark.get(), AT_A_TIME);
+            }
         }
         if let Some(monitor) = self.partitions.get_mut(&id) {
             monitor.latest_values = Some(values);

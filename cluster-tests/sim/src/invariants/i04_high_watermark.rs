@@ -1,6 +1,5 @@
-//! I4: a leader's high watermark never falls within an epoch, and no consumer reads at or above it.
-//!
-//! Not verified: reads from followers.
+//! I4: a leader's high watermark never falls within an epoch, and no consumer reads at or above it. A read from
+//! a follower ends at that follower's high watermark, and at one that a leader has reached (OPS-44).
 
 use std::collections::BTreeMap;
 
@@ -26,6 +25,14 @@ impl Checker for HighWatermark {
                 return Err(format!(
                     "node {} gave a consumer {}, its high watermark is {}",
                     consumed.node, consumed.end, replica.high_watermark
+                ));
+            }
+
+            let committed = self.highest.values().max().copied().unwrap_or_default();
+            if consumed.end > committed {
+                return Err(format!(
+                    "node {} gave a consumer {}, but leaders have committed only {committed}",
+                    consumed.node, consumed.end
                 ));
             }
         }

@@ -20,7 +20,8 @@ impl World {
         }
     }
 
-    /// A committed reader reads all that a node has of a partition, if that node believes that it leads.
+    /// A committed reader reads all that a node has of a partition, if that node believes that it leads or may
+    /// serve as a follower.
     pub(crate) fn read_transactions(&mut self, id: TopicPartition, node: NodeId) {
         let host = &self.nodes[&node];
         let replica = host
@@ -33,10 +34,11 @@ impl World {
             return;
         };
         let view = hosted.core.read_view();
-        let Some((epoch, _)) = view.leading else {
-            return;
+        let before = match view.leading {
+            Some((epoch, _)) => all.oracle.stable.insert((id, epoch), view.last_stable),
+            None if view.serves_as_follower => None,
+            None => return,
         };
-        let before = all.oracle.stable.insert((id, epoch), view.last_stable);
         let found = match host.disk.without_rot(|| all.oracle.read(&hosted.core)) {
             _ if before > Some(view.last_stable) => {
                 Some(format!("I16 the last stable offset falls from {before:?}"))

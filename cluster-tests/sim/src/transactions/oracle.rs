@@ -156,12 +156,12 @@ impl Oracle {
         ))
     }
 
-    /// Reads a leader's log as a committed reader. Returns the records of transactions by their offsets.
+    /// Reads a replica's log as a committed reader. Returns the records of transactions by their offsets.
     pub(super) fn read(
         &self,
-        leader: &Replica<SimDisk>,
+        replica: &Replica<SimDisk>,
     ) -> Result<BTreeMap<Offset, Bytes>, String> {
-        let (view, reader) = (leader.read_view(), leader.log().reader());
+        let (view, reader) = (replica.read_view(), replica.log().reader());
         let (mut next, mut seen) = (view.log_start, BTreeMap::new());
         let clean_end = reader.compacted().clean_end;
         while let Ok(slice) = reader.read(next, view.last_stable, 1_500)

@@ -16,7 +16,7 @@ use crate::events::SimEvent;
 use crate::world::World;
 
 /// The most bytes that a consumer reads at a time.
-const AT_A_TIME: usize = 2_000;
+pub(super) const AT_A_TIME: usize = 2_000;
 
 impl World {
     /// Reads from one leader, drawn at random; returns whether there was anything to read.
@@ -38,6 +38,7 @@ impl World {
         };
         self.read_latest_values(id, node);
         self.read_transactions(id, node);
+        self.read_from_followers(id);
         self.consume(node, id)
     }
 
