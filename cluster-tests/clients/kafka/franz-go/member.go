@@ -46,6 +46,9 @@ func main() {
 	case "transact":
 		transact(os.Args[2], os.Args[3])
 		return
+	case "rack":
+		consumeInRack(os.Args[2], os.Args[3], os.Args[4])
+		return
 	case "rebalance":
 		rebalance(os.Args[2], os.Args[3], os.Args[4], os.Args[5])
 		return

@@ -1,0 +1,29 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// consumeInRack does the same as rack_consumer.py, with franz-go: `member rack BOOTSTRAP TOPIC RACK`.
+func consumeInRack(at, topic, rack string) {
+	client, err := kgo.NewClient(
+		kgo.SeedBrokers(strings.Split(at, ",")...),
+		kgo.Rack(rack),
+		// Until then, franz-go waits for a follower that is down. The default is 30 minutes.
+		kgo.RecheckPreferredReplicaInterval(10*time.Second),
+		kgo.ConsumeTopics(topic),
+		kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
+		kgo.ConsumeResetOffset(kgo.NoResetOffset()),
+	)
+	check(err)
+	for {
+		fetches := client.PollFetches(context.Background())
+		check(fetches.Err())
+		fetches.EachRecord(func(record *kgo.Record) { fmt.Println(record.Partition, record.Offset) })
+	}
+}
