@@ -19,6 +19,7 @@ const CLUSTER_CALLS: &[&str] = &[
     "ElectLeaders",
     "ListConfigResources",
     "ListPartitionReassignments",
+    "quorate.v1.Cluster/Backup",
     "quorate.v1.Cluster/DescribeNode",
     "quorate.v1.Cluster/ListIncidents",
     "quorate.v1.Cluster/LogLevel",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_metadata::{MetadataImage, Registration};
-use quorate_types::{NodeId, Offset, TopicPartition};
+use quorate_types::{LeaderEpoch, NodeId, Offset, TopicPartition};
 
 /// The time constant of the exponential moving average of a partition's traffic.
 const AVERAGING_TIME: Duration = Duration::from_secs(600);
@@ -34,6 +34,8 @@ pub struct ReplicaLoad {
     pub bytes: u64,
     /// Its log end offset.
     pub log_end: Offset,
+    /// The leader epoch of its last record, if it has any.
+    pub last_epoch: Option<LeaderEpoch>,
     /// Bytes that producers have sent to it since its log was opened.
     pub written: u64,
     /// Bytes that consumers have read from it since its log was opened.

@@ -1,5 +1,6 @@
 //! Administrative calls about topics, the cluster and its events, and the retry loop for calls that any node can serve.
 
+mod backup;
 mod replicas;
 mod security;
 

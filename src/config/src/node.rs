@@ -108,6 +108,12 @@ fn check_order(node: &BTreeMap<&'static str, SettingValue>) -> Result<(), Config
 }
 
 impl NodeSettings {
+    /// The directory with the node's certificates: `tls-dir`, or else `tls` in the data directory.
+    pub fn credentials_dir(&self) -> PathBuf {
+        let default = || self.data_dir.join("tls");
+        self.tls_dir.clone().unwrap_or_else(default)
+    }
+
     /// Creates settings with these values, no Kafka listener, and defaults for everything else.
     ///
     /// # Panics

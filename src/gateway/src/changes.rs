@@ -45,7 +45,7 @@ impl Gateway {
 
 impl Caller {
     /// Waits up to `limit` until this node's image includes every change that was committed before this call.
-    async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
+    pub(crate) async fn catch_up(&self, limit: Duration) -> Result<(), RequestError> {
         let deadline = Instant::now() + limit;
         while self.fresh_metadata().await.is_none() {
             if Instant::now() >= deadline {

@@ -82,12 +82,15 @@ fn check_targets_are_up(image: &MetadataImage, change: &ReplicaChange) -> Result
 
 impl<'a> Replicas<'a> {
     /// Authorizes an operation on the cluster, and returns the newest image.
-    async fn begin(self, operation: Operation) -> Result<Arc<MetadataImage>, RequestError> {
+    pub(crate) async fn begin(
+        self,
+        operation: Operation,
+    ) -> Result<Arc<MetadataImage>, RequestError> {
         self.caller.authorize(operation, Resource::CLUSTER).await?;
         Ok(self.caller.newest_metadata().await)
     }
 
-    async fn loads(self, image: &MetadataImage) -> Loads {
+    pub(crate) async fn loads(self, image: &MetadataImage) -> Loads {
         let mut loads = Loads::default();
         let nodes = image.brokers().keys().copied().collect();
         gather_loads(

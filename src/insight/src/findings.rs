@@ -35,6 +35,9 @@ const LATE_SECONDS: f32 = 60.0;
 const MAX_LATE_EXAMINED: usize = 200;
 /// The maximum number of late groups that are reported.
 const MAX_LATE_REPORTED: usize = 10;
+/// The last resort when the metadata quorum has no majority (OPS-31).
+const RECOVERY_ADVICE: &str = "If most controllers have lost their data for good, `quorate recover` rebuilds the \
+    cluster from the remaining nodes; see deploy/recovery.md in the manual.";
 
 pub use self::disks::count_repairs;
 
@@ -125,9 +128,10 @@ impl Evidence<'_> {
 
         if !missing.wrong_directory.is_empty() {
             let why = sentence(self.quorum.outage.as_deref().unwrap_or_default());
-            let advice =
-                "Start a majority of the controllers with their original data directories.";
-            self.add(Severity::Critical, Subject::Cluster, headline, why, advice);
+            let advice = format!(
+                "Start a majority of the controllers with their original data directories. {RECOVERY_ADVICE}"
+            );
+            self.add(Severity::Critical, Subject::Cluster, headline, why, &advice);
             return;
         }
 
@@ -139,8 +143,9 @@ impl Evidence<'_> {
             sentence(&nodes(down, "and")).trim_end_matches('.'),
             if missing.down.len() == 1 { "is" } else { "are" },
         );
-        let advice = "If they are running, check the network between the nodes.";
-        self.add(Severity::Critical, Subject::Cluster, headline, why, advice);
+        let advice =
+            format!("If they are running, check the network between the nodes. {RECOVERY_ADVICE}");
+        self.add(Severity::Critical, Subject::Cluster, headline, why, &advice);
     }
 
     fn check_quorum(&mut self) {
@@ -156,8 +161,11 @@ impl Evidence<'_> {
                  cannot fail over.",
                 sentence(reason)
             );
-            let advice = "Start the controllers that are down.";
-            self.add(Severity::Critical, Subject::Cluster, what, why, advice);
+            let advice = format!(
+                "Make sure that a majority of the controllers are running with their data and can reach each \
+                 other. {RECOVERY_ADVICE}"
+            );
+            self.add(Severity::Critical, Subject::Cluster, what, why, &advice);
         }
 
         let controller_list_warnings = self.quorum.controller_list_mismatch.iter().cloned();

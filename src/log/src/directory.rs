@@ -6,6 +6,7 @@ mod open_all;
 mod removal;
 pub(crate) mod space;
 pub(crate) mod state;
+pub(crate) mod stopped;
 #[cfg(test)]
 mod tests;
 

@@ -30,6 +30,7 @@ pub use compaction::offset_map::OffsetMap;
 pub use directory::DataDirectory;
 pub use directory::space::{DiskFull, DiskSpace, Space, SpaceState};
 pub use directory::state::{DirectoryState, FoundPartition, topic_in_path};
+pub use directory::stopped::StoppedDirectory;
 pub use error::{LogError, ReadError};
 pub use fs::os::{OsDir, OsFile, SlowDir, SlowFile};
 pub use fs::{Dir, DirFile, Entry, OpenMode};

@@ -45,10 +45,7 @@ impl TlsManager {
     /// Loads the node's credentials. If `tls-dir` is set, or the default directory contains files, this waits until the
     /// credentials are usable, because a node must never fall back to plaintext (SEC-8).
     pub(crate) async fn start(settings: &NodeSettings) -> Self {
-        let folder = settings
-            .tls_dir
-            .clone()
-            .unwrap_or_else(|| settings.data_dir.join("tls"));
+        let folder = settings.credentials_dir();
         let listeners = settings
             .kafka_listeners
             .iter()

@@ -17,6 +17,7 @@ use crate::commands::healthcheck::args::HealthcheckArgs;
 use crate::commands::log::args::LogCommand;
 use crate::commands::partition::args::PartitionCommand;
 use crate::commands::produce::args::ProduceArgs;
+use crate::commands::recover::args::RecoverArgs;
 use crate::commands::security::args::{
     AclCommand, CertCommand, QuotaCommand, SecurityArgs, UserCommand,
 };
@@ -164,6 +165,8 @@ pub enum Command {
             quorate log dump /var/lib/quorate --partition orders-0 --records --max 10"
     )]
     Log(LogCommand),
+    /// Rebuild a cluster that has permanently lost most of its controllers
+    Recover(Box<RecoverArgs>),
     /// Measure a cluster's throughput, latency and failover time
     #[command(
         subcommand,
@@ -220,6 +223,7 @@ pub fn command() -> clap::Command {
     for (name, flags) in [
         ("dev", &["tls-dir", "bootstrap", "cluster", "watch"][..]),
         ("server", &["bootstrap", "cluster", "watch"]),
+        ("recover", &["bootstrap", "cluster", "watch"]),
         ("log", &["tls-dir", "bootstrap", "cluster", "watch"]),
         (
             "completions",

@@ -11,6 +11,7 @@ pub(crate) mod log;
 pub(crate) mod partition;
 pub(crate) mod produce;
 mod reading;
+pub(crate) mod recover;
 pub(crate) mod security;
 pub(crate) mod top;
 pub(crate) mod topic;

@@ -138,6 +138,7 @@ async fn run(mut global: Global, command: Command) -> Outcome {
         Command::Server(_) | Command::Completions { .. } | Command::Man { .. } => Ok(()),
         Command::Healthcheck(args) => commands::healthcheck::run(&global, args).await,
         Command::Bench(action) => commands::bench::run(&global, *action).await,
+        Command::Recover(args) => commands::recover::run(&global, *args).await,
         Command::Log(action) => commands::log::run(&global, action),
     }
 }

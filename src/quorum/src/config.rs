@@ -109,11 +109,15 @@ pub enum QuorumError {
         /// A description of what belongs to the other cluster: the metadata or a controller.
         who: String,
     },
+    /// The node's cluster has been recovered without it (OPS-31).
+    #[error("{0}")]
+    Recovered(String),
     /// `meta.properties` names a cluster, but the Raft log and the vote are missing. The node could
     /// vote a second time in a term.
     #[error(
         "the metadata in {path} is missing, although this directory belongs to cluster {cluster}: \
-         restore it, or empty the whole data directory so that the node joins as a new member"
+         restore it, or empty the whole data directory so that the node joins as a new member. If \
+         `quorate recover` was interrupted, run it again"
     )]
     MetadataMissing {
         /// The metadata directory.

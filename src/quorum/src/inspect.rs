@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::ids::{RaftId, StoredMembership};
 use crate::inspect::log::{LogCheck, describe_entry};
-use crate::inspect::summary::{MetadataEntry, MetadataMember, MetadataSummary};
+use crate::inspect::summary::{MetadataEntry, MetadataMember, MetadataSummary, NodeMetadata};
 use crate::store::disk::{Disk, LogMarks, remove_unfinished};
 use crate::store::promise_file::{self, PROMISE_FILE, PromiseFile};
 use crate::store::sled_guard::run_guarded;
@@ -32,6 +32,8 @@ use crate::store::state_machine::{StateMachine, to_log_id};
 const MAX_COPY_BYTES: u64 = 4 << 30;
 /// The number of entries by which the reader thread may run ahead of [`MetadataEntries`].
 const READ_AHEAD: usize = 64;
+/// The approximate size of the entries that are read at a time in order to apply them.
+const APPLY_BYTES: usize = 1 << 20;
 const DB_FILE: &str = "metadata/log/db";
 const UNFINISHED: &str = "was being written when the node stopped: the next start removes it";
 
@@ -102,7 +104,16 @@ impl MetadataCopy {
     /// # Errors
     /// [`InspectError`] if the copy fails. Damage is a finding, not an error.
     pub fn open(data: &Path, findings: &mut Findings) -> Result<Self, InspectError> {
-        let path = data.join("metadata");
+        Self::open_folder(&data.join("metadata"), &std::env::temp_dir(), findings)
+    }
+
+    /// Like [`Self::open`] for the metadata in `folder`. The copy is made in the directory `scratch`.
+    pub(crate) fn open_folder(
+        folder: &Path,
+        scratch: &Path,
+        findings: &mut Findings,
+    ) -> Result<Self, InspectError> {
+        let path = folder.to_owned();
         let copy_error = |source| InspectError::Copy {
             path: path.clone(),
             source,
@@ -115,7 +126,7 @@ impl MetadataCopy {
 
         let copy = tempfile::Builder::new()
             .prefix("quorate-metadata-")
-            .tempdir()
+            .tempdir_in(scratch)
             .map_err(copy_error)?;
         copy_tree(&path, copy.path()).map_err(copy_error)?;
         let log = copy.path().join("log");
@@ -159,6 +170,29 @@ impl MetadataCopy {
             }
         }
         MetadataEntries(receiver)
+    }
+
+    /// Applies every entry of the log, whether or not it is known to be committed. Call it only if [`Self::open`] has
+    /// found no corruption.
+    pub(crate) fn apply_whole_log(&self) -> io::Result<NodeMetadata> {
+        let disk = self.disk.as_ref();
+        let disk = disk.ok_or_else(|| io::Error::other("the Raft log cannot be read"))?;
+        let snapshots = Snapshots::open(self.copy.path().join("snapshots"))?;
+        let (mut machine, _view) = StateMachine::open(snapshots)?;
+
+        loop {
+            let next = machine.applied().map_or(0, |applied| applied.index + 1);
+            let entries = disk.read(next, u64::MAX, APPLY_BYTES)?;
+            if entries.is_empty() {
+                return Ok(NodeMetadata {
+                    image: machine.image().clone(),
+                    members: members(machine.membership()),
+                });
+            }
+            for entry in entries {
+                machine.apply_entry(entry.log_id, entry.payload, &mut Vec::new())?;
+            }
+        }
     }
 
     fn read(&mut self, original: &Path, findings: &mut Findings) {

@@ -13,6 +13,7 @@ pub(crate) mod check_in;
 pub(crate) mod conflicts;
 pub(crate) mod controller_lists;
 pub(crate) mod directory_age;
+pub(crate) mod former_clusters;
 pub(crate) mod older_copy;
 pub(crate) mod other_clusters;
 pub(crate) mod removal;
@@ -56,9 +57,11 @@ pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> Con
 
 /// Checks whether so many of the listed controllers belong to other clusters that the rest are not a majority. If so,
 /// returns the cluster id and a description of the first such controller. A minority is tolerated, because one
-/// controller on the wrong volume must not keep the other controllers from starting (M33).
+/// controller on the wrong volume must not keep the other controllers from starting (M33). Controllers of the
+/// `former` clusters do not count, because they stop by themselves (OPS-31).
 pub(crate) fn find_foreign_controller(
     ours: ClusterId,
+    former: &[ClusterId],
     controllers: usize,
     answers: &ControllerAnswers,
 ) -> Option<(ClusterId, String)> {
@@ -66,7 +69,8 @@ pub(crate) fn find_foreign_controller(
         .iter()
         .filter_map(|(node, endpoint, identity)| {
             let theirs = identity.as_ref()?.cluster?;
-            (theirs != ours).then(|| (theirs, format!("controller {node} at {endpoint}")))
+            let is_foreign = theirs != ours && !former.contains(&theirs);
+            is_foreign.then(|| (theirs, format!("controller {node} at {endpoint}")))
         })
         .collect();
 
@@ -207,7 +211,9 @@ async fn try_check_in(core: &Core, postponed_since: &mut Option<Instant>) -> Opt
 /// Stops a node that is not a member if too many of the listed controllers belong to another cluster.
 fn refuse_foreign_controller(core: &Core, answers: &ControllerAnswers) -> Option<JoinProgress> {
     let ours = core.peers.cluster()?;
-    let (theirs, who) = find_foreign_controller(ours, core.config.controllers.len(), answers)?;
+    let former = core.peers.former_clusters();
+    let controllers = core.config.controllers.len();
+    let (theirs, who) = find_foreign_controller(ours, &former, controllers, answers)?;
     let why = format!("this node belongs to cluster {ours}, but {who} belongs to {theirs}");
     core.fail(why.clone());
     Some(JoinProgress::Waiting(why))

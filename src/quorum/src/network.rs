@@ -26,6 +26,7 @@ use tonic::{Code, Response, Status};
 
 use crate::codec::{self, SnapshotHead};
 use crate::ids::{Peer, RaftId, TypeConfig, Vote};
+use crate::membership::former_clusters::is_recovered;
 use crate::membership::other_clusters::refusing_cluster;
 use crate::network::append_stream::Appender;
 use crate::network::peers::{Client, Peers, to_proto, within};
@@ -132,6 +133,10 @@ impl PeerConnection {
             Code::AlreadyExists => {
                 peers.admission.add_contact(address);
                 peers.admission.recheck_needed.notify_one();
+            }
+            _ if is_recovered(status) => {
+                let why = status.message().to_owned();
+                peers.recovered.send_replace(Some(why));
             }
             _ => {
                 peers.note_if_foreign(self.target.node, address, refusing_cluster(status));

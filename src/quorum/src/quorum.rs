@@ -20,6 +20,7 @@ use crate::ids::RaftLogId;
 use crate::leader_duties;
 use crate::membership;
 use crate::membership::controller_lists;
+use crate::membership::former_clusters;
 use crate::membership::older_copy;
 use crate::membership::removal;
 use crate::network::Network;
@@ -115,7 +116,12 @@ fn open_storage(config: &QuorumConfig) -> Result<OpenedStorage, QuorumError> {
         });
     }
 
-    if let (Some(ours), Some(theirs)) = (config.cluster_id, view.image().cluster_id()) {
+    let image = view.image();
+    if let (Some(ours), Some(theirs)) = (config.cluster_id, image.cluster_id()) {
+        if image.former_cluster(ours).is_some() {
+            let why = "`quorate recover` was interrupted; run the same command again";
+            return Err(storage_error(path, why));
+        }
         check_same_cluster(ours, theirs, || "the metadata in it".to_owned())?;
     }
     Ok((log, closer, machine, view))
@@ -157,6 +163,7 @@ fn spawn_tasks(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
         tokio::spawn(membership::find_members(core.clone())),
         tokio::spawn(older_copy::replace_older_copy(core.clone())),
         tokio::spawn(removal::stop_when_removed(core.clone())),
+        tokio::spawn(former_clusters::stop_when_recovered(core.clone())),
         tokio::spawn(failover::watch_leader(core.clone())),
         tokio::spawn(outage::explain_outages(core.clone())),
         tokio::spawn(pulse_exchange::exchange_pulses(core.clone())),
@@ -188,9 +195,14 @@ impl Quorum {
         let mut answers = Vec::new();
         if let Some(ours) = peers.cluster() {
             answers = membership::ask_controllers(&config, &peers).await;
+            if let Some(why) = peers.recovered.borrow().clone() {
+                return Err(QuorumError::Recovered(why));
+            }
+
+            let former = peers.former_clusters();
             let controllers = config.controllers.len();
             if let Some((theirs, who)) =
-                membership::find_foreign_controller(ours, controllers, &answers)
+                membership::find_foreign_controller(ours, &former, controllers, &answers)
             {
                 check_same_cluster(ours, theirs, || who)?;
             }

@@ -1,6 +1,7 @@
 //! The Raft log, the vote and the snapshots on disk.
 
 pub(crate) mod disk;
+pub(crate) mod image_file;
 mod log_state;
 pub(crate) mod log_store;
 pub(crate) mod promise_file;

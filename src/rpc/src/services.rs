@@ -4,6 +4,7 @@ mod admin;
 mod cluster;
 pub(crate) mod control;
 mod partitions;
+mod recovery;
 mod replicas;
 mod security;
 mod transactions;
@@ -71,6 +72,8 @@ struct SharedState {
     decompressions: WorkQueue,
     transaction_writes: ProduceForwarder,
     last_plan: LastPlan,
+    /// Held while a backup is encoded and sent, because each needs as much memory as the encoded image.
+    backup_turn: tokio::sync::Mutex<()>,
 }
 
 impl GrpcServices {
@@ -87,6 +90,7 @@ impl GrpcServices {
                 subscriptions: Subscriptions::default(),
                 transaction_writes: ProduceForwarder::per_tenant(),
                 last_plan: LastPlan::default(),
+                backup_turn: tokio::sync::Mutex::default(),
                 config,
             }),
         }
@@ -122,6 +126,10 @@ impl GrpcServices {
     /// Permits for the fetches of `FetchStream` calls.
     pub(crate) fn streamed_fetches(&self) -> &SharedLimit {
         &self.state.streamed_fetches
+    }
+
+    pub(crate) fn backup_turn(&self) -> &tokio::sync::Mutex<()> {
+        &self.state.backup_turn
     }
 
     pub(crate) fn subscriptions(&self) -> &Subscriptions {

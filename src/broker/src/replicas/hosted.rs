@@ -65,9 +65,11 @@ impl HostedReplica {
     }
 
     pub(crate) fn load(&self) -> ReplicaLoad {
+        let state = self.state();
         ReplicaLoad {
             bytes: self.reader.size(),
-            log_end: self.state().log_end,
+            log_end: state.log_end,
+            last_epoch: state.last_record_epoch,
             written: self.written_bytes.load(Ordering::Relaxed),
             read: self.read_bytes.load(Ordering::Relaxed),
         }

@@ -38,6 +38,8 @@ calls! {
     list_moves => list_moves(ListMovesRequest) -> ListMovesResponse;
     /// Marks a broker for draining or removal, or clears that mark.
     mark_broker => mark_broker(MarkBrokerRequest) -> Drain;
+    /// Returns the log ends of an offline partition's replicas, and with `accept_loss` elects the best running one.
+    recover_partition => recover_partition(RecoverPartitionRequest) -> RecoverPartitionResponse;
     /// Describes the brokers' loads as the balancer sees them.
     describe_balance => describe_balance(DescribeBalanceRequest) -> DescribeBalanceResponse;
     /// Applies the changes of cluster settings in the request, if any, and returns all settings.

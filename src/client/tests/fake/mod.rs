@@ -186,6 +186,15 @@ impl Cluster for FakeCluster {
         unimplemented()
     }
 
+    type BackupStream = Answers<v1::BackupChunk>;
+
+    async fn backup(
+        &self,
+        _: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        unimplemented()
+    }
+
     type WatchEventsStream = Answers<v1::ClusterEvent>;
 
     async fn watch_events(

@@ -151,6 +151,8 @@ fn check_entries<D: Dir>(
         if !is_expected {
             let message = if entry.name.ends_with(".tmp") {
                 "was being written when the node stopped: it is not used"
+            } else if entry.name.starts_with("metadata.former-") {
+                "holds the metadata from before a recovery: it is not used, and can be deleted"
             } else {
                 "does not belong to a data directory: it is not used"
             };

@@ -2,6 +2,7 @@
 //! level and log levels.
 
 pub(crate) mod args;
+mod backup;
 mod balance;
 pub(crate) mod events;
 mod incidents;
@@ -31,6 +32,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Set { settings, unset } => {
             balance::set(global, &client, settings, unset).await
         }
+        ClusterCommand::Backup { file } => backup::run(global, &client, &file).await,
         ClusterCommand::Events { all: true, follow } => events::run(global, follow).await,
         ClusterCommand::Events { follow, .. } => incidents::run(global, &client, follow).await,
         ClusterCommand::SetFeature { level } => set_feature(global, &client, level).await,

@@ -34,7 +34,7 @@ fn open(path: &Path) -> Result<Offline, Failure> {
 
 /// Suppresses the messages of panics in sled, which panics on some damaged files. Such a panic is caught and reported
 /// as a finding, and its message would look like a bug in this program.
-fn silence_sled_panics() {
+pub(crate) fn silence_sled_panics() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let is_from_sled = panic

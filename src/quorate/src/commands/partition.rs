@@ -3,6 +3,7 @@
 pub(crate) mod args;
 pub(crate) mod moves;
 pub(crate) mod reassign;
+mod recover;
 mod why;
 
 use quorate_proto::v1;
@@ -26,6 +27,7 @@ pub(crate) async fn run(global: &Global, command: PartitionCommand) -> Outcome {
             why,
         } => describe(global, topic, partition, why).await,
         PartitionCommand::Reassign(args) => reassign::run(global, args).await,
+        PartitionCommand::Recover(args) => recover::run(global, args).await,
         PartitionCommand::Moves { topic } => moves::run(global, &client(global)?, topic).await,
     }
 }

@@ -29,7 +29,8 @@ pub struct ServerArgs {
     pub settings: Vec<(&'static str, String)>,
 }
 
-fn setting(key: &'static SettingDefinition) -> Arg {
+/// The flag of a node setting.
+pub(crate) fn setting(key: &'static SettingDefinition) -> Arg {
     let range = key.kind.to_string();
     let mut notes = Vec::new();
     if let Some(default) = key.default {
@@ -51,6 +52,32 @@ fn setting(key: &'static SettingDefinition) -> Arg {
         .hide(key.hidden)
 }
 
+/// The flag that names the configuration file.
+pub(crate) fn config_flag() -> Arg {
+    Arg::new(CONFIG)
+        .long(CONFIG)
+        .value_name("FILE")
+        .value_parser(clap::value_parser!(PathBuf))
+        .help("Read settings from this TOML file [env: QUORATE_CONFIG]")
+        .env("QUORATE_CONFIG")
+        .hide_env(true)
+}
+
+impl ServerArgs {
+    /// Reads only the node's settings, from a command that has their flags and [`config_flag`].
+    pub(crate) fn with_settings_of(matches: &ArgMatches) -> Self {
+        let flag_value =
+            |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
+        let names = KEYS.iter().map(|key| key.name);
+        Self {
+            config: matches.get_one::<PathBuf>(CONFIG).cloned(),
+            print_config: false,
+            exit_with_parent: false,
+            settings: names.filter_map(flag_value).collect(),
+        }
+    }
+}
+
 impl Args for ServerArgs {
     fn augment_args(command: Command) -> Command {
         let mut command = command;
@@ -61,15 +88,7 @@ impl Args for ServerArgs {
             command = command.arg(setting(key).help_heading(heading));
         }
         command
-            .arg(
-                Arg::new(CONFIG)
-                    .long(CONFIG)
-                    .value_name("FILE")
-                    .value_parser(clap::value_parser!(PathBuf))
-                    .help("Read settings from this TOML file [env: QUORATE_CONFIG]")
-                    .env("QUORATE_CONFIG")
-                    .hide_env(true),
-            )
+            .arg(config_flag())
             .arg(
                 Arg::new(PRINT)
                     .long(PRINT)
@@ -95,14 +114,10 @@ impl Args for ServerArgs {
 
 impl FromArgMatches for ServerArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let flag_value =
-            |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
-        let names = KEYS.iter().map(|key| key.name);
         Ok(Self {
-            config: matches.get_one::<PathBuf>(CONFIG).cloned(),
             print_config: matches.get_flag(PRINT),
             exit_with_parent: matches.get_flag(WITH_PARENT),
-            settings: names.filter_map(flag_value).collect(),
+            ..Self::with_settings_of(matches)
         })
     }
 

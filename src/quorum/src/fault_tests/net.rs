@@ -221,6 +221,15 @@ impl RaftRpc for InterceptedService {
         self.inner.identify(request).await
     }
 
+    type FetchSnapshotStream = <RaftService as RaftRpc>::FetchSnapshotStream;
+
+    async fn fetch_snapshot(
+        &self,
+        request: Request<proto::FetchSnapshotRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        self.inner.fetch_snapshot(request).await
+    }
+
     type HoldStream = <RaftService as RaftRpc>::HoldStream;
 
     async fn hold(

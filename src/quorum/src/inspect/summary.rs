@@ -42,6 +42,15 @@ pub struct MetadataSummary {
     pub image: MetadataImage,
 }
 
+/// Everything that a stopped node knows of the metadata, including the entries that may not have been committed.
+#[derive(Debug, Clone)]
+pub struct NodeMetadata {
+    /// The image after the last entry of the node's log.
+    pub image: MetadataImage,
+    /// The members as of that entry.
+    pub members: Vec<MetadataMember>,
+}
+
 /// One entry of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetadataEntry {

@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 use crate::core::Core;
 use crate::ids::RaftId;
 use crate::membership::conflicts::ConflictKind;
+use crate::membership::former_clusters::is_recovered;
 use crate::membership::other_clusters::Expectation;
 use crate::network::peers::{cluster_id, raft_id, to_proto, within};
 
@@ -340,8 +341,15 @@ async fn ask(
     request: &proto::CheckInRequest,
 ) -> Result<proto::CheckInReply, Status> {
     let mut client = core.peers.client(address)?;
-    let reply = within(CHECK_IN_TIMEOUT, client.check_in(request.clone())).await?;
-    Ok(reply.into_inner())
+    match within(CHECK_IN_TIMEOUT, client.check_in(request.clone())).await {
+        Ok(reply) => Ok(reply.into_inner()),
+        // A node of a cluster that has been recovered must never be admitted (OPS-31).
+        Err(status) if is_recovered(&status) => Ok(proto::CheckInReply {
+            objection: Some(Objection::Refusal(status.message().to_owned())),
+            ..proto::CheckInReply::default()
+        }),
+        Err(status) => Err(status),
+    }
 }
 
 /// Returns the known addresses of all other nodes, and whether any of those nodes is a voter.

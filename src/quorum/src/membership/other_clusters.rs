@@ -42,6 +42,15 @@ impl Peers {
         }
 
         let me = self.me().node;
+        if self.former_clusters().contains(&theirs) {
+            let why = format!(
+                "It belongs to cluster {theirs}, from which this cluster was recovered, and was told to stop."
+            );
+            self.conflicts
+                .note(ConflictKind::ForeignCaller, caller, why);
+            return Err(self.recovered_status(theirs, ours));
+        }
+
         let is_second_cluster = match expectation {
             Expectation::AnyNode => false,
             // The other cluster is working, and may merely have a stale address. Reporting a second cluster takes this

@@ -16,7 +16,7 @@ use quorate_net::{Conn, Connector, Reached};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_client::RaftClient;
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -60,6 +60,8 @@ pub(crate) struct Peers {
     silent: Arc<Mutex<BTreeSet<RaftId>>>,
     /// Notified when a call has failed, because the member may have moved.
     pub(crate) call_failed: Arc<Notify>,
+    /// Set to an explanation when another node reports that this node's cluster was recovered (OPS-31).
+    pub(crate) recovered: watch::Sender<Option<String>>,
 }
 
 /// The identity and state that a member reports in response to `Identify`.
@@ -74,6 +76,10 @@ pub(crate) struct Identity {
     pub(crate) incarnation: Incarnation,
     /// The process has passed its check-in, which confirms that no other process runs with its node id (M32).
     pub(crate) admitted: bool,
+    /// The clusters from which the member's cluster was recovered (OPS-31).
+    pub(crate) former_clusters: Vec<ClusterId>,
+    /// The member knows of an active controller.
+    pub(crate) has_leader: bool,
 }
 
 impl Peers {
@@ -89,6 +95,7 @@ impl Peers {
             addresses: Arc::default(),
             silent: Arc::default(),
             call_failed: Arc::default(),
+            recovered: watch::Sender::new(None),
         }
     }
 
@@ -252,7 +259,21 @@ impl Peers {
         let call = client.identify(request);
         let reply = within(IDENTIFY_TIMEOUT, call).await?.into_inner();
 
-        Ok(Identity {
+        let identity = Identity::from_reply(reply)?;
+        if let Some(why) = identity.explain_if_recovered(self.cluster(), address) {
+            self.recovered.send_replace(Some(why));
+        }
+        Ok(identity)
+    }
+}
+
+impl Identity {
+    pub(crate) fn from_reply(reply: proto::IdentifyReply) -> Result<Self, Status> {
+        let former_ids = reply.former_cluster_ids.iter();
+        let former_clusters = former_ids.filter_map(|id| ClusterId::from_slice(id));
+
+        Ok(Self {
+            former_clusters: former_clusters.collect(),
             id: raft_id(reply.id)?,
             cluster: cluster_id(reply.cluster_id.as_deref())?,
             is_pristine: reply.pristine,
@@ -262,8 +283,30 @@ impl Peers {
                 random: reply.incarnation_random,
             },
             admitted: reply.admitted,
+            has_leader: reply.has_leader,
         })
     }
+
+    /// If this member, which responded at `address`, belongs to a recovery of the cluster `ours`, returns the reason
+    /// why the nodes of `ours` must stop.
+    pub(crate) fn explain_if_recovered(
+        &self,
+        ours: Option<ClusterId>,
+        address: &str,
+    ) -> Option<String> {
+        let ours = ours?;
+        let current = self.cluster?;
+        let is_recovered = self.former_clusters.contains(&ours);
+        is_recovered.then(|| explain_recovery(ours, current, address))
+    }
+}
+
+/// Explains to the operator why a node of the cluster `former` stops. A node of `current` runs at `address`.
+pub(crate) fn explain_recovery(former: ClusterId, current: ClusterId, address: &str) -> String {
+    format!(
+        "this node belongs to cluster {former}, which has been recovered as cluster {current}. To add this node to it, \
+         run `quorate recover --join {address}`, or start the node with an empty data directory"
+    )
 }
 
 /// Fails with `deadline_exceeded` if the call takes longer than `limit`.

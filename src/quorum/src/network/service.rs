@@ -26,6 +26,7 @@ use crate::ids::{Peer, RaftId, TypeConfig};
 use crate::membership::check_in::{
     explain_displacement, handle_check_in, note_own_duplicate, refuse_other_process,
 };
+use crate::membership::former_clusters::send_snapshot;
 use crate::membership::other_clusters::Expectation;
 use crate::membership::removal::refuse_removed;
 use crate::network::append_stream::serve_appends;
@@ -489,7 +490,13 @@ impl RaftRpc for RaftService {
             .map_err(raft_stopped)?
             .map_err(raft_stopped)?;
 
+        let former_clusters = self.core.peers.former_clusters().into_iter();
+        let knows_leader = self.core.leader.borrow().is_some();
         Ok(Response::new(proto::IdentifyReply {
+            former_cluster_ids: former_clusters
+                .map(|id| Bytes::copy_from_slice(id.as_bytes()))
+                .collect(),
+            has_leader: knows_leader && self.core.outage.lock().is_none(),
             id: Some(to_proto(self.core.me())),
             cluster_id: self.core.peers.cluster_bytes(),
             pristine: !initialized,
@@ -498,6 +505,16 @@ impl RaftRpc for RaftService {
             older_copy: self.core.peers.age.is_older_copy(),
             admitted: self.core.peers.admission.is_admitted(),
         }))
+    }
+
+    type FetchSnapshotStream = BoxStream<'static, Result<proto::FetchSnapshotReply, Status>>;
+
+    async fn fetch_snapshot(
+        &self,
+        _request: Request<proto::FetchSnapshotRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        let _call = self.begin_call()?;
+        Ok(Response::new(send_snapshot(&self.core).await?))
     }
 
     type HoldStream = BoxStream<'static, Result<proto::HoldReply, Status>>;

@@ -1,9 +1,7 @@
 //! Stores snapshots of the image as files. A new snapshot is written and synced under a temporary name, then renamed.
 //! Files with a bad checksum are ignored.
 //!
-//! `snapshot-<term>-<index>` contains: magic, length of the header, header (JSON of
-//! [`SnapshotMeta`]), length of the image, image, XXH3-64 of everything before it. Numbers are
-//! big-endian.
+//! `snapshot-<term>-<index>` has the format of [`image_file`], with a [`SnapshotMeta`] as its header.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -12,10 +10,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use xxhash_rust::xxh3::Xxh3;
 
-use crate::codec;
 use crate::ids::SnapshotMeta;
+use crate::store::image_file;
 
 const MAGIC: &[u8; 8] = b"QRSNAP\0\x01";
 const PREFIX: &str = "snapshot-";
@@ -73,7 +70,7 @@ impl Snapshots {
     /// Reads every snapshot file, newest first. Returns the names and the contents or errors.
     pub(crate) fn check(&self) -> io::Result<Vec<(String, io::Result<StoredSnapshot>)>> {
         let files = self.files()?;
-        let read = |path: &PathBuf| fs::read(path).and_then(|bytes| parse(&bytes));
+        let read = |path: &PathBuf| fs::read(path).and_then(|bytes| StoredSnapshot::parse(&bytes));
         Ok(files
             .iter()
             .map(|path| {
@@ -86,7 +83,7 @@ impl Snapshots {
     /// The newest intact snapshot.
     pub(crate) fn load(&self) -> io::Result<Option<StoredSnapshot>> {
         for path in self.files()? {
-            match parse(&fs::read(&path)?) {
+            match StoredSnapshot::parse(&fs::read(&path)?) {
                 Ok(snapshot) => return Ok(Some(snapshot)),
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "ignoring a damaged snapshot");
@@ -104,7 +101,7 @@ impl Snapshots {
 
         let unfinished = self.path.join(UNFINISHED);
         let mut file = File::create(&unfinished)?;
-        write(&mut file, snapshot)?;
+        snapshot.write(&mut file)?;
         file.sync_all()?;
         drop(file);
         fs::rename(&unfinished, &target)?;
@@ -121,7 +118,7 @@ impl Snapshots {
     }
 }
 
-fn sync_dir(path: &Path) -> io::Result<()> {
+pub(crate) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
@@ -136,48 +133,20 @@ fn position_in_name(name: &str) -> Option<(u64, u64)> {
     Some((term.parse().ok()?, index.parse().ok()?))
 }
 
-fn write(file: &mut File, snapshot: &StoredSnapshot) -> io::Result<()> {
-    let header = codec::to_json(&snapshot.meta);
-    let parts: [&[u8]; 5] = [
-        MAGIC,
-        &(header.len() as u64).to_be_bytes(),
-        &header,
-        &(snapshot.image.len() as u64).to_be_bytes(),
-        &snapshot.image,
-    ];
-
-    let mut checksum = Xxh3::new();
-    for part in parts {
-        checksum.update(part);
-        file.write_all(part)?;
-    }
-    file.write_all(&checksum.digest().to_be_bytes())
-}
-
-fn parse(bytes: &[u8]) -> io::Result<StoredSnapshot> {
-    let torn = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged or incomplete");
-    let (body, checksum) = bytes.split_last_chunk::<8>().ok_or_else(torn)?;
-    let mut hash = Xxh3::new();
-    hash.update(body);
-    if hash.digest() != u64::from_be_bytes(*checksum) {
-        return Err(torn());
+impl StoredSnapshot {
+    /// Writes the snapshot in the format of its file.
+    pub(crate) fn write(&self, out: &mut impl Write) -> io::Result<()> {
+        image_file::write(out, MAGIC, &self.meta, &self.image)
     }
 
-    let parts = body.strip_prefix(MAGIC).ok_or_else(torn)?;
-    let (header, after_header) = split_part(parts).ok_or_else(torn)?;
-    let (image, rest) = split_part(after_header).ok_or_else(torn)?;
-    if !rest.is_empty() {
-        return Err(torn());
+    /// Parses the content of a snapshot file.
+    pub(crate) fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let (meta, image) = image_file::parse(bytes, MAGIC)?;
+        Ok(Self {
+            meta,
+            image: Bytes::copy_from_slice(image),
+        })
     }
-    Ok(StoredSnapshot {
-        meta: codec::from_json(header)?,
-        image: Bytes::copy_from_slice(image),
-    })
-}
-
-fn split_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (length, rest) = bytes.split_first_chunk::<8>()?;
-    rest.split_at_checked(usize::try_from(u64::from_be_bytes(*length)).ok()?)
 }
 
 #[cfg(test)]

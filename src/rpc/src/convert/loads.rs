@@ -4,7 +4,7 @@ use quorate_auth::Login;
 use quorate_balance::{BrokerLoad, DiskUse, ReplicaLoad};
 use quorate_controller::LoadSource;
 use quorate_proto::v1;
-use quorate_types::{Endpoint, Offset, PartitionId, TopicId, TopicPartition};
+use quorate_types::{Endpoint, LeaderEpoch, Offset, PartitionId, TopicId, TopicPartition};
 
 use crate::forwarding::peers::{NETWORK_TIMEOUT, Peers};
 
@@ -16,6 +16,7 @@ pub(crate) fn load_to_proto(load: BrokerLoad) -> v1::DescribeLoadResponse {
         partition: id.partition.get(),
         bytes: replica.bytes,
         log_end_offset: replica.log_end.get(),
+        last_epoch: replica.last_epoch.map(LeaderEpoch::to_signed),
         written_bytes: replica.written,
         read_bytes: replica.read,
     });
@@ -36,6 +37,9 @@ fn load_from_proto(load: &v1::DescribeLoadResponse) -> BrokerLoad {
         let replica_load = ReplicaLoad {
             bytes: replica.bytes,
             log_end: Offset::new(replica.log_end_offset),
+            last_epoch: replica
+                .last_epoch
+                .and_then(|epoch| LeaderEpoch::from_signed(epoch).ok()),
             written: replica.written_bytes,
             read: replica.read_bytes,
         };

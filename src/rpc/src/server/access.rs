@@ -84,6 +84,8 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Security/Describe" => Cluster(Operation::Describe),
         "Cluster/LogLevel" | "Replicas/Settings" => Cluster(Operation::DescribeConfigs),
         "Cluster/SetFeature"
+        | "Cluster/Backup"
+        | "Replicas/RecoverPartition"
         | "Replicas/Reassign"
         | "Replicas/SetReplicationFactor"
         | "Replicas/MarkBroker" => Cluster(Operation::Alter),

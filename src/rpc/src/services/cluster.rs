@@ -314,6 +314,17 @@ impl Cluster for GrpcServices {
         }))
     }
 
+    type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupChunk, Status>> + Send>>;
+
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        let result = caller_of(&request)?.metadata_for_backup().await;
+        let image = result.map_err(into_status)?;
+        Ok(Response::new(Box::pin(self.stream_backup(image))))
+    }
+
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::ClusterEvent, Status>> + Send>>;
 
     async fn watch_events(

@@ -17,6 +17,7 @@ use crate::convert::status::{into_status, invalid_request};
 use crate::forwarding::peers::NETWORK_TIMEOUT;
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
+use crate::services::recovery::recovery_to_proto;
 
 const DESCRIBE_BALANCE: &str = "/quorate.v1.Replicas/DescribeBalance";
 /// Maximum number of moves in one response.
@@ -197,6 +198,25 @@ impl Replicas for GrpcServices {
 
         let status = self.insight().drain(&caller.metadata(), node, mark);
         Ok(Response::new(drain(status)))
+    }
+
+    async fn recover_partition(
+        &self,
+        request: Request<v1::RecoverPartitionRequest>,
+    ) -> Result<Response<v1::RecoverPartitionResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let request = request.get_ref();
+        let partition = self
+            .find_partition(caller.topics(), &request.topic, None, request.partition)
+            .await
+            .map_err(into_status)?;
+
+        let result = caller
+            .replicas()
+            .recover_partition(partition.id, request.accept_loss)
+            .await;
+        let recovery = result.map_err(into_status)?;
+        Ok(Response::new(recovery_to_proto(&recovery)))
     }
 
     async fn describe_balance(

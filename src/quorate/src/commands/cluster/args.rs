@@ -1,5 +1,7 @@
 //! The flags of `quorate cluster`.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
 use quorate_types::NodeId;
 
@@ -36,6 +38,15 @@ pub enum ClusterCommand {
         /// Reset a setting to its default; can be repeated
         #[arg(long, value_name = "KEY")]
         unset: Vec<String>,
+    },
+    /// Save the cluster's metadata (topics, offsets, users and ACLs, but no records) to a file
+    #[command(after_help = "Example:\n  \
+        quorate cluster backup metadata.backup\n\n\
+        The file contains the users' credentials, so a secured cluster requires a super user. \
+        `quorate recover --image FILE` rebuilds the cluster from it.")]
+    Backup {
+        /// File to write; an existing one is replaced once the new backup is complete
+        file: PathBuf,
     },
     /// Show recent cluster events, with one line for all events that share a cause
     #[command(after_help = "Example (watch a failover):\n  \

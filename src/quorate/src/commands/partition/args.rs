@@ -34,6 +34,26 @@ pub enum PartitionCommand {
         #[arg(add = topics())]
         topic: Option<String>,
     },
+    /// Bring an offline partition back online when its in-sync replicas are lost for good
+    Recover(RecoverPartitionArgs),
+}
+
+/// `quorate partition recover`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  \
+    quorate partition recover orders-7                  # show how far each replica's log reaches\n  \
+    quorate partition recover orders-7 --accept-loss    # elect the best running replica\n\n\
+    Records that only the other replicas have are lost, even if those replicas return later.")]
+pub struct RecoverPartitionArgs {
+    /// The partition, as TOPIC-NUMBER, or only the topic if you add --partition
+    #[arg(add = topics(), value_name = "TOPIC-NUMBER")]
+    pub name: String,
+    /// Number of the partition
+    #[arg(short = 'p', long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
+    pub partition: Option<i32>,
+    /// Hold the election, although acknowledged records may be lost
+    #[arg(long)]
+    pub accept_loss: bool,
 }
 
 /// `quorate partition reassign`.

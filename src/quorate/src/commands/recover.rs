@@ -1,0 +1,203 @@
+//! `quorate recover`: rebuilds the metadata quorum on stopped nodes (OPS-31, OPS-32).
+
+pub(crate) mod args;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_metadata::MetadataImage;
+use quorate_quorum::{
+    Backup, RecoverError, RecoveredNode, RecoveryConfig, StoppedNode, describe_entry,
+};
+use quorate_types::words::{duration, node_list, nodes};
+use quorate_types::{ClusterId, Endpoint, NodeId, Timestamp};
+use serde_json::{Value, json};
+
+use crate::commands::log::silence_sled_panics;
+use crate::commands::recover::args::RecoverArgs;
+use crate::failure::{Failure, Outcome};
+use crate::global_args::{Global, OutputFormat};
+use crate::output::confirm::confirm_change;
+use crate::output::{self, counted};
+use crate::parse::rfc3339;
+use crate::server;
+
+fn failure(node: NodeId, error: &RecoverError) -> Failure {
+    let what = match error {
+        RecoverError::Write(_) => format!("the recovery of node {node} is incomplete"),
+        _ => format!("cannot recover node {node}; nothing was changed"),
+    };
+    Failure::new(what, error).hint(error.advice())
+}
+
+fn cluster_of(image: &MetadataImage) -> String {
+    output::or_dash::<ClusterId>(image.cluster_id())
+}
+
+pub(crate) async fn run(global: &Global, args: RecoverArgs) -> Outcome {
+    let Some(settings) = server::prepare(global, &args.node.0)? else {
+        return Ok(());
+    };
+    let config = RecoveryConfig {
+        node: settings.node_id,
+        data_dir: settings.data_dir.clone(),
+        tls_dir: settings.credentials_dir(),
+        advertise: settings.internal_advertise.clone(),
+        controllers: settings.controllers.clone(),
+    };
+
+    silence_sled_panics();
+    let result = StoppedNode::open(config.clone());
+    let stopped = result.map_err(|error| failure(config.node, &error))?;
+
+    if let Some(address) = args.join {
+        join(global, config.node, stopped, address).await
+    } else if args.new_quorum || args.image.is_some() {
+        form_quorum(global, &config, stopped, &args).await
+    } else {
+        inspect(global, config.node, &stopped)
+    }
+}
+
+fn inspect(global: &Global, node: NodeId, stopped: &StoppedNode) -> Outcome {
+    let metadata = stopped.metadata().map_err(|error| failure(node, &error))?;
+    let image = &metadata.image;
+    let voters = metadata.members.iter().filter(|member| member.voter);
+    let voters: BTreeSet<NodeId> = voters.map(|member| member.id.node).collect();
+    let brokers = image.brokers().keys();
+    let security = image.security().policy.mode;
+
+    match global.output {
+        OutputFormat::Json => output::json(&json!({
+            "node_id": node.get(),
+            "cluster_id": cluster_of(image),
+            "last_term": image.applied().term.get(),
+            "last_index": image.applied().index.get(),
+            "voters": voters.iter().map(|voter| voter.get()).collect::<Vec<_>>(),
+            "nodes": brokers.map(|broker| broker.get()).collect::<Vec<_>>(),
+            "security": security.to_string(),
+        })),
+        OutputFormat::Text => output::line(format!(
+            "node {node}: metadata up to {}; voters {}; nodes {}; security {security}; cluster {}",
+            describe_entry(image.applied()),
+            node_list(&voters),
+            node_list(brokers),
+            cluster_of(image),
+        )),
+    }
+}
+
+fn read_backup(path: &Path) -> Result<Backup, RecoverError> {
+    let content = fs::read(path)
+        .map_err(|error| RecoverError::Backup(format!("{}: {error}", path.display())))?;
+    Backup::decode(&content)
+}
+
+fn describe_age(backup: &Backup) -> String {
+    let millis = Timestamp::now().millis() - backup.taken_at.millis();
+    let age = Duration::from_millis(u64::try_from(millis).unwrap_or_default());
+    format!(
+        "The backup is from {} ({} old). All later changes to topics, offsets, users, ACLs and revocations are undone: \
+         deleted users and ACLs are back, and revoked certificates are valid again. Repeat those changes.",
+        rfc3339(backup.taken_at),
+        duration(age)
+    )
+}
+
+async fn form_quorum(
+    global: &Global,
+    config: &RecoveryConfig,
+    stopped: StoppedNode,
+    args: &RecoverArgs,
+) -> Outcome {
+    let me = config.node;
+    let backup = args.image.as_deref().map(read_backup).transpose();
+    let backup = backup.map_err(|error| failure(me, &error))?;
+    if let Some(backup) = &backup {
+        output::notice(describe_age(backup));
+    }
+    let question = format!(
+        "Form a new quorum on node {me}? Data that only the lost nodes have is given up for good."
+    );
+    confirm_change(&question, args.yes)?;
+
+    let lost: BTreeSet<NodeId> = args.lost.iter().copied().collect();
+    let result = stopped.form_quorum(lost.clone(), backup).await;
+    let recovered = result.map_err(|error| failure(me, &error))?;
+    if global.output == OutputFormat::Json {
+        return output::json(&as_json(me, Some(&recovered)));
+    }
+
+    let image = &recovered.image;
+    let cluster = cluster_of(image);
+    output::line(format!(
+        "Node {me} is now the only voter of cluster {cluster}."
+    ))?;
+    print_kept_files(&recovered)?;
+
+    let brokers = image.brokers().keys().copied();
+    let others: Vec<NodeId> = brokers
+        .filter(|node| *node != me && !lost.contains(node))
+        .collect();
+    if others.is_empty() {
+        return output::line("Start this node.");
+    }
+    output::line(format!(
+        "Start this node. Then run `quorate recover --join {}` on {}. A partition stays offline until all of its \
+         replicas that are not lost are running again.",
+        config.advertise,
+        nodes(others, "and")
+    ))
+}
+
+async fn join(global: &Global, me: NodeId, stopped: StoppedNode, address: Endpoint) -> Outcome {
+    let result = stopped.join(address).await;
+    let recovered = result.map_err(|error| failure(me, &error))?;
+    if global.output == OutputFormat::Json {
+        return output::json(&as_json(me, recovered.as_ref()));
+    }
+
+    match recovered {
+        Some(recovered) => {
+            let cluster = cluster_of(&recovered.image);
+            output::line(format!("Node {me} now belongs to cluster {cluster}."))?;
+            print_kept_files(&recovered)?;
+        }
+        None => output::line(format!("Node {me} already belongs to that cluster."))?,
+    }
+    output::line("Start this node.")
+}
+
+fn print_kept_files(recovered: &RecoveredNode) -> Outcome {
+    if let Some(folder) = &recovered.former_metadata {
+        output::line(format!("Its old metadata is in {}.", folder.display()))?;
+    }
+
+    let logs = &recovered.set_aside_logs;
+    if let Some(folder) = logs.first().and_then(|log| log.parent()) {
+        output::line(format!(
+            "Moved {} that the recovered metadata does not assign to this node to {}.",
+            counted(logs.len() as u64, "log", "logs"),
+            folder.display()
+        ))?;
+    }
+    Ok(())
+}
+
+/// The result of a step. `recovered` is `None` if there was nothing to do.
+fn as_json(node: NodeId, recovered: Option<&RecoveredNode>) -> Value {
+    let Some(recovered) = recovered else {
+        return json!({ "node_id": node.get(), "changed": false });
+    };
+
+    let text = |path: &std::path::PathBuf| path.display().to_string();
+    json!({
+        "node_id": node.get(),
+        "changed": true,
+        "cluster_id": cluster_of(&recovered.image),
+        "former_metadata": recovered.former_metadata.as_ref().map(text),
+        "set_aside_logs": recovered.set_aside_logs.iter().map(text).collect::<Vec<_>>(),
+    })
+}

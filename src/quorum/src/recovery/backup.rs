@@ -1,0 +1,61 @@
+//! The backup file of `quorate cluster backup` (OPS-32). It has the format of [`image_file`].
+
+use quorate_metadata::MetadataImage;
+use quorate_types::{ClusterId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use crate::recovery::error::RecoverError;
+use crate::store::image_file;
+
+const MAGIC: &[u8; 8] = b"QRBACK\0\x01";
+
+#[derive(Serialize, Deserialize)]
+struct BackupHeader {
+    taken_at_ms: i64,
+}
+
+/// A backup of a cluster's metadata.
+#[derive(Debug, Clone)]
+pub struct Backup {
+    /// The cluster that was backed up.
+    pub cluster: ClusterId,
+    /// When the backup was taken, according to the node that took it.
+    pub taken_at: Timestamp,
+    /// The metadata, without the cluster's secret key.
+    pub image: MetadataImage,
+}
+
+impl Backup {
+    /// Returns the content of a backup file. It omits the cluster's secret key, with which a reader of the file could
+    /// forge console cookies. The time and memory that this takes grow with the size of the image.
+    pub fn encode(image: &MetadataImage, taken_at: Timestamp) -> Vec<u8> {
+        let header = BackupHeader {
+            taken_at_ms: taken_at.millis(),
+        };
+        let mut file = Vec::new();
+        image_file::write(&mut file, MAGIC, &header, &image.for_backup().encode())
+            .expect("writing to memory cannot fail");
+        file
+    }
+
+    /// Verifies and parses the content of a backup file.
+    ///
+    /// # Errors
+    /// [`RecoverError::Backup`] if the file is damaged, is not a backup, or is from an unsupported version.
+    pub fn decode(file: &[u8]) -> Result<Self, RecoverError> {
+        let unusable = |why: &dyn std::fmt::Display| RecoverError::Backup(why.to_string());
+        if !file.starts_with(MAGIC) {
+            return Err(unusable(&"it does not begin like a backup of Quorate"));
+        }
+
+        let (header, image): (BackupHeader, _) =
+            image_file::parse(file, MAGIC).map_err(|error| unusable(&error))?;
+        let image = MetadataImage::decode(image).map_err(|error| unusable(&error))?;
+        let cluster = image.cluster_id();
+        Ok(Self {
+            cluster: cluster.ok_or_else(|| unusable(&"it names no cluster"))?,
+            taken_at: Timestamp::from_millis(header.taken_at_ms),
+            image,
+        })
+    }
+}
