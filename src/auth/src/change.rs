@@ -112,9 +112,7 @@ impl Security {
     /// `POLICY_VIOLATION` beyond 20,000 ACLs, or 10,000 users, quotas or revocations. An error changes nothing.
     pub fn apply(&mut self, change: &SecurityChange, at: RaftIndex) -> Result<(), RequestError> {
         match change {
-            SecurityChange::InitKey(key) => {
-                self.key.get_or_insert_with(|| key.clone());
-            }
+            SecurityChange::InitKey(key) => self.init_key(key),
             SecurityChange::SetPolicy(policy) => {
                 self.policy = *policy;
                 self.policy_version = at;

@@ -148,6 +148,16 @@ pub struct Security {
 }
 
 impl Security {
+    /// Sets the cluster's secret key, unless it already has one.
+    pub fn init_key(&mut self, key: &Secret) {
+        self.key.get_or_insert_with(|| key.clone());
+    }
+
+    /// Removes the cluster's secret key, with which anyone could forge console cookies.
+    pub fn remove_key(&mut self) {
+        self.key = None;
+    }
+
     /// Whether a caller may do everything (SEC-13). A name alone never makes a super user.
     pub fn is_super(&self, login: &Login) -> bool {
         match login.method {

@@ -3,6 +3,7 @@
 mod close_all;
 pub(crate) mod identity;
 mod open_all;
+pub(crate) mod recovered;
 mod removal;
 pub(crate) mod space;
 pub(crate) mod state;
@@ -166,6 +167,11 @@ impl DataDirectory {
     /// outdated copy, such as a restored backup (R9).
     pub fn was_older_copy(&self) -> bool {
         self.directory_state.was_older_copy()
+    }
+
+    /// The number of logs that were in `logs/recovered/` at startup (OPS-34).
+    pub fn recovered_logs(&self) -> u64 {
+        self.directory_state.recovered_logs()
     }
 
     /// Durably records that the directory has seen the metadata log up to `index` (R9).

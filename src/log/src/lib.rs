@@ -28,6 +28,7 @@ pub use compaction::CompactionTicket;
 pub use compaction::clean::Compacted;
 pub use compaction::offset_map::OffsetMap;
 pub use directory::DataDirectory;
+pub use directory::recovered::set_aside_logs;
 pub use directory::space::{DiskFull, DiskSpace, Space, SpaceState};
 pub use directory::state::{DirectoryState, FoundPartition, topic_in_path};
 pub use error::{LogError, ReadError};

@@ -7,12 +7,14 @@
 mod brokers;
 mod disks;
 mod election;
+mod election_by_report;
 mod features;
 mod group_storage;
 mod groups;
 mod marks;
 mod partitions;
 mod placement;
+pub(crate) mod recovery;
 mod replicas;
 mod security;
 #[cfg(test)]
@@ -149,6 +151,8 @@ impl<'a> PendingImage<'a> {
                 leader_epoch,
             } => self.begin_copy(*partition, *node, *broker_epoch, *leader_epoch),
             Command::ElectCopy { partition, node } => self.elect_copy(*partition, *node),
+            Command::ReportLogEnd(report) => self.report_log_end(report),
+            Command::RecoverPartition { partition } => self.recover_partition(*partition),
             Command::MarkBroker { node, mark } => self.mark_broker(*node, *mark),
             Command::ForgetBroker { node, epoch } => self.forget_broker(*node, *epoch),
             Command::AlterCluster { set, unset } => self.alter_cluster(set, unset),

@@ -18,7 +18,8 @@ use crate::codec::code_by_name;
 use crate::command::group::{AlterGroup, OffsetCommit, RefusedItem};
 use crate::command::transaction::{TransactionChange, TransactionResult};
 use crate::features::{MAX_LEVEL, MIN_LEVEL};
-use crate::image::broker::{BrokerMark, DiskState};
+use crate::image::broker::{BrokerMark, DiskState, is_zero};
+use crate::image::election_by_report::ReportedLog;
 use crate::image::moves::ReplicaChange;
 use crate::image::partition::is_log_start;
 use crate::limits::ledger::is_privileged;
@@ -102,6 +103,9 @@ pub struct RegisterBroker {
     pub was_older_copy: bool,
     /// The replicas that recovery found damaged.
     pub damaged: Vec<DamagedReplica>,
+    /// The number of logs in the directory's `logs/recovered/` (OPS-34).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub recovered_logs: u64,
     /// The address for clients.
     pub client: Endpoint,
     /// The address for other nodes.
@@ -134,6 +138,7 @@ impl RegisterBroker {
             seen: None,
             was_older_copy: false,
             damaged: Vec::new(),
+            recovered_logs: 0,
             client: address.clone(),
             internal: address,
             rack: None,
@@ -244,6 +249,22 @@ pub struct ReportDataLoss {
     pub from: Offset,
     /// The exclusive end of the lost range, if the replica knows it.
     pub to: Option<Offset>,
+}
+
+/// A replica's report of its log, for an election by report (OPS-34).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReportLogEnd {
+    /// The partition's ID.
+    pub partition: TopicPartition,
+    /// The broker that has the replica.
+    pub node: NodeId,
+    /// The broker's epoch.
+    pub broker_epoch: BrokerEpoch,
+    /// The partition's leader epoch in the image that asked for the report.
+    pub leader_epoch: LeaderEpoch,
+    /// The replica's log. `None` if it cannot be used, so that the replica cannot lead.
+    pub log: Option<ReportedLog>,
 }
 
 /// A broker's report about its disk.
@@ -441,6 +462,14 @@ pub enum Command {
         partition: TopicPartition,
         /// The new leader.
         node: NodeId,
+    },
+    /// Reports a replica's log to an election by report. The last missing report completes the election (OPS-34).
+    ReportLogEnd(ReportLogEnd),
+    /// Holds an election by report among the active replicas of an offline partition, whatever the topic's settings. It may
+    /// lose acknowledged records. The leader is elected once these replicas have reported (OPS-34).
+    RecoverPartition {
+        /// The partition's ID.
+        partition: TopicPartition,
     },
     /// Marks a broker to be drained or removed, or clears the mark. The partitions that a marked broker leads and the
     /// group shards that it coordinates move immediately (OPS-12).

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate_types::words::node_list;
 use quorate_types::{
     BrokerEpoch, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
-    TopicPartition,
+    TopicPartition, TransactionKey,
 };
 use serde::{Deserialize, Serialize};
 
@@ -125,6 +125,13 @@ event_kinds! { subject;
     DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
         "{subject}: the unclean election at epoch {epoch} lost records at offsets {from} to {}",
         to.get().saturating_sub(1);
+    /// The election by report at `epoch` may have lost any record from this offset onward (OPS-34).
+    RecordsInDoubt(epoch: LeaderEpoch, from: Offset) = "records-in-doubt",
+        "{subject}: records that were acknowledged before epoch {epoch} may be lost from offset {from} onward";
+    /// After an election by report, a transaction's records in the range `from..to` are aborted. It may have been
+    /// committed in other partitions (OPS-45).
+    TransactionAborted(key: TransactionKey, from: Offset, to: Offset) = "transaction-aborted",
+        "{subject}: the transaction of {key} is aborted at offsets {from} to {}", to.get().saturating_sub(1);
     /// A partition has no leader.
     #[serde(rename = "offline")]
     PartitionOffline(epoch: LeaderEpoch, isr: Box<[NodeId]>) = "partition-offline",

@@ -6,6 +6,8 @@ pub(crate) mod classic_members;
 pub(crate) mod cluster_uptime;
 pub(crate) mod committed_position;
 pub(crate) mod delta;
+pub(crate) mod election_by_report;
+pub(crate) mod former_clusters;
 pub(crate) mod group;
 pub(crate) mod moves;
 pub(crate) mod offset_stability;
@@ -24,8 +26,8 @@ use imbl::{OrdMap, OrdSet, Vector};
 use quorate_auth::Security;
 use quorate_config::{ClusterSettings, Throttle};
 use quorate_types::{
-    ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, NodeId, ProducerEpoch, ProducerId,
-    RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
+    ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, LeaderEpoch, NodeId, ProducerEpoch,
+    ProducerId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
 use crate::command::LogId;
@@ -35,6 +37,7 @@ use crate::event::history::LastBrokerEvents;
 use crate::features::FIRST_LEVEL;
 use crate::image::broker::{Broker, BrokerState, DiskState};
 use crate::image::cluster_uptime::ClusterUptime;
+use crate::image::former_clusters::FormerCluster;
 use crate::image::group::{ConsumerMembers, Group, Offsets, Shard, group_shard};
 use crate::image::origins::Origins;
 use crate::image::partition::Registration;
@@ -50,6 +53,9 @@ pub struct MetadataImage {
     pub(crate) applied: LogId,
     pub(crate) hash: u64,
     pub(crate) cluster_id: Option<ClusterId>,
+    pub(crate) former_clusters: Arc<Vec<FormerCluster>>,
+    /// The leader epoch at which a new partition starts. Each recovery raises it (OPS-33).
+    pub(crate) first_epoch: LeaderEpoch,
     pub(crate) feature_level: u32,
     pub(crate) brokers: OrdMap<NodeId, Broker>,
     pub(crate) topics: OrdMap<TopicId, Topic>,
@@ -91,6 +97,8 @@ impl MetadataImage {
             applied: LogId::default(),
             hash: 0,
             cluster_id: None,
+            former_clusters: Arc::default(),
+            first_epoch: LeaderEpoch::ZERO,
             feature_level: FIRST_LEVEL,
             brokers: OrdMap::new(),
             topics: OrdMap::new(),

@@ -17,6 +17,7 @@ mod limits;
 mod test_cluster;
 
 pub use apply::Applied;
+pub use apply::recovery::{Recovery, RecoveryError};
 pub use codec::{CodecError, ImageError};
 pub use command::group::{
     AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
@@ -26,7 +27,7 @@ pub use command::transaction::{
 };
 pub use command::{
     AddPartitions, AlterPartition, AlterTopic, Command, CreateTopic, DamagedReplica, DiskReport,
-    Envelope, LogId, Origin, Outcome, Refusal, RegisterBroker, ReportDataLoss,
+    Envelope, LogId, Origin, Outcome, Refusal, RegisterBroker, ReportDataLoss, ReportLogEnd,
 };
 pub use event::cause::{BrokerChange, PROCESS_GONE, VANISHED};
 pub use event::history::LastBrokerEvents;
@@ -40,6 +41,8 @@ pub use image::classic_members::{
 pub use image::cluster_uptime::ClusterUptime;
 pub use image::committed_position::CommittedPosition;
 pub use image::delta::Delta;
+pub use image::election_by_report::{ElectionByReport, LogEnd, ReportedLog, UnmarkedTransaction};
+pub use image::former_clusters::FormerCluster;
 pub use image::group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
     MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,
@@ -55,4 +58,4 @@ pub use image::transactions::{
 };
 pub use limits::ledger::Ledger;
 pub use limits::stored_size::{MAX_SNAPSHOT_BYTES, offset_bytes};
-pub use quorate_auth::Tenant;
+pub use quorate_auth::{Secret, Tenant};

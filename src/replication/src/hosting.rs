@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{Command, Delta, MetadataImage, Registration};
+use quorate_metadata::{Command, Delta, MetadataImage, Registration, ReportLogEnd};
 use quorate_types::{BrokerEpoch, Bug, NodeId, ProducerId, TopicName, TopicPartition, is_injected};
 
 use crate::events::{ProposalId, ProposalResult};
@@ -299,7 +299,10 @@ impl Hosting {
                 None => self.turns.remove(id),
             }
 
-            let waits_for_turn = copy_registration.is_some() && !self.turns.has_begun(id);
+            // A copy gets no turn without a leader, and an election by report needs a log to report on (OPS-34).
+            let waits_for_turn = copy_registration
+                .is_some_and(|registration| !registration.awaits_report_of(self.me))
+                && !self.turns.has_begun(id);
             match self.replicas.get(id) {
                 Some(LogPhase::Open) => out.push(HostingAction::View(*id)),
                 None if !waits_for_turn && is_assigned(&self.image, id, self.me) => {
@@ -341,7 +344,10 @@ impl Hosting {
 
         if self.offline.must_wait(&id, now) {
             let registration = &view.registration;
-            if registration.leader == Some(self.me)
+            if view.is_serving && registration.awaits_report_of(self.me) {
+                self.offline.require_report(&id);
+                self.report_offline(id, out);
+            } else if registration.leader == Some(self.me)
                 && self.offline.on_elected(&id, registration.leader_epoch)
             {
                 self.report_offline(id, out);
@@ -357,7 +363,8 @@ impl Hosting {
     }
 
     /// Reports an offline replica to the quorum if a report is due, so that another in-sync replica leads. The only
-    /// in-sync replica is not reported, because no other one could take over (R13).
+    /// in-sync replica is not reported, because no other one could take over (R13). An election by report is told that
+    /// the replica cannot lead (OPS-34).
     fn report_offline(&mut self, id: TopicPartition, out: &mut Vec<HostingAction>) {
         let Some(view) = self.view_of(&id) else {
             return;
@@ -367,6 +374,21 @@ impl Hosting {
         }
 
         let registration = &view.registration;
+        if registration.awaits_report_of(self.me) {
+            let report = ReportLogEnd {
+                partition: id,
+                node: self.me,
+                broker_epoch: view.my_epoch,
+                leader_epoch: registration.leader_epoch,
+                log: None,
+            };
+            return out.push(HostingAction::Propose {
+                partition: id,
+                command: Box::new(Command::ReportLogEnd(report)),
+                id: self.offline.begin_report(&id),
+            });
+        }
+
         // A leader whose log stays offline until a restart is reported even if it is the only in-sync replica.
         // Otherwise it would stay the leader, and no replica that can still serve could take over.
         let blocks_others = registration.leader == Some(self.me) && self.offline.needs_restart(&id);

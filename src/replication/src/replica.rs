@@ -89,6 +89,8 @@ pub struct Replica<D: Dir> {
     pub(crate) isolated_resignations: u32,
     /// The index of the image on which this replica based its last report of data loss (R7).
     pub(crate) loss_reported_in_image: Option<RaftIndex>,
+    /// Whether this replica has already sent the report for which an election by report is still waiting (OPS-34).
+    pub(crate) has_reported_log: bool,
     /// The last read error that was logged while this was the only in-sync replica. Repetitions are not logged.
     pub(crate) logged_read_error: Option<String>,
     pub(crate) me: NodeId,
@@ -139,6 +141,7 @@ impl<D: Dir> Replica<D> {
             resigned_at: None,
             isolated_resignations: 0,
             loss_reported_in_image: None,
+            has_reported_log: false,
             logged_read_error: None,
             me,
             counters,
@@ -375,6 +378,7 @@ impl<D: Dir> Replica<D> {
         }
 
         self.report_unclean_start(cx);
+        self.report_log_if_awaited(cx.now);
         self.send_quorum_report(cx.now, out);
         self.start_flush(cx.now, out);
 

@@ -209,6 +209,26 @@ pub enum Bug {
     KeepFlag,
     /// A client that numbers its transactions to deduplicate retries can commit the same number twice (violates TX-14).
     AnyNumber,
+    /// The metadata log index does not jump in a recovery (violates OPS-33).
+    KeepLogIndex,
+    /// Leader epochs do not jump in a recovery (violates OPS-33).
+    KeepLeaderEpochs,
+    /// Partition epochs do not jump in a recovery (violates OPS-33).
+    KeepPartitionEpochs,
+    /// Group epochs do not jump in a recovery (violates OPS-33).
+    KeepGroupEpochs,
+    /// Coordinator epochs do not jump in a recovery (violates OPS-33).
+    KeepCoordinatorEpochs,
+    /// The IDs of idempotent producers do not jump in a recovery (violates OPS-33).
+    KeepProducerIds,
+    /// The numbers of transactional producers do not jump in a recovery (violates OPS-33).
+    KeepProducerNumbers,
+    /// A recovery makes the keys of transactions jump instead of replacing their producers (violates OPS-45).
+    JumpTransactionKeys,
+    /// After a recovery, a leader is elected from the stored ISR (violates OPS-34).
+    ElectStoredIsr,
+    /// An election by report compares only the lengths of the logs, and not their last epochs (violates OPS-34).
+    ElectLongestLog,
     /// A move (a reassignment of a partition's replicas) ends before its added replicas are in sync (violates OPS-6).
     EndMoveEarly,
     /// A move ends although too few replicas of its target are in sync (violates OPS-6).

@@ -251,6 +251,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
         clean_epoch: directory.clean_shutdown_epoch(),
         seen: directory.seen_index_at_open(),
         was_older_copy: directory.was_older_copy(),
+        recovered_logs: directory.recovered_logs(),
         internal: config.internal.clone(),
         rack: config.rack.clone(),
         min_level: quorate_metadata::MIN_LEVEL,

@@ -23,6 +23,7 @@ use crate::directory::identity::{
     read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark,
     write_hosted, write_seen,
 };
+use crate::directory::recovered::{RECOVERED, count_recovered_logs};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::recovery::open::RecoveryContext;
@@ -60,6 +61,7 @@ pub struct DirectoryState<D: Dir> {
     has_failed_deletion: AtomicBool,
     seen: Option<RaftIndex>,
     hosted: Mutex<BTreeSet<TopicPartition>>,
+    recovered_logs: u64,
 }
 
 impl<D: Dir> DirectoryState<D> {
@@ -96,6 +98,11 @@ impl<D: Dir> DirectoryState<D> {
         }
         let previous_boot = read_boot(&*dir).map_err(at(BOOT))?;
         let clean_epoch = read_clean_mark(&*dir).map_err(at(CLEAN))?;
+        // The node does not need these logs, so a folder that it cannot read must not keep it from starting.
+        let recovered_logs = count_recovered_logs(&*dir).unwrap_or_else(|error| {
+            warn!(%error, "cannot count the logs that a recovery has set aside");
+            0
+        });
 
         Ok(Self {
             dir,
@@ -107,6 +114,7 @@ impl<D: Dir> DirectoryState<D> {
             has_failed_deletion: AtomicBool::new(false),
             seen: seen_index,
             hosted: Mutex::new(hosted.unwrap_or_default()),
+            recovered_logs,
         })
     }
 
@@ -136,6 +144,11 @@ impl<D: Dir> DirectoryState<D> {
     /// ID (R9).
     pub fn was_older_copy(&self) -> bool {
         self.seen == Some(RaftIndex::ZERO) && !self.hosted.lock().is_empty()
+    }
+
+    /// The number of logs that were in `logs/recovered/` when the directory was opened (OPS-34).
+    pub fn recovered_logs(&self) -> u64 {
+        self.recovered_logs
     }
 
     /// Durably records that this node has seen the metadata log up to `index`. An outdated copy of the directory, such
@@ -188,7 +201,7 @@ impl<D: Dir> DirectoryState<D> {
             let path = format!("{LOGS}/{}", entry.name);
             if let Some((topic, id)) = parse_name(&entry.name) {
                 partitions.push(FoundPartition { topic, id, path });
-            } else if deleted_at(&entry.name).is_none() {
+            } else if deleted_at(&entry.name).is_none() && entry.name != RECOVERED {
                 warn!(path, "ignoring an entry that is not a partition directory");
             }
         }

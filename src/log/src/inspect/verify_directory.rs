@@ -9,6 +9,7 @@ use quorate_types::{
 
 use crate::directory::LOCK;
 use crate::directory::identity::{BOOT, CLEAN, HOSTED, META, Meta, SEEN, STARTS, decode_hosted};
+use crate::directory::recovered::RECOVERED;
 use crate::directory::state::{LOGS, deleted_at, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
@@ -197,7 +198,11 @@ fn check_logs<D: Dir>(
             }
             _ => {
                 let path = format!("{LOGS}/{}", entry.name);
-                let message = "is not a partition's directory: ignored and not checked";
+                let message = if entry.name == RECOVERED {
+                    "holds the logs that a recovery has set aside: not used and not checked"
+                } else {
+                    "is not a partition's directory: ignored and not checked"
+                };
                 findings.add(Severity::Note, &path, None, None, message);
             }
         }

@@ -171,6 +171,7 @@ impl PendingImage<'_> {
             listeners: register.listeners.clone(),
             disk: initial_disk_state(previous.as_ref(), register),
             mark: previous.map(|broker| broker.mark).unwrap_or_default(),
+            recovered_logs: register.recovered_logs,
         };
 
         self.image.brokers.insert(node, broker);
@@ -256,6 +257,14 @@ impl PendingImage<'_> {
                 }
             }
 
+            // The restart may have changed the log, so an earlier report no longer counts. A node that was given up as lost
+            // takes part again if it still has its directory (OPS-34).
+            if let Some(election) = &mut new.election
+                && (!other_directory || election.has_log_of(node))
+            {
+                election.await_report(node);
+            }
+
             // A broker that has kept its directory is about to return, so the partition waits for it.
             let unclean = if other_directory {
                 Unclean::IfTopicAllows
@@ -316,6 +325,7 @@ impl PendingImage<'_> {
                 };
                 self.update_partition(id, new, cause);
             }
+            self.finish_election_by_report(id);
         }
 
         Outcome::Done

@@ -62,6 +62,11 @@ fn elect_among(
         return set_leader(registration, Some(leader));
     }
 
+    // An election by report takes the place of any other unclean election (OPS-34).
+    if registration.election.is_some() {
+        return set_leader(registration, None);
+    }
+
     let has_no_complete_replica = registration.isr.is_empty() && registration.elr.is_empty();
     let last_leader = registration
         .last_known_leader
@@ -106,6 +111,7 @@ pub(crate) fn set_leader(registration: &mut Registration, leader: Option<NodeId>
         // `absent` lists data directories that brokers have replaced. The new leader will accept records that those
         // directories lack, so their replicas can no longer regain their former status.
         registration.absent.clear();
+        registration.election = None;
     }
     registration.leader = leader;
     registration.leader_epoch = registration.leader_epoch.next();
@@ -165,6 +171,11 @@ fn assert_valid_update(id: TopicPartition, old: Option<&Registration>, new: &Reg
     assert!(
         !new.elr.iter().any(|node| new.isr.contains(node)),
         "the ISR and the ELR of partition {id} must be disjoint"
+    );
+
+    assert!(
+        new.leader.is_none() || new.election.is_none(),
+        "partition {id} must stay offline while it waits for reports"
     );
 
     if let Some(old) = old {

@@ -15,7 +15,7 @@ use crate::limits::stored_size::{MAX_GROUP_BYTES, offset_bytes};
 
 /// New groups start above the epochs of all deleted groups (M22). A deleted group that has used at least half of all
 /// epochs is ignored, because it would leave too few epochs for new groups.
-const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
+pub(crate) const INHERITED_EPOCH_LIMIT: GroupEpoch = GroupEpoch::new(1 << 31);
 
 /// A working copy of a group's offsets. [`MetadataImage::store_offsets`] writes it back to the image.
 pub(crate) struct OffsetsEdit {

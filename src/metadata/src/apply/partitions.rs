@@ -149,6 +149,12 @@ impl PendingImage<'_> {
             remove_from_isr_and_elr(&mut new, node);
         }
         new.elr.retain(|member| *member != node);
+        // The replica is about to truncate the log that it has reported (OPS-34).
+        if let Some(election) = &mut new.election
+            && election.has_log_of(node)
+        {
+            election.await_report(node);
+        }
 
         let cause = Cause::from(Reason::Damaged {
             node,

@@ -124,7 +124,10 @@ impl PendingImage<'_> {
         };
         let is_needed = |node: &NodeId| {
             let led_last = old.leader.is_none() && old.last_known_leader == Some(*node);
-            before.contains(node) || (old.is_electable(*node) || led_last) && !drops_electable
+            // Before an election by report, any replica may turn out to have the most recent log (OPS-34).
+            before.contains(node)
+                || old.election.is_some()
+                || (old.is_electable(*node) || led_last) && !drops_electable
         };
 
         let mut new = Registration::clone(&old);
@@ -333,7 +336,9 @@ impl PendingImage<'_> {
             );
         }
 
-        let message = if !self.settings(id).unclean_leader_election {
+        let message = if old.election.is_some() {
+            "the partition is waiting for its replicas to report their logs".to_owned()
+        } else if !self.settings(id).unclean_leader_election {
             "the topic does not have unclean.leader.election.enable=true".to_owned()
         } else if !self.are_electable_replicas_gone(&old, None) {
             "a replica with all acknowledged records is about to return".to_owned()

@@ -8,5 +8,6 @@ pub(crate) mod groups;
 mod limits;
 pub(crate) mod moves;
 mod random;
+pub(crate) mod recovery;
 mod topics;
 pub(crate) mod transactions;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use quorate_config::{TopicSetting, TopicSettings};
 use quorate_types::{
-    Bug, Durability, ErrorCode, LeaderEpoch, NodeId, Offset, PartitionEpoch, PartitionId,
-    ProducerEpoch, ProducerId, TopicId, TopicPartition, is_injected,
+    Bug, Durability, ErrorCode, NodeId, Offset, PartitionEpoch, PartitionId, ProducerEpoch,
+    ProducerId, TopicId, TopicPartition, is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -259,8 +259,9 @@ impl PendingImage<'_> {
             isr,
             elr: Vec::new(),
             last_known_leader: None,
-            leader_epoch: LeaderEpoch::ZERO,
-            partition_epoch: PartitionEpoch::ZERO,
+            // Entries that a recovery has lost may have added the same partition, and used its first epochs (OPS-33).
+            leader_epoch: self.image.first_epoch,
+            partition_epoch: PartitionEpoch::new(self.image.first_epoch.get()),
             unclean_epoch: None,
             losses: Vec::new(),
             damaged_end: None,
@@ -271,6 +272,8 @@ impl PendingImage<'_> {
             moved_at: None,
             copies,
             absent: Vec::new(),
+            election: None,
+            first_epoch: self.image.first_epoch,
         }
     }
 

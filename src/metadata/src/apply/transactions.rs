@@ -464,6 +464,35 @@ impl PendingImage<'_> {
         self.image.transactions.insert(producer);
     }
 
+    /// Expires every producer after a recovery, and gives its transactional ID to a new one (OPS-45).
+    ///
+    /// Lost entries may have opened and aborted any number of an old producer's keys. Continuing that producer at a higher
+    /// key would make all of them count as committed. The keys of an expired producer are unknown instead, so the leaders
+    /// that still have records of them abort them (TX-9).
+    pub(crate) fn replace_transactional_producers(&mut self) {
+        let transactions = self.image.transactions.clone();
+        for (name, old) in transactions.iter() {
+            let mut old = TransactionalProducer::clone(old);
+            if is_injected(Bug::JumpTransactionKeys) {
+                old.open = TransactionKey::new(old.open.id.next(), ProducerEpoch::ZERO);
+                old.named = old.open;
+                self.image.transactions.insert(old);
+                continue;
+            }
+
+            let new = TransactionalProducer {
+                name: Some(name.clone()),
+                timeout_ms: old.timeout_ms,
+                client: old.client.clone(),
+                tenant: old.tenant.clone(),
+                written: old.written,
+                ..self.new_producer(self.image.transactions.next_number)
+            };
+            self.expire_producer(old);
+            self.image.transactions.insert(new);
+        }
+    }
+
     /// Checks that a tenant may have another transactional ID, and expires one early if that is allowed (TX-1).
     ///
     /// Only the IDs of privileged clients expire early. Expiring the ID of an ordinary principal would be unsafe: it would

@@ -7,8 +7,8 @@ use imbl::OrdMap;
 use quorate_auth::{Security, Tenant};
 use quorate_config::{ClusterSettings, TopicSettings};
 use quorate_types::{
-    ClusterId, DirectoryId, GroupEpoch, GroupShard, NodeId, RaftIndex, TopicId, TopicName,
-    TopicPartition,
+    ClusterId, DirectoryId, GroupEpoch, GroupShard, LeaderEpoch, NodeId, RaftIndex, TopicId,
+    TopicName, TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,11 +17,12 @@ use crate::event::history::StoredHistory;
 use crate::image::MetadataImage;
 use crate::image::broker::Broker;
 use crate::image::cluster_uptime::ClusterUptime;
+use crate::image::former_clusters::FormerCluster;
 use crate::image::group::{
     Shard, StoredGroup, StoredOffsets, load_groups, load_offsets, store_groups, store_offsets,
 };
 use crate::image::origins::OriginWindow;
-use crate::image::partition::Registration;
+use crate::image::partition::{Registration, is_epoch_zero};
 use crate::image::producers::StoredProducerEpochs;
 use crate::image::topic::Topic;
 use crate::image::transactions::StoredTransactions;
@@ -35,6 +36,10 @@ pub(crate) struct StoredImage {
     applied: LogId,
     hash: u64,
     cluster_id: Option<ClusterId>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_clusters: Vec<FormerCluster>,
+    #[serde(default, skip_serializing_if = "is_epoch_zero")]
+    first_epoch: LeaderEpoch,
     feature_level: u32,
     brokers: Vec<Broker>,
     topics: Vec<StoredTopic>,
@@ -108,6 +113,8 @@ impl MetadataImage {
             applied: self.applied,
             hash: self.hash,
             cluster_id: self.cluster_id,
+            former_clusters: self.former_clusters.to_vec(),
+            first_epoch: self.first_epoch,
             feature_level: self.feature_level,
             brokers: self.brokers.values().cloned().collect(),
             topics: self
@@ -169,6 +176,8 @@ impl MetadataImage {
             applied: stored.applied,
             hash: stored.hash,
             cluster_id: stored.cluster_id,
+            former_clusters: stored.former_clusters.into(),
+            first_epoch: stored.first_epoch,
             feature_level: stored.feature_level,
             brokers: stored
                 .brokers

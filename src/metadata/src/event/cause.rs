@@ -91,6 +91,12 @@ pub(crate) enum Reason {
     Words(Arc<str>),
     /// The partition is being moved, or its leader is being drained.
     Move(MoveReason),
+    /// The cluster was continued with a new quorum (OPS-31).
+    Recovered,
+    /// A replica has won an election by report (OPS-34).
+    MostRecentLog { node: NodeId },
+    /// Neither the image nor the leader's log shows that a transaction was committed (OPS-45).
+    NoCommit,
 }
 
 /// The change in a broker's condition that led to an event.
@@ -125,6 +131,7 @@ impl Cause {
             | Reason::Back { node }
             | Reason::Again { node }
             | Reason::Unsure { node }
+            | Reason::MostRecentLog { node }
             | Reason::Preferred { node } => BrokerChange::Returned(*node),
             Reason::Move(reason) => BrokerChange::Moved(*reason),
             Reason::Followed { joined, left } => match (joined.first(), left.first()) {
@@ -138,6 +145,8 @@ impl Cause {
             | Reason::FirstStart
             | Reason::Ready
             | Reason::Altered
+            | Reason::Recovered
+            | Reason::NoCommit
             | Reason::Told { .. }
             | Reason::Words(_) => return None,
         };
@@ -246,6 +255,14 @@ impl fmt::Display for Cause {
             Reason::Told { node } => write!(f, "reported by node {node}"),
             Reason::Words(text) => f.write_str(text),
             Reason::Move(reason) => reason.fmt(f),
+            Reason::Recovered => f.write_str("the cluster was recovered with a new quorum"),
+            Reason::MostRecentLog { node } => write!(
+                f,
+                "node {node} has the most recent log of the replicas that have reported"
+            ),
+            Reason::NoCommit => {
+                f.write_str("neither the metadata nor the new leader's log shows a commit")
+            }
         }
     }
 }

@@ -97,6 +97,13 @@ pub struct Broker {
     /// Whether the broker is being drained or removed. The mark survives restarts.
     #[serde(default, skip_serializing_if = "BrokerMark::stays")]
     pub mark: BrokerMark,
+    /// The number of logs that were in the broker's `logs/recovered/` when it started (OPS-34).
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub recovered_logs: u64,
+}
+
+pub(crate) fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Broker {

@@ -9,6 +9,7 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::image::election_by_report::ElectionByReport;
 use crate::image::moves::{Move, MoveReason};
 
 /// A replica, with the data directory that holds it (KIP-858).
@@ -95,6 +96,16 @@ pub struct Registration {
     /// has a leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub absent: Vec<AbsentReplica>,
+    /// The election by report for which this offline partition is waiting (OPS-34).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub election: Option<ElectionByReport>,
+    /// The leader epoch at which the partition was created. It is 0 unless the cluster had been recovered by then.
+    #[serde(default, skip_serializing_if = "is_epoch_zero")]
+    pub first_epoch: LeaderEpoch,
+}
+
+pub(crate) fn is_epoch_zero(epoch: &LeaderEpoch) -> bool {
+    *epoch == LeaderEpoch::ZERO
 }
 
 pub(crate) fn is_log_start(offset: &Offset) -> bool {
@@ -185,6 +196,12 @@ impl Registration {
     /// Whether a replica is in the ISR or the ELR, and so has every acknowledged record.
     pub fn is_electable(&self, node: NodeId) -> bool {
         self.isr.contains(&node) || self.elr.contains(&node)
+    }
+
+    /// Whether an election by report is waiting for this replica to report its log (OPS-34).
+    pub fn awaits_report_of(&self, node: NodeId) -> bool {
+        let election = self.election.as_ref();
+        election.is_some_and(|election| election.awaited.contains(&node))
     }
 
     pub(crate) fn add_copy(&mut self, node: NodeId) {

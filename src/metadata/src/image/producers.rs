@@ -8,6 +8,8 @@ use imbl::OrdMap;
 use quorate_types::{ProducerEpoch, ProducerId, ProducerOwner};
 use serde::{Deserialize, Serialize};
 
+use crate::image::broker::is_zero;
+
 /// The maximum number of tracked IDs. Beyond it, the lowest ID of the owner with the most IDs is evicted (SEC-31).
 const MAX_TRACKED_IDS: usize = 100_000;
 
@@ -23,6 +25,9 @@ pub(crate) struct ProducerEpochs {
     /// For each owner, the ID just above its highest evicted one. A lower ID that is not in `by_id` may have been
     /// evicted, so its epoch is unknown.
     forgotten_below: OrdMap<ProducerOwner, ProducerId>,
+    /// The first serial number since the last recovery. The newest epoch of any earlier ID is unknown, because a lost entry
+    /// may have allocated it. Its epoch in `by_id` still fences older ones (OPS-33).
+    first_known_serial: u64,
 }
 
 /// [`ProducerEpochs`] as stored in snapshots.
@@ -34,6 +39,8 @@ pub(crate) struct StoredProducerEpochs {
     forgotten_below: ProducerId,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     forgotten_by_owner: Vec<(ProducerOwner, ProducerId)>,
+    #[serde(default, skip_serializing_if = "is_zero")]
+    first_known_serial: u64,
 }
 
 impl StoredProducerEpochs {
@@ -41,6 +48,7 @@ impl StoredProducerEpochs {
         self.given.is_empty()
             && self.forgotten_below == ProducerId::ZERO
             && self.forgotten_by_owner.is_empty()
+            && self.first_known_serial == 0
     }
 }
 
@@ -56,6 +64,7 @@ impl From<&ProducerEpochs> for StoredProducerEpochs {
                 .collect(),
             forgotten_below: by_owner.remove(&ProducerOwner::NOBODY).unwrap_or_default(),
             forgotten_by_owner: by_owner.into_iter().collect(),
+            first_known_serial: epochs.first_known_serial,
         }
     }
 }
@@ -64,6 +73,7 @@ impl From<StoredProducerEpochs> for ProducerEpochs {
     fn from(stored: StoredProducerEpochs) -> Self {
         let mut epochs = Self {
             forgotten_below: stored.forgotten_by_owner.into_iter().collect(),
+            first_known_serial: stored.first_known_serial,
             ..Self::default()
         };
         if stored.forgotten_below != ProducerId::ZERO {
@@ -85,8 +95,17 @@ impl ProducerEpochs {
         self.by_id.get(&id).copied().unwrap_or_default()
     }
 
-    /// Whether the ID's epoch is unknown because the ID may have been evicted.
+    /// Treats the newest epochs of all IDs with a lower serial number as unknown.
+    pub(crate) fn forget_below(&mut self, serial: u64) {
+        self.first_known_serial = serial;
+    }
+
+    /// Whether the ID's epoch is unknown, because the ID may have been evicted or is from before a recovery.
     pub(crate) fn is_forgotten(&self, id: ProducerId) -> bool {
+        if id.serial() < self.first_known_serial {
+            return true;
+        }
+
         let below = id
             .owner()
             .and_then(|owner| self.forgotten_below.get(&owner));

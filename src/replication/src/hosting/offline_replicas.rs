@@ -88,6 +88,13 @@ impl OfflineReplicas {
         }
     }
 
+    /// Makes a report due, even if the replica has been reported before.
+    pub(crate) fn require_report(&mut self, id: &TopicPartition) {
+        if let Some(replica) = self.replicas.get_mut(id) {
+            replica.report = Report::Due;
+        }
+    }
+
     /// Whether the replica is offline and must not be retried now, because of its backoff or because it needs a
     /// restart.
     pub(crate) fn must_wait(&self, id: &TopicPartition, now: Duration) -> bool {

@@ -27,6 +27,8 @@ pub struct ReadView {
     /// The log start that every replica that can be elected has on disk. Zero unless this replica leads.
     pub settled_start: Offset,
     pub log_end: Offset,
+    /// The leader epoch of the last record, if there is one.
+    pub last_record_epoch: Option<LeaderEpoch>,
     pub high_watermark: Offset,
     /// The last stable offset: every transaction with records below it has a marker (TX-6).
     pub last_stable: Offset,
@@ -76,6 +78,7 @@ impl<D: Dir> Replica<D> {
             log_start: log.log_start(),
             settled_start: self.settled_start().unwrap_or_default(),
             log_end: log.log_end(),
+            last_record_epoch: log.last_record_epoch(),
             high_watermark: log.high_watermark(),
             last_stable: if is_injected(Bug::LsoIsHw) {
                 log.high_watermark()

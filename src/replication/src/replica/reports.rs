@@ -1,12 +1,16 @@
 //! A replica's reports to the quorum: that it resigns as the leader (R6), is damaged (R13), is about to discard its log
-//! and copy the leader's (OPS-8), or has found records that an unclean election lost (R7).
+//! and copy the leader's (OPS-8), or has found records that an unclean election lost (R7). It also reports its log to an
+//! election by report (OPS-34).
 //!
 //! A replica has at most one pending report, which it resends until the quorum has decided on it.
 
 use std::time::Duration;
 
 use quorate_log::Dir;
-use quorate_metadata::{Command, ReportDataLoss, TransactionStatus};
+use quorate_metadata::{
+    Command, LogEnd, ReportDataLoss, ReportLogEnd, ReportedLog, TransactionStatus,
+    UnmarkedTransaction,
+};
 use quorate_types::{BrokerEpoch, Bug, is_injected};
 use tracing::warn;
 
@@ -171,6 +175,64 @@ impl<D: Dir> Replica<D> {
         }
     }
 
+    /// Reports this replica's log if an election by report is waiting for it (OPS-34). The partition stays offline
+    /// until then, so the report is repeated until the image shows it, even if the quorum has refused it.
+    pub(crate) fn report_log_if_awaited(&mut self, now: Duration) {
+        let view = self.view.as_ref();
+        let Some(view) =
+            view.filter(|view| view.is_serving && view.registration.awaits_report_of(self.me))
+        else {
+            if std::mem::take(&mut self.has_reported_log) {
+                self.quorum_report
+                    .take_if(|report| matches!(report.command, Command::ReportLogEnd(_)));
+            }
+            return;
+        };
+        if self.quorum_report.is_some() {
+            return;
+        }
+
+        let log = match self.role {
+            Role::Idle => Some(self.describe_log()),
+            Role::Damaged => None,
+            // A failed replica reports once it has truncated its log. An offline partition has no other roles.
+            Role::Failed(_) | Role::Leader(_) | Role::Follower(_) => return,
+        };
+        let report = ReportLogEnd {
+            partition: self.id,
+            node: self.me,
+            broker_epoch: view.my_epoch,
+            leader_epoch: view.registration.leader_epoch,
+            log,
+        };
+
+        let send_at = if self.has_reported_log {
+            now + self.timing.proposal_retry
+        } else {
+            now
+        };
+        self.has_reported_log = true;
+        self.set_report(send_at, Command::ReportLogEnd(report));
+    }
+
+    fn describe_log(&self) -> ReportedLog {
+        let transactions = self.log.producers().open_transactions();
+        let transactions = transactions.map(|transaction| UnmarkedTransaction {
+            key: transaction.key,
+            from: transaction.first_offset,
+            to: transaction.end,
+        });
+
+        ReportedLog {
+            end: LogEnd {
+                last_epoch: self.log.last_record_epoch(),
+                offset: self.log.log_end(),
+            },
+            last_stable: self.log.last_stable(),
+            transactions: transactions.take(ReportedLog::MAX_TRANSACTIONS).collect(),
+        }
+    }
+
     /// Tells the quorum that this follower is about to discard its log and copy the leader's (OPS-8). This replaces a
     /// pending `BeginCopy`, which may be outdated: the follower may have been in sync again since that one was applied.
     pub(crate) fn report_copy(&mut self, now: Duration) {
@@ -189,11 +251,11 @@ impl<D: Dir> Replica<D> {
         }
     }
 
-    fn set_report(&mut self, now: Duration, command: Command) {
+    fn set_report(&mut self, send_at: Duration, command: Command) {
         self.quorum_report = Some(QuorumReport {
             command,
             id: None,
-            retry_at: now,
+            retry_at: send_at,
         });
     }
 

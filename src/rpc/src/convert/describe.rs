@@ -389,6 +389,14 @@ pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
             message.lost_from = Some(from.to_signed());
             message.lost_to = Some(to.to_signed());
         }
+        EventKind::RecordsInDoubt(epoch, from) => {
+            set_leadership(epoch, None, &[]);
+            message.lost_from = Some(from.to_signed());
+        }
+        EventKind::TransactionAborted(_, from, to) => {
+            message.lost_from = Some(from.to_signed());
+            message.lost_to = Some(to.to_signed());
+        }
         EventKind::ReplicaDamaged(node) => message.node_id = Some(node.get()),
         _ => {}
     }

@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 33;
+const COMMANDS: usize = 35;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -54,6 +54,8 @@ fn number(command: &Command) -> usize {
         Command::AlterReplicas { .. } => 27,
         Command::BeginCopy { .. } => 28,
         Command::ElectCopy { .. } => 29,
+        Command::ReportLogEnd(_) => 33,
+        Command::RecoverPartition { .. } => 34,
         Command::MarkBroker { .. } => 30,
         Command::ForgetBroker { .. } => 31,
         Command::AlterCluster { .. } => 32,

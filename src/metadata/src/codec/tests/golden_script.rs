@@ -2,6 +2,7 @@
 //! every command. As on a real node, the proposals depend on the image.
 
 mod moves;
+mod reports;
 mod security;
 mod transactions;
 

@@ -31,6 +31,7 @@ pub(super) fn moves_and_marks(life: &mut Life) {
     // Refused, because there is no such broker.
     life.run(mark(9, BrokerMark::Drains));
     life.restart_all(16);
+    super::reports::election_by_report(life);
     life.start(register(4, 16, 4, 1));
     life.run(set("move-bytes", "1MiB"));
     life.run(set("balance", "never"));
