@@ -63,7 +63,8 @@ pub(crate) async fn stop_when_recovered(core: Arc<Core>) {
 
             let membership = core.metrics().membership_config;
             let others = membership.nodes().filter(|(id, _)| **id != core.me());
-            join_all(others.map(|(_, peer)| core.peers.identify(&peer.address))).await;
+            let addresses: Vec<String> = others.map(|(_, peer)| peer.address.clone()).collect();
+            join_all(addresses.iter().map(|address| core.peers.identify(address))).await;
         }
     };
 
