@@ -22,13 +22,17 @@ impl World {
     /// The quorum has applied an entry: updates the monitors of the changed partitions and checks them.
     pub(super) fn on_committed(&mut self, old: &MetadataImage, new: &MetadataImage, delta: &Delta) {
         for id in &delta.deleted {
-            self.partitions.remove(id);
+            let monitor = self.partitions.remove(id);
+            if let (Some(recoveries), Some(monitor)) = (&mut self.recoveries, monitor) {
+                recoveries.deleted_monitors.insert(*id, monitor);
+            }
             self.end_producers(*id);
         }
         for id in &delta.partitions {
             let Some(registration) = new.partition(id) else {
                 continue;
             };
+            self.check_survivors(*id, registration);
             let topic = new.topic(id.topic_id);
             let compacts = match &self.setting_changes {
                 Some(changes) => changes.may_compact,
@@ -47,7 +51,7 @@ impl World {
             let before = old.partition(id);
             let unclean = registration.unclean_epoch;
             if let Some(epoch) = unclean
-                && monitor.unclean.map(|unclean| unclean.epoch) != Some(epoch)
+                && monitor.unclean.map(|unclean| unclean.epoch) < Some(epoch)
             {
                 monitor.on_unclean_election(epoch);
                 self.counts.unclean += 1;

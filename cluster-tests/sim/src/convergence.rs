@@ -59,6 +59,7 @@ impl World {
                 }
                 // A late command may have changed a topic's durability.
                 self.restart_where_nothing_else_helps();
+                self.accept_losses();
             }
             if !self.run_next_event(end) {
                 break;

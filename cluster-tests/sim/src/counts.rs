@@ -43,6 +43,8 @@ pub struct Counts {
     pub transactions: u64,
     /// Moves that have ended.
     pub moves: u64,
+    /// Recoveries of a destroyed quorum.
+    pub recoveries: u64,
 }
 
 impl Counts {
@@ -69,5 +71,6 @@ impl Counts {
         self.vanished += other.vanished;
         self.transactions += other.transactions;
         self.moves += other.moves;
+        self.recoveries += other.recoveries;
     }
 }

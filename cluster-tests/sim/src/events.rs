@@ -303,6 +303,11 @@ impl EventQueue {
         self.heap.push(QueuedEvent { at, number, event });
     }
 
+    /// Drops the events for which `keeps` is false.
+    pub(super) fn retain(&mut self, keeps: impl Fn(&SimEvent) -> bool) {
+        self.heap.retain(|queued| keeps(&queued.event));
+    }
+
     /// The next event, unless it is due after `end`.
     pub(super) fn pop(&mut self, end: Duration) -> Option<(Duration, SimEvent)> {
         if self.heap.peek()?.at > end {

@@ -6,7 +6,7 @@
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
 //! bits and are replaced; clocks drift; topic settings change. Clients also ask former leaders that do not know it yet.
-//! Second processes start with the ids of nodes.
+//! Second processes start with the ids of nodes. The quorum is destroyed, and recovered from an earlier image.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
@@ -23,6 +23,7 @@ mod groups;
 mod invariants;
 mod outcomes;
 mod plan;
+mod recovery;
 mod run;
 mod seeds;
 mod trace;
@@ -36,5 +37,6 @@ pub use seeds::{
     Failure, Run, Totals, first_failure, run, seeds_from_environment, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_duplicates,
     seeds_with_fixed_policies, seeds_with_groups, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
     seeds_with_setting_changes, seeds_with_transactions,
 };

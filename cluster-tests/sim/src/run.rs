@@ -20,6 +20,7 @@ impl World {
         let begun = self.counts.steps;
         let faulty_steps = steps * self.plan.step_factor;
         self.next_fault = begun + 5;
+        self.recoveries_begin(faulty_steps);
         while self.violation.is_none() && self.counts.steps < begun + faulty_steps {
             if self.counts.steps >= self.next_fault {
                 let gap = self.plan.fault_gap;
@@ -30,6 +31,7 @@ impl World {
                 break;
             }
             self.maybe_start_duplicate();
+            self.recovery_turn();
         }
         self.counts.faulty = self.counts.steps - begun;
         self.settle();

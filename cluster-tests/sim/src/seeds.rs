@@ -14,6 +14,7 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::Plan;
+use super::recovery;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
@@ -128,6 +129,21 @@ pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| has_setting_changes(*seed))
 }
 
+/// The seeds whose runs destroy and recover the quorum. No other function returns them.
+pub fn seeds_with_recoveries() -> impl Iterator<Item = u64> {
+    recovery::FIRST_SEED..
+}
+
+/// The seeds whose runs have recoveries and consumer groups.
+pub fn seeds_with_recoveries_of_groups() -> impl Iterator<Item = u64> {
+    seeds_with_recoveries().filter(|seed| GroupsPlan::has_groups(*seed))
+}
+
+/// The seeds whose runs have recoveries and transactions.
+pub fn seeds_with_recoveries_of_transactions() -> impl Iterator<Item = u64> {
+    seeds_with_recoveries().filter(|seed| has_transactions(*seed))
+}
+
 fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
     seeds_with_fixed_policies().filter(move |seed| {
         !has_transactions(*seed) && has(&Plan::draw(&mut StdRng::seed_from_u64(*seed)))
@@ -234,6 +250,7 @@ impl std::fmt::Display for Totals {
             vanished,
             transactions,
             moves,
+            recoveries,
         } = self.counts;
         write!(
             f,
@@ -241,7 +258,8 @@ impl std::fmt::Display for Totals {
              {:.1} acknowledged, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.2} duplicates, {:.3} takeovers, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves",
+             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
+             {:.2} recoveries",
             self.seeds,
             each(faulty),
             each(steps),
@@ -263,7 +281,8 @@ impl std::fmt::Display for Totals {
             each(final_answers),
             each(vanished),
             each(transactions),
-            each(moves)
+            each(moves),
+            each(recoveries)
         )
     }
 }

@@ -14,6 +14,7 @@ use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, Silences, Violation};
 use super::plan::{Plan, SimTopic};
+use super::recovery::Recoveries;
 use super::trace::{Trace, note};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;
@@ -50,6 +51,8 @@ pub(super) struct World {
     pub(super) duplicates: Option<StdRng>,
     /// None in runs that change only a few settings.
     pub(super) setting_changes: Option<SettingChanges>,
+    /// None in runs in which the quorum is never destroyed.
+    pub(super) recoveries: Option<Box<Recoveries>>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
     pub(super) actions: Vec<Action<SimDisk>>,
@@ -88,6 +91,7 @@ impl World {
         }
         let transactions = Transactions::draw(seed, &mut plan);
         let setting_changes = SettingChanges::draw(seed, &mut plan);
+        let recoveries = Recoveries::draw(seed, &mut plan);
         let ids = (1..=plan.nodes).map(NodeId::new);
         let each = ids.map(|id| {
             let began = ms(rng.random_range(0..100_000));
@@ -114,6 +118,7 @@ impl World {
             transactions,
             duplicates: duplicates_rng(seed),
             setting_changes,
+            recoveries,
             settling: false,
             actions: Vec::new(),
             actions_taken: 0,

@@ -4,10 +4,14 @@
 
 use std::time::Instant;
 
-use quorate_sim::{first_failure, run, seeds_from_environment, seeds_with_moves};
+use quorate_sim::{
+    first_failure, run, seeds_from_environment, seeds_with_moves, seeds_with_recoveries,
+};
 
 /// Seeds in a normal run.
 const SEEDS: u64 = 1_000;
+/// Seeds with recoveries in a normal run.
+const RECOVERIES: usize = 300;
 
 #[test]
 fn seeds_hold() {
@@ -27,6 +31,19 @@ fn seeds_with_moves_hold() {
     let count = std::env::var("MOVES").map_or(SEEDS as usize, |given| given.parse().unwrap());
     match first_failure(None, seeds_with_moves().take(count)) {
         Ok(totals) => println!("{totals}"),
+        Err(failure) => panic!("{failure}"),
+    }
+}
+
+/// `RECOVERIES` sets the number of seeds.
+#[test]
+fn seeds_with_recoveries_hold() {
+    let count = std::env::var("RECOVERIES").map_or(RECOVERIES, |count| count.parse().unwrap());
+    match first_failure(None, seeds_with_recoveries().take(count)) {
+        Ok(totals) => {
+            println!("{totals}");
+            assert!(totals.counts.recoveries >= totals.seeds);
+        }
         Err(failure) => panic!("{failure}"),
     }
 }

@@ -6,14 +6,17 @@ compile_error!("injected bugs exist only with debug assertions: run sim_mutants 
 use quorate_sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
     seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_setting_changes,
-    seeds_with_transactions,
+    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_recoveries,
+    seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_setting_changes, seeds_with_transactions,
 };
 use quorate_types::Bug;
 
 /// The most seeds that an injected bug may take. Most are found within 1,000, but any change to the code under
 /// test changes what each seed does, so rare bugs need a wide margin.
 const WITHIN: usize = 10_000;
+/// The most seeds that an injected bug in the recovery of the quorum may take.
+const RECOVERIES_WITHIN: usize = 1_000;
 
 /// Runs seeds until one finds the bug, and prints it.
 fn is_caught(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
@@ -116,6 +119,22 @@ mutants! {
         a_move_whose_copy_the_horizon_passes: HorizonPassesCopy,
         a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
         a_move_after_which_a_log_begins_anew_silently: BeginAnewSilently,
+    }
+    seeds_with_recoveries().take(RECOVERIES_WITHIN) => {
+        a_recovery_that_keeps_the_log_index: KeepLogIndex,
+        a_recovery_that_keeps_leader_epochs: KeepLeaderEpochs,
+        a_recovery_that_keeps_partition_epochs: KeepPartitionEpochs,
+        a_recovery_that_keeps_coordinator_epochs: KeepCoordinatorEpochs,
+        a_recovery_that_keeps_producer_ids: KeepProducerIds,
+        a_recovery_that_elects_from_the_stored_isr: ElectStoredIsr,
+        a_recovery_that_elects_the_longest_log: ElectLongestLog,
+    }
+    seeds_with_recoveries_of_groups().take(RECOVERIES_WITHIN) => {
+        a_recovery_that_keeps_group_epochs: KeepGroupEpochs,
+    }
+    seeds_with_recoveries_of_transactions().take(RECOVERIES_WITHIN) => {
+        a_recovery_that_keeps_the_numbers_of_producers: KeepProducerNumbers,
+        a_recovery_that_makes_transaction_keys_jump: JumpTransactionKeys,
     }
     seeds_with_transactions() => {
         a_committed_reader_of_open_transactions: LsoIsHw,

@@ -52,7 +52,8 @@ pub struct ClusterCounts {
     pub topics: BTreeMap<TopicId, PartitionCounts>,
     /// All topics together.
     pub all: PartitionCounts,
-    /// The leaderless partitions, grouped by the nodes that could lead them without losing records.
+    /// The leaderless partitions, grouped by the nodes that could lead them without losing records. Those that wait for
+    /// an election by report are left out.
     pub offline: BTreeMap<Vec<NodeId>, OfflinePartitions>,
 }
 
@@ -105,7 +106,7 @@ impl ClusterCounts {
                     u32::from(!is_in_sync && !registration.is_added_copy(replica.node));
             }
 
-            if registration.leader.is_none() {
+            if registration.leader.is_none() && registration.election.is_none() {
                 let electable = registration.isr.iter().chain(&registration.elr);
                 let mut candidates: Vec<NodeId> = electable.copied().collect();
                 candidates.sort_unstable();

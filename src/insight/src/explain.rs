@@ -27,10 +27,15 @@ impl Explanation {
         let registration = image.partition(&TopicPartition::new(topic.id, partition))?;
         let min_isr = registration.effective_min_isr(&topic.settings);
 
-        let advice = match (insight.missing_nodes(), registration.leader) {
-            (Some(missing), _) => vec![missing.describe()],
-            (None, Some(_)) => replication_advice(image, registration, min_isr),
-            (None, None) => {
+        let obstacle = ElectionObstacle::of(image, registration);
+        let advice = match (insight.missing_nodes(), registration.leader, obstacle) {
+            (Some(missing), ..) => vec![missing.describe()],
+            (None, Some(_), _) => replication_advice(image, registration, min_isr),
+            (None, None, Some(obstacle)) => {
+                let name = format!("{}-{partition}", topic.name);
+                vec![obstacle.describe(), obstacle.advice(&name)]
+            }
+            (None, None, None) => {
                 let unclean_election =
                     unclean_election_advice(image, registration, topic, partition);
                 [offline_advice(image, registration)]
@@ -54,8 +59,99 @@ impl Explanation {
     }
 }
 
+/// Why an election by report has not chosen a leader yet (OPS-34).
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ElectionObstacle {
+    /// These nodes have not reported, and are down.
+    NodesDown(Vec<NodeId>),
+    /// These nodes are running, and are about to report.
+    ReportsPending(Vec<NodeId>),
+    /// These nodes have reported the most recent log, but are not active.
+    WinnersDown(Vec<NodeId>),
+    /// All replicas are lost, unreadable or empty copies.
+    NoRecords,
+}
+
+impl ElectionObstacle {
+    /// `None` unless the partition is waiting for an election by report.
+    pub(crate) fn of(image: &MetadataImage, registration: &Registration) -> Option<Self> {
+        let election = registration.election.as_ref()?;
+        let sorted = |mut nodes: Vec<NodeId>| {
+            nodes.sort_unstable();
+            nodes
+        };
+
+        let is_running =
+            |node: &NodeId| image.broker(*node).is_some_and(|broker| !broker.is_gone());
+        let (running, down): (Vec<_>, Vec<_>) =
+            election.awaited.iter().copied().partition(is_running);
+        if !down.is_empty() {
+            return Some(Self::NodesDown(sorted(down)));
+        }
+        if !running.is_empty() {
+            return Some(Self::ReportsPending(sorted(running)));
+        }
+
+        let highest = election.logs.iter().map(|(_, log)| log.end).max();
+        let winners = election
+            .logs
+            .iter()
+            .filter(|(_, log)| Some(log.end) == highest);
+        let winners: Vec<NodeId> = winners.map(|(node, _)| *node).collect();
+        if winners.is_empty() || winners.iter().any(|node| image.is_active(*node)) {
+            return Some(Self::NoRecords);
+        }
+        Some(Self::WinnersDown(sorted(winners)))
+    }
+
+    /// The obstacle as a clause.
+    pub(crate) fn describe(&self) -> String {
+        let names = |ids: &[NodeId]| nodes(ids.iter().copied(), "and");
+        match self {
+            Self::NodesDown(ids) | Self::ReportsPending(ids) => {
+                format!("no report has arrived from {}", names(ids))
+            }
+            Self::WinnersDown(ids) => {
+                format!(
+                    "no running node has a log as recent as that of {}",
+                    names(ids)
+                )
+            }
+            Self::NoRecords => "no remaining replica has any readable records".to_owned(),
+        }
+    }
+
+    /// What to do. `partition` is the name of an affected partition.
+    pub(crate) fn advice(&self, partition: &str) -> String {
+        let command = format!("`quorate partition recover {partition} --accept-loss`");
+        match self {
+            Self::NodesDown(ids) => format!(
+                "start {}, after `quorate recover --join` if it still belongs to the former cluster. If a node is \
+                 permanently lost, continue without it with {command}",
+                nodes(ids.iter().copied(), "and")
+            ),
+            Self::ReportsPending(_) => {
+                "wait until the nodes have started; if that takes long, check their logs".to_owned()
+            }
+            Self::WinnersDown(ids) => format!(
+                "start {}, or continue with an older log with {command}",
+                nodes(ids.iter().copied(), "or")
+            ),
+            Self::NoRecords => format!(
+                "start a node that has the partition's log, with its original data directory. If there is none, put \
+                 a replica on a running node, and continue with an empty log with {command}"
+            ),
+        }
+    }
+}
+
 fn summary(registration: &Registration) -> String {
     let epoch = registration.leader_epoch;
+    if registration.election.is_some() {
+        return format!(
+            "has been offline since epoch {epoch}; the replica that reports the most recent log will lead"
+        );
+    }
     let Some(leader) = registration.leader else {
         let members = match &registration.isr[..] {
             [] => "no replica is in sync".to_owned(),
@@ -179,7 +275,7 @@ fn offline_advice(image: &MetadataImage, registration: &Registration) -> String 
             format!("start node {last}, the last leader, with its data directory, or ")
         });
     format!(
-        "no replica is known to have all acknowledged records. To bring the partition online, {last}set \
-         unclean.leader.election.enable=true on the topic, which may lose records"
+        "no replica is known to have all acknowledged records. To bring the partition online, {last}run \
+         `quorate partition recover`, which may lose records"
     )
 }

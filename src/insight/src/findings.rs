@@ -5,6 +5,7 @@ mod conflicts;
 mod disks;
 mod moves;
 mod pulses;
+mod recovery;
 mod security;
 mod transactions;
 
@@ -214,8 +215,8 @@ impl Evidence<'_> {
                 }
                 ([], []) => (
                     "No replica is known to have all acknowledged records.".to_owned(),
-                    "Start the last leader with its data directory, or set unclean.leader.election.enable=true \
-                     on the topic, which may lose records."
+                    "Start the last leader with its data directory, or run `quorate partition recover` on each \
+                     partition, which may lose records."
                         .to_owned(),
                 ),
             };
@@ -538,6 +539,7 @@ impl Insight {
             evidence.check_offline_partitions();
             evidence.check_min_isr();
         }
+        evidence.check_recovery();
         evidence.check_nodes();
         evidence.check_pulses();
         evidence.check_security();

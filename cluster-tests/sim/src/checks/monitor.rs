@@ -13,6 +13,12 @@ use crate::invariants::{self, Checker};
 
 pub(crate) struct PartitionMonitor {
     pub(crate) replicas: BTreeMap<NodeId, ObservedReplica>,
+    /// In runs with recoveries, the replicas of each node's last registered process, as they were when it ended.
+    pub(crate) stopped_replicas: BTreeMap<NodeId, ObservedReplica>,
+    /// From a recovery until the next election, the replicas whose acknowledged batches must not be lost.
+    pub(crate) survivors: Option<BTreeSet<NodeId>>,
+    /// No unclean election may have lost a record below this offset.
+    pub(crate) intact_end: u64,
     /// Batches acknowledged with `acks=all` that no later leader may lack.
     pub(crate) acked: Vec<AckedBatch>,
     /// Changes whenever batches are taken out of `acked`.
@@ -51,6 +57,9 @@ impl PartitionMonitor {
         let is_explained = compacts && !has_transactions;
         Self {
             replicas: BTreeMap::new(),
+            stopped_replicas: BTreeMap::new(),
+            survivors: None,
+            intact_end: u64::MAX,
             acked: Vec::new(),
             acked_version: 0,
             unclean: None,

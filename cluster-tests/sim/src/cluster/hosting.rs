@@ -53,6 +53,7 @@ impl World {
         // The node's metadata store may lag behind what the last process had applied; the images
         // after it arrive again.
         let image = self.rng.random_range(0..=self.node(node).last_image);
+        let image = image.max(self.quorum.first_image);
         let clock = self.clock_of(node);
         let groups = self.host_groups(node, clock);
         let state = self.node_mut(node);

@@ -69,6 +69,9 @@ impl World {
         let process = self.node_mut(node).process.take()?;
         self.node(node).disk.forget_rot();
         self.node_mut(node).last_image = process.image;
+        if self.recoveries.is_some() && process.epoch.is_some() {
+            self.keep_stopped_replicas(node);
+        }
         for id in process.replicas.keys() {
             if let Some(monitor) = self.partitions.get_mut(id) {
                 monitor.replicas.remove(&node);

@@ -273,6 +273,7 @@ impl World {
             let lag = blocked + self.image_lag(node);
             self.after(lag, SimEvent::ImageArrives { node, life, index });
         }
+        self.check_numbers(&before, &image);
         self.on_committed(&before, &image, &Delta::between(&before, &image));
     }
 

@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    fn run_until(&mut self, end: Duration) {
+    pub(crate) fn run_until(&mut self, end: Duration) {
         while self.violation.is_none() && self.run_next_event(end) {}
     }
 

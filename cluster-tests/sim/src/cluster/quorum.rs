@@ -16,8 +16,11 @@ pub(crate) struct Election {
 }
 
 pub(crate) struct Quorum {
-    /// The image after each entry; the first one is empty.
+    /// The image after each entry; the first one is empty. An image's position is its log index until a recovery makes
+    /// the index jump.
     pub(crate) images: Vec<Arc<MetadataImage>>,
+    /// The position of the image that the last recovery has created. No node has an earlier one.
+    pub(crate) first_image: usize,
     /// The latest election; nodes hear of it later.
     pub(crate) election: Election,
     /// Proposals are not applied before this time.
@@ -31,6 +34,7 @@ impl Quorum {
     pub(crate) fn new() -> Self {
         Self {
             images: vec![Arc::new(MetadataImage::new())],
+            first_image: 0,
             election: Election::default(),
             available_at: Duration::ZERO,
             applied: BTreeSet::new(),
@@ -43,9 +47,14 @@ impl Quorum {
         self.images.last().expect("there is always an image")
     }
 
-    /// The index of the last entry.
+    /// The position of the last image.
     pub(crate) fn index(&self) -> usize {
         self.images.len() - 1
+    }
+
+    /// The log index of the image at this position.
+    pub(crate) fn log_index(&self, position: usize) -> RaftIndex {
+        self.images[position].applied().index
     }
 
     pub(crate) fn concerns_only_groups(&self, index: usize) -> bool {
@@ -60,7 +69,7 @@ impl Quorum {
     pub(crate) fn next_log_id(&self) -> LogId {
         LogId {
             term: self.election.term,
-            index: RaftIndex::new(self.images.len() as u64),
+            index: self.latest().applied().index.next(),
         }
     }
 }

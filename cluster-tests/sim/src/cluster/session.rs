@@ -94,6 +94,7 @@ impl World {
         let (Some(epoch), Some(controller)) = (process.epoch, process.known_election.leader) else {
             return;
         };
+        let applied = self.quorum.log_index(process.image);
         let controller_life = self.life(controller);
         let same = |session: &ControllerSession| {
             session.controller == controller && session.controller_life == controller_life
@@ -124,14 +125,13 @@ impl World {
             return;
         };
         process.session = Some(session);
-        let applied = process.image as u64;
         let beat = Heartbeat {
             node,
             incarnation: process.incarnation,
             broker_epoch: Some(epoch),
-            applied: RaftIndex::new(applied),
+            applied,
             wants_shutdown: process.wants_shutdown,
-            ready: applied >= epoch.get(),
+            ready: applied.get() >= epoch.get(),
             stalled_for,
             wall: None,
         };
@@ -197,7 +197,8 @@ impl World {
         let Some(process) = self.process(node) else {
             return;
         };
-        let reached = process.epoch.map(BrokerEpoch::get) == Some(process.image as u64);
+        let applied = self.quorum.log_index(process.image);
+        let reached = process.epoch.map(BrokerEpoch::get) == Some(applied.get());
         if reached || process.wants_shutdown {
             self.send_heartbeat(node);
         }

@@ -189,7 +189,9 @@ impl World {
                 }
             }
             Action::Propose { id, change } => {
-                let seen = self.process(node).map_or(0, |process| process.image as u64);
+                let seen = self
+                    .process(node)
+                    .map_or(0, |process| self.quorum.log_index(process.image).get());
                 if let Some(groups) = &mut self.groups {
                     groups.deletions.propose(&change, seen);
                 }

@@ -25,7 +25,7 @@ pub(crate) const NAME: &str = "I9 all is well once faults stop";
 /// The first reason why the partitions have not converged yet.
 pub(crate) fn unsettled(world: &World) -> Option<Violation> {
     for node in world.node_ids() {
-        let well = world.plan.lasting_fault.node() != Some(node);
+        let well = world.plan.lasting_fault.node() != Some(node) && !world.node(node).lost;
         if well && let Some(why) = node_unsettled(world, node) {
             return Some((None, why));
         }
@@ -61,6 +61,11 @@ fn partition_unsettled(
         return Some("there is no registration".to_owned());
     };
     let topic = image.topic(id.topic_id)?;
+    if registration.election.is_some() && registration.nodes().any(|node| world.is_healthy(node)) {
+        return Some(format!(
+            "the election by report does not end: {registration:?}"
+        ));
+    }
     let electable = registration.isr.iter().chain(&registration.elr);
     if !electable.into_iter().any(|node| world.is_healthy(*node)) {
         return None;

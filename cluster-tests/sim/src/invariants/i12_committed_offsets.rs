@@ -37,6 +37,11 @@ impl CommittedOffsets {
         known.copied().unwrap_or_default()
     }
 
+    /// Forgets the acknowledged commits, because a recovery may have lost them (OPS-45).
+    pub(crate) fn on_recovery(&mut self) {
+        self.acknowledged.clear();
+    }
+
     /// Records an acknowledged commit.
     ///
     /// # Errors

@@ -1,7 +1,8 @@
 //! When the oracle of transactions looks at the quorum and at the leaders' logs.
 
 use quorate_metadata::MetadataImage;
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{NodeId, Offset, TopicPartition};
+use rand::Rng;
 
 use crate::invariants::Violation;
 use crate::world::World;
@@ -18,6 +19,21 @@ impl World {
             Ok(commits) => self.counts.transactions += commits,
             Err(why) => self.report_violation(None, why),
         }
+    }
+
+    /// Handles the recovery from `old` to `new`. Most clients are restarted, and the others continue unaware.
+    pub(crate) fn transactions_recover(&mut self, old: &MetadataImage, new: &MetadataImage) {
+        let Some(all) = &mut self.transactions else {
+            return;
+        };
+        all.oracle.on_recovery(old, all.input);
+
+        for client in 0..all.clients.len() {
+            if self.rng.random_bool(0.7) {
+                self.restart_client(client);
+            }
+        }
+        self.check_transactions_of_entry(new);
     }
 
     /// A committed reader reads all that a node has of a partition, if that node believes that it leads.
@@ -42,10 +58,10 @@ impl World {
                 Some(format!("I16 the last stable offset falls from {before:?}"))
             }
             Err(why) => Some(why),
-            Ok(_) if monitor.unclean.is_some() || host.flipped => None,
+            Ok(_) if host.flipped => None,
             Ok(seen) => all.oracle.missing(
                 id,
-                view.log_start..view.last_stable,
+                view.log_start..view.last_stable.min(Offset::new(monitor.intact_end)),
                 monitor.compacts,
                 &seen,
             ),

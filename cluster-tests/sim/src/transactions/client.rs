@@ -10,7 +10,7 @@ use rand::Rng;
 use rand::seq::IteratorRandom;
 
 use super::oracle::{Attempt, Written, group};
-use super::{Answer, Kind, Request, TransactionEvent, TxnCall};
+use super::{Answer, Kind, Request, TransactionEvent, TxnCall, init_of};
 use crate::environment::clock::{ms, us};
 use crate::trace::note;
 use crate::world::World;
@@ -169,6 +169,13 @@ impl World {
                 answer: Answer::Retry,
             },
         );
+    }
+
+    /// Abandons the client's transaction, and initializes its producer again.
+    pub(super) fn restart_client(&mut self, number: usize) {
+        let client = &mut self.txns().clients[number];
+        client.calls = vec![TxnCall::Change(init_of(&client.name, None))];
+        self.next_turn(number, 10_000);
     }
 
     fn next_turn(&mut self, number: usize, longest_us: u64) {

@@ -1,7 +1,8 @@
-//! What clients have done and were told, against what the quorum has decided and committed readers see: I13 to I16, I24 and
-//! I25.
+//! What clients have done and were told, against what the quorum has decided and committed readers see: I13 to I16, I24,
+//! I25 and I56.
 //!
-//! Not verified: that committed records survive an unclean election.
+//! Not verified: that committed records survive an unclean election, except below the range that an election by report
+//! names (OPS-34).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +15,7 @@ use quorate_types::{
 };
 
 use crate::environment::disk::SimDisk;
+use crate::invariants::committed_offset;
 
 /// The group that reads the input of the chain.
 pub(super) fn group() -> GroupId {
@@ -80,6 +82,8 @@ pub(crate) struct Oracle {
     /// The inputs with a committed output.
     processed: u64,
     numbers: BTreeSet<(TransactionalId, u64)>,
+    /// The transactions that were not committed in the image from which a recovery started.
+    uncommitted: BTreeSet<TransactionKey>,
     /// The last stable offset of each leader.
     pub(super) stable: BTreeMap<(TopicPartition, LeaderEpoch), Offset>,
 }
@@ -91,12 +95,36 @@ impl Oracle {
         self.attempts.push(attempt);
     }
 
+    /// Takes back the commits that a recovery from `image` loses. Their records may still be visible (OPS-45).
+    pub(super) fn on_recovery(&mut self, image: &MetadataImage, input: Option<TopicPartition>) {
+        let transactions = image.transactions();
+        let keys = self.attempts.iter().filter_map(|attempt| attempt.key);
+        self.uncommitted
+            .extend(keys.filter(|key| transactions.status(*key) != TransactionStatus::Committed));
+
+        self.numbers.retain(|(name, number)| {
+            let producer = transactions.by_name(name);
+            producer.is_some_and(|producer| *number <= producer.written)
+        });
+        let committed = input.and_then(|id| Some(image.offsets(&group()).get(&id)?.offset));
+        self.processed = committed.map_or(0, committed_offset);
+    }
+
     /// Notes what an entry has decided, and returns the number of commits. `input` is the chain's, unless it is deleted.
     pub(super) fn on_entry(
         &mut self,
         image: &MetadataImage,
         input: Option<TopicPartition>,
     ) -> Result<u64, String> {
+        let is_committed = |key: &&TransactionKey| {
+            image.transactions().status(**key) == TransactionStatus::Committed
+        };
+        if let Some(key) = self.uncommitted.iter().find(is_committed) {
+            return Err(format!(
+                "I56 a recovery has committed the transaction of {key}"
+            ));
+        }
+
         let mut commits = 0;
         for number in self.undecided.clone() {
             let attempt = &mut self.attempts[number];

@@ -186,7 +186,8 @@ impl World {
             return;
         };
         let has_left = before.nodes().any(|node| !after.has_replica(node));
-        monitor.has_lost_witness |= has_left && after.unclean_epoch.is_some();
+        monitor.has_lost_witness |=
+            has_left && (after.unclean_epoch.is_some() || after.election.is_some());
         let added = after.nodes().filter(|node| !before.has_replica(*node));
         monitor.copies.extend(added);
         let is_copy = |node| monitor.copies.contains(&node) || before.copies.contains(&node);
@@ -198,7 +199,9 @@ impl World {
                 .is_some_and(|now| now.directory == it.directory)
         };
         let mut others = before.replicas.iter().filter(has_disk).map(|it| it.node);
+        // An election by report compares the logs themselves (OPS-34).
         let is_wrong = after.unclean_epoch != before.unclean_epoch
+            && before.election.is_none()
             && after.leader.is_some_and(is_copy)
             && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));

@@ -74,7 +74,10 @@ impl World {
                 note!(self, None, "topic {} is deleted", topic.name);
                 self.counts.deleted += 1;
                 self.apply_now(Command::DeleteTopic { topic_id: topic.id });
-                self.make_topic(&topic.name, topic.plan);
+                self.make_topic(&topic.name, topic.plan.clone());
+                if let Some(recoveries) = &mut self.recoveries {
+                    recoveries.deleted_topics.push(topic);
+                }
             }
         }
     }

@@ -1,0 +1,273 @@
+//! Recoveries (OPS-31): the quorum is destroyed together with the end of its log and with some nodes, and an operator
+//! continues the cluster from an earlier image. That image may be older than what the survivors know, like a backup.
+//!
+//! Only a separate range of seeds has recoveries, so this module changes no other run.
+
+mod numbers;
+mod survivors;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_log::set_aside_logs;
+use quorate_metadata::{Command, MetadataImage, Outcome, Recovery, Secret};
+use quorate_types::{ClusterId, NodeId, Timestamp, TopicPartition};
+use rand::Rng;
+use rand::seq::{IndexedRandom, SliceRandom};
+
+use self::numbers::IssuedNumbers;
+use crate::checks::monitor::PartitionMonitor;
+use crate::cluster::controller::CONTROLLERS;
+use crate::cluster::quorum::Election;
+use crate::environment::clock::ms;
+use crate::events::SimEvent;
+use crate::plan::{LastingFault, Plan, SimTopic};
+use crate::trace::note;
+use crate::world::World;
+
+/// The runs of this seed and all higher ones have recoveries.
+pub(crate) const FIRST_SEED: u64 = 1_000_000_000;
+
+/// The outage in runs with groups. It outlasts the session of every member, as a real one does (OPS-33).
+const OUTAGE_WITH_GROUPS: Duration = ms(700);
+
+/// The state of a run that has recoveries.
+#[derive(Default)]
+pub(crate) struct Recoveries {
+    /// The steps at which the quorum is destroyed, the next one last.
+    due_steps: Vec<u64>,
+    /// The position of the earliest image that a recovery may start from.
+    earliest_image: usize,
+    /// A recovery may bring a deleted topic back, so these are kept.
+    pub(crate) deleted_topics: Vec<SimTopic>,
+    pub(crate) deleted_monitors: BTreeMap<TopicPartition, PartitionMonitor>,
+    numbers: IssuedNumbers,
+}
+
+impl Recoveries {
+    /// Returns `None` unless the seed's run has recoveries. Makes room for them in the plan.
+    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
+        if seed < FIRST_SEED {
+            return None;
+        }
+
+        // The lost nodes are the fault that lasts.
+        plan.lasting_fault = LastingFault::Nothing;
+        plan.step_factor += 1;
+        Some(Box::default())
+    }
+}
+
+impl World {
+    /// Gives the cluster an ID, and schedules one or two recoveries.
+    pub(crate) fn recoveries_begin(&mut self, faulty_steps: u64) {
+        if self.recoveries.is_none() {
+            return;
+        }
+
+        let cluster_id = ClusterId::from_bytes(self.rng.random());
+        let level = 1;
+        self.apply_now(Command::BootstrapCluster { cluster_id, level });
+
+        let first_step = self.counts.steps + self.rng.random_range(0..faulty_steps * 3 / 4);
+        let mut due_steps = vec![first_step];
+        if self.rng.random_bool(0.3) {
+            let second_step = first_step + self.rng.random_range(0..faulty_steps / 2);
+            due_steps.insert(0, second_step);
+        }
+
+        let earliest_image = self.quorum.index();
+        if let Some(recoveries) = &mut self.recoveries {
+            recoveries.due_steps = due_steps;
+            recoveries.earliest_image = earliest_image;
+        }
+    }
+
+    /// Destroys and recovers the quorum if that is due. Otherwise it sometimes lets clients and the operator act.
+    pub(crate) fn recovery_turn(&mut self) {
+        let steps = self.counts.steps;
+        let Some(recoveries) = &mut self.recoveries else {
+            return;
+        };
+
+        if recoveries.due_steps.pop_if(|due| *due <= steps).is_some() {
+            self.destroy_and_recover();
+        } else if self.made_progress && self.rng.random_bool(0.01) {
+            self.allocate_producer_ids();
+            self.accept_losses();
+        }
+    }
+
+    fn allocate_producer_ids(&mut self) {
+        let outcome = self.apply_now(Command::AllocateProducerIds { count: 10 });
+        if let Outcome::ProducerIds { first, count } = outcome
+            && let Some(recoveries) = &mut self.recoveries
+            && let Err(why) = recoveries.numbers.on_producer_ids(first, count)
+        {
+            self.report_violation(None, why);
+        }
+    }
+
+    /// Checks I20 for the image that follows `before`.
+    pub(crate) fn check_numbers(&mut self, before: &MetadataImage, after: &MetadataImage) {
+        if let Some(recoveries) = &mut self.recoveries
+            && let Err(why) = recoveries.numbers.on_image(before, after)
+        {
+            self.report_violation(None, why);
+        }
+    }
+
+    /// The operator runs `partition recover --accept-loss` for each partition that waits in vain, once all nodes that
+    /// still exist are active.
+    pub(crate) fn accept_losses(&mut self) {
+        let image = Arc::clone(self.quorum.latest());
+        let mut nodes = self.nodes.iter();
+        if self.recoveries.is_none() || !nodes.all(|(id, node)| node.lost || image.is_active(*id)) {
+            return;
+        }
+
+        for (id, registration) in image.partitions() {
+            let is_lost = |node: &NodeId| self.node(*node).lost;
+            let waits_in_vain = match &registration.election {
+                Some(election) => election.awaited.iter().all(is_lost),
+                None => registration.leader.is_none(),
+            };
+            if waits_in_vain && !registration.nodes().all(|node| is_lost(&node)) {
+                self.apply_now(Command::RecoverPartition { partition: *id });
+            }
+        }
+    }
+
+    fn destroy_and_recover(&mut self) {
+        let mut others: Vec<NodeId> = self.node_ids();
+        others.retain(|node| !self.node(*node).lost);
+        let voters = others.iter().filter(|node| node.get() <= CONTROLLERS);
+        let voters: Vec<NodeId> = voters.copied().collect();
+        let survivor = *voters.choose(&mut self.rng).expect("a voter has survived");
+        others.retain(|node| *node != survivor);
+        others.shuffle(&mut self.rng);
+        let lost_count = [0, 1, 1, 2, 2][self.rng.random_range(0..5)];
+        let mut survivors = others.split_off(lost_count.min(others.len()));
+        survivors.push(survivor);
+
+        // The operator may overlook a lost node, or give up one that returns.
+        let mut given_up = BTreeSet::new();
+        for node in self.node_ids() {
+            let is_mistaken = node != survivor && self.rng.random_bool(0.1);
+            if survivors.contains(&node) == is_mistaken {
+                given_up.insert(node);
+            }
+        }
+
+        self.stop_all_nodes();
+        let image = self.recovered_image(survivor, &given_up);
+        for node in &survivors {
+            self.join(*node, &image);
+        }
+        let awaited = survivors.iter().filter(|node| !given_up.contains(node));
+        self.start_new_quorum(image, &awaited.copied().collect());
+    }
+
+    /// Stops every node for good. [`Self::join`] revives the survivors.
+    fn stop_all_nodes(&mut self) {
+        note!(self, None, "the quorum is destroyed");
+        for node in self.node_ids() {
+            self.node_mut(node).lost = true;
+            self.kill(node);
+        }
+
+        if self.groups.is_some() {
+            let steps = self.counts.steps;
+            self.run_until(self.now + OUTAGE_WITH_GROUPS);
+            // The clients' retries during the outage must not use up the run.
+            self.counts.steps = steps;
+        }
+        self.queue
+            .retain(|event| !matches!(event, SimEvent::ProposalArrives(_)));
+    }
+
+    /// Runs `recover --new-quorum` on one of the recent images.
+    fn recovered_image(&mut self, survivor: NodeId, given_up: &BTreeSet<NodeId>) -> MetadataImage {
+        let earliest = self.recoveries.as_ref().map_or(0, |it| it.earliest_image);
+        let max_lost_entries = [0, 3, 15, 60, 1_000][self.rng.random_range(0..5)];
+        let latest = self.quorum.index();
+        let position = latest.saturating_sub(self.rng.random_range(0..=max_lost_entries));
+        let old = Arc::clone(&self.quorum.images[position.max(earliest)]);
+        note!(
+            self,
+            None,
+            "node {survivor} recovers from entry {}; lost are {given_up:?}",
+            old.applied().index
+        );
+
+        let recovery = Recovery {
+            cluster_id: ClusterId::from_bytes(self.rng.random()),
+            survivor,
+            lost: given_up.clone(),
+            seen_index: self.node(survivor).seen,
+            other_former_ids: Vec::new(),
+            time: Timestamp::from_millis(self.now.as_millis() as i64),
+            key: Secret::new("key"),
+        };
+        let image = old.recover(&recovery).expect("the recovery is valid");
+        self.transactions_recover(&old, &image);
+        image
+    }
+
+    /// Runs `recover --join` on a stopped node, and starts it a little later.
+    fn join(&mut self, node: NodeId, image: &MetadataImage) {
+        let former = image.former_clusters().last().expect("it was recovered");
+        let state = self.node_mut(node);
+        state.lost = false;
+        // A backup of the disk would belong to the former cluster.
+        state.backup = None;
+        state.disk.revive();
+        state.disk.fail_syncs(0);
+
+        let keeps = |id: &TopicPartition| image.keeps_log(former, node, id);
+        let moved = set_aside_logs(&state.disk, former.cluster_id, keeps).expect("the disk works");
+        note!(self, None, "node {node} joins, and sets aside {moved:?}");
+        self.start_later(node);
+    }
+
+    /// Makes `image` the first one of the quorum, and tells the checkers what the lost entries have taken back.
+    fn start_new_quorum(&mut self, image: MetadataImage, survivors: &BTreeSet<NodeId>) {
+        self.counts.recoveries += 1;
+        self.restore_topics(&image);
+        if let Some(groups) = &mut self.groups {
+            groups.offsets.on_recovery();
+        }
+
+        self.quorum.election = Election {
+            term: image.applied().term,
+            leader: None,
+        };
+        self.publish(image);
+        self.quorum.first_image = self.quorum.index();
+        if let Some(recoveries) = &mut self.recoveries {
+            recoveries.earliest_image = self.quorum.first_image;
+        }
+
+        self.await_elections(survivors);
+        self.schedule_election();
+    }
+
+    /// Drops the topics that lost entries have created, and brings back those that they have deleted.
+    fn restore_topics(&mut self, image: &MetadataImage) {
+        let Some(recoveries) = &mut self.recoveries else {
+            return;
+        };
+        self.topics.append(&mut recoveries.deleted_topics);
+        self.topics.retain(|topic| image.topic(topic.id).is_some());
+
+        for (id, mut monitor) in std::mem::take(&mut recoveries.deleted_monitors) {
+            if image.partition(&id).is_some() {
+                monitor.replicas.clear();
+                monitor.has_lost_witness = true;
+                self.partitions.insert(id, monitor);
+                self.add_producers(id, false);
+            }
+        }
+    }
+}
