@@ -1,6 +1,6 @@
 //! The simulated nodes: their processes, replicas, sessions and metadata quorum.
 
-mod controller;
+pub(crate) mod controller;
 mod disk_work;
 pub(crate) mod hosted_replica;
 mod hosting;
