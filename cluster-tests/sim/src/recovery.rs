@@ -21,6 +21,7 @@ use crate::checks::monitor::PartitionMonitor;
 use crate::cluster::controller::CONTROLLERS;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::ms;
+use crate::environment::network::{Rule, Traffic};
 use crate::events::SimEvent;
 use crate::plan::{LastingFault, Plan, SimTopic};
 use crate::trace::note;
@@ -160,6 +161,9 @@ impl World {
             }
         }
 
+        if self.rng.random_bool(0.3) {
+            self.strand_a_leader();
+        }
         self.stop_all_nodes();
         let image = self.recovered_image(survivor, &given_up);
         for node in &survivors {
@@ -167,6 +171,32 @@ impl World {
         }
         let awaited = survivors.iter().filter(|node| !given_up.contains(node));
         self.start_new_quorum(image, &awaited.copied().collect());
+    }
+
+    /// Stops a leader that has unreplicated records, and waits until its successor has acknowledged others in their place.
+    /// The outdated log is then often the longest one.
+    fn strand_a_leader(&mut self) {
+        let image = Arc::clone(self.quorum.latest());
+        let mut partitions = image.partitions().iter();
+        let Some((id, leader)) = partitions.find_map(|(id, it)| Some((*id, it.leader?))) else {
+            return;
+        };
+
+        let until = self.now + ms(25);
+        self.network.add(Rule {
+            from: Some(leader),
+            to: None,
+            traffic: Some(Traffic::Replication),
+            until: until + ms(1),
+        });
+        self.run_until(until);
+        self.node_mut(leader).lost = true;
+        self.kill(leader);
+
+        let acked_count = |world: &Self| world.partitions.get(&id).map(|it| it.acked.len());
+        let old_count = acked_count(self);
+        let end = self.now + ms(200);
+        while acked_count(self) == old_count && self.run_next_event(end) {}
     }
 
     /// Stops every node for good. [`Self::join`] revives the survivors.
@@ -265,6 +295,11 @@ impl World {
             if image.partition(&id).is_some() {
                 monitor.replicas.clear();
                 monitor.has_lost_witness = true;
+                // Its replicas may have compacted records that were appended while nobody observed them.
+                if monitor.compacts {
+                    monitor.originals = None;
+                    monitor.checkers.clear();
+                }
                 self.partitions.insert(id, monitor);
                 self.add_producers(id, false);
             }
