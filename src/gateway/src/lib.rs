@@ -34,7 +34,7 @@ pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
 pub use offsets::MAX_OFFSETS;
 pub use produce::{PartitionBatch, StartedProduce, batch_error};
-pub use recovery::PartitionRecovery;
+pub use recovery::{PartitionRecovery, metadata_for_backup};
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use security::connections::{CallerConnection, sweep_logins};
 pub use security::logins::{Logins, ScramLogin};

@@ -25,33 +25,31 @@ pub struct PartitionRecovery {
     pub leader: Option<NodeId>,
 }
 
-impl Caller {
-    /// Returns the current metadata for a backup. Because it contains the users' credentials, the caller must be a super
-    /// user, unless security is off and there are no users.
-    ///
-    /// # Errors
-    /// `CLUSTER_AUTHORIZATION_FAILED`; `REQUEST_TIMED_OUT` if the quorum does not confirm that the metadata is current.
-    #[boxed]
-    pub async fn metadata_for_backup(&self) -> Result<Arc<MetadataImage>, RequestError> {
-        self.catch_up(QUORUM_TIMEOUT).await?;
-        self.check_login().await?;
+/// Returns the current metadata for a backup. Because it contains the users' credentials, the caller must be a super
+/// user, unless security is off and there are no users.
+///
+/// # Errors
+/// `CLUSTER_AUTHORIZATION_FAILED`; `REQUEST_TIMED_OUT` if the quorum does not confirm that the metadata is current.
+#[boxed]
+pub async fn metadata_for_backup(caller: &Caller) -> Result<Arc<MetadataImage>, RequestError> {
+    caller.catch_up(QUORUM_TIMEOUT).await?;
+    caller.check_login().await?;
 
-        let image = self.metadata();
-        let security = image.security();
-        let is_open = security.policy.mode == Mode::Off && security.users.is_empty();
-        if is_open || security.is_super(self.login()) {
-            return Ok(image);
-        }
-
-        let why = format!(
-            "{} may not back up the metadata because that requires a super user; set --tls-dir to the \
-             credentials directory of an administrator or a node",
-            self.login().principal
-        );
-        let error = RequestError::new(ErrorCode::ClusterAuthorizationFailed, why);
-        self.note_refusal(&error);
-        Err(error)
+    let image = caller.metadata();
+    let security = image.security();
+    let is_open = security.policy.mode == Mode::Off && security.users.is_empty();
+    if is_open || security.is_super(caller.login()) {
+        return Ok(image);
     }
+
+    let why = format!(
+        "{} may not back up the metadata because that requires a super user; set --tls-dir to the \
+         credentials directory of an administrator or a node",
+        caller.login().principal
+    );
+    let error = RequestError::new(ErrorCode::ClusterAuthorizationFailed, why);
+    caller.note_refusal(&error);
+    Err(error)
 }
 
 fn unknown_partition() -> RequestError {

@@ -160,7 +160,8 @@ async fn a_backup_restores_the_metadata_and_the_nodes_keep_their_newer_records()
         assert!(users.contains("alice"), "{users}");
 
         assert!(client.describe_topic(&newer_topic).await.is_err());
-        let set_aside = fs::read_dir(machines.data_dir(1).join("logs/recovered")).unwrap();
+        let folder = format!("logs/recovered/{}", clusters.last().unwrap());
+        let set_aside = fs::read_dir(machines.data_dir(1).join(folder)).unwrap();
         let mut names = set_aside.map(|entry| entry.unwrap().file_name());
         assert!(names.any(|name| name.to_string_lossy().starts_with(&newer_topic)));
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
-use quorate_gateway::{Caller, LeadersVersion, Route};
+use quorate_gateway::{Caller, LeadersVersion, Route, metadata_for_backup};
 use quorate_insight::ClusterHistory;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
@@ -320,8 +320,8 @@ impl Cluster for GrpcServices {
         &self,
         request: Request<v1::BackupRequest>,
     ) -> Result<Response<Self::BackupStream>, Status> {
-        let result = caller_of(&request)?.metadata_for_backup().await;
-        let image = result.map_err(into_status)?;
+        let caller = caller_of(&request)?;
+        let image = metadata_for_backup(&caller).await.map_err(into_status)?;
         Ok(Response::new(Box::pin(self.stream_backup(image))))
     }
 
