@@ -10,6 +10,7 @@ mod tests;
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc;
@@ -124,8 +125,10 @@ impl MetadataCopy {
             return Err(InspectError::TooLarge { path, bytes });
         }
 
+        // The metadata contains the cluster's secret key and the users' keys (SEC-29).
         let copy = tempfile::Builder::new()
             .prefix("quorate-metadata-")
+            .permissions(fs::Permissions::from_mode(0o700))
             .tempdir_in(scratch)
             .map_err(copy_error)?;
         copy_tree(&path, copy.path()).map_err(copy_error)?;

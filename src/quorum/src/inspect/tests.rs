@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -328,4 +329,12 @@ async fn a_log_that_lacks_promised_entries_is_reported() {
         "{what}"
     );
     assert!(LogStore::open(&log).is_err());
+}
+
+#[tokio::test]
+async fn only_the_owner_can_read_the_copy() {
+    let data = metadata().await;
+    let opened = MetadataCopy::open(data.path(), &mut Findings::new(data.path())).unwrap();
+    let permissions = fs::metadata(opened.copy.path()).unwrap().permissions();
+    assert_eq!(permissions.mode() & 0o777, 0o700);
 }
