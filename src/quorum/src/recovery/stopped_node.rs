@@ -1,6 +1,8 @@
 //! The steps of `quorate recover` on one stopped node: inspecting it, forming a new quorum, and joining one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -257,6 +259,10 @@ impl StoppedNode {
 fn create_directory(config: &RecoveryConfig) -> Result<StoppedDirectory, RecoverError> {
     let root = &config.data_dir;
     drop(DataDirectory::open(root, config.node, Duration::ZERO)?);
+    // The metadata contains the users' keys (SEC-29). As when a node starts, a failure is ignored, because the
+    // directory may be a volume that belongs to another user.
+    let _ = fs::set_permissions(root, Permissions::from_mode(0o700));
+
     let directory = StoppedDirectory::open(root, config.node)?;
     directory.ok_or_else(|| RecoverError::NoCluster(root.clone()))
 }

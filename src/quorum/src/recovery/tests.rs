@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use openraft::EntryPayload;
@@ -144,8 +145,11 @@ async fn a_backup_has_no_key_and_restores_onto_an_empty_directory_with_a_new_one
     assert!(key_hash(&original).is_some());
     assert!(key_hash(&backup.image).is_none());
 
-    let restored = recover_and_check(&TempDir::new().unwrap(), Some(backup)).await;
+    let empty = TempDir::new().unwrap();
+    let restored = recover_and_check(&empty, Some(backup)).await;
     assert!(key_hash(&restored).is_some());
+    let permissions = fs::metadata(empty.path()).unwrap().permissions();
+    assert_eq!(permissions.mode() & 0o777, 0o700);
 }
 
 #[test]
