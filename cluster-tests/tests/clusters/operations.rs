@@ -2,6 +2,7 @@
 
 mod monitoring;
 mod recorded_data;
+mod recovery;
 mod restarts;
 mod unclean;
 mod upgrades;

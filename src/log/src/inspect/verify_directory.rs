@@ -9,6 +9,7 @@ use quorate_types::{
 
 use crate::directory::LOCK;
 use crate::directory::identity::{BOOT, CLEAN, HOSTED, META, Meta, SEEN, STARTS, decode_hosted};
+use crate::directory::recovered::RECOVERED;
 use crate::directory::state::{LOGS, deleted_at, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
@@ -151,6 +152,8 @@ fn check_entries<D: Dir>(
         if !is_expected {
             let message = if entry.name.ends_with(".tmp") {
                 "was being written when the node stopped: it is not used"
+            } else if entry.name.starts_with("metadata.former-") {
+                "holds the metadata from before a recovery: it is not used, and can be deleted"
             } else {
                 "does not belong to a data directory: it is not used"
             };
@@ -197,7 +200,11 @@ fn check_logs<D: Dir>(
             }
             _ => {
                 let path = format!("{LOGS}/{}", entry.name);
-                let message = "is not a partition's directory: ignored and not checked";
+                let message = if entry.name == RECOVERED {
+                    "holds the logs that a recovery has set aside: not used and not checked"
+                } else {
+                    "is not a partition's directory: ignored and not checked"
+                };
                 findings.add(Severity::Note, &path, None, None, message);
             }
         }

@@ -85,6 +85,8 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         "Cluster/LogLevel" | "Replicas/Settings" => Cluster(Operation::DescribeConfigs),
         "Cluster/SetFeature"
         | "Cluster/SetVoters"
+        | "Cluster/Backup"
+        | "Replicas/RecoverPartition"
         | "Replicas/Reassign"
         | "Replicas/SetReplicationFactor"
         | "Replicas/MarkBroker" => Cluster(Operation::Alter),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
-use quorate_gateway::{Caller, LeadersVersion, Route};
+use quorate_gateway::{Caller, LeadersVersion, Route, metadata_for_backup};
 use quorate_insight::ClusterHistory;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
@@ -351,6 +351,17 @@ impl Cluster for GrpcServices {
             node_id: self.me().get(),
             level,
         }))
+    }
+
+    type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupChunk, Status>> + Send>>;
+
+    async fn backup(
+        &self,
+        request: Request<v1::BackupRequest>,
+    ) -> Result<Response<Self::BackupStream>, Status> {
+        let caller = caller_of(&request)?;
+        let image = metadata_for_backup(&caller).await.map_err(into_status)?;
+        Ok(Response::new(Box::pin(self.stream_backup(image))))
     }
 
     type WatchEventsStream = Pin<Box<dyn Stream<Item = Result<v1::ClusterEvent, Status>> + Send>>;
