@@ -4,9 +4,10 @@
 //! Only a separate range of seeds has recoveries, so this module changes no other run.
 
 mod numbers;
+pub(crate) mod state;
 mod survivors;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,49 +17,16 @@ use quorate_types::{ClusterId, NodeId, Timestamp, TopicPartition};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use self::numbers::IssuedNumbers;
-use crate::checks::monitor::PartitionMonitor;
 use crate::cluster::controller::CONTROLLERS;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::ms;
 use crate::environment::network::{Rule, Traffic};
 use crate::events::SimEvent;
-use crate::plan::{LastingFault, Plan, SimTopic};
 use crate::trace::note;
 use crate::world::World;
 
-/// The runs of this seed and all higher ones have recoveries.
-pub(crate) const FIRST_SEED: u64 = 1_000_000_000;
-
 /// The outage in runs with groups. It outlasts the session of every member, as a real one does (OPS-33).
 const OUTAGE_WITH_GROUPS: Duration = ms(700);
-
-/// The state of a run that has recoveries.
-#[derive(Default)]
-pub(crate) struct Recoveries {
-    /// The steps at which the quorum is destroyed, the next one last.
-    due_steps: Vec<u64>,
-    /// The position of the earliest image that a recovery may start from.
-    earliest_image: usize,
-    /// A recovery may bring a deleted topic back, so these are kept.
-    pub(crate) deleted_topics: Vec<SimTopic>,
-    pub(crate) deleted_monitors: BTreeMap<TopicPartition, PartitionMonitor>,
-    numbers: IssuedNumbers,
-}
-
-impl Recoveries {
-    /// Returns `None` unless the seed's run has recoveries. Makes room for them in the plan.
-    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        if seed < FIRST_SEED {
-            return None;
-        }
-
-        // The lost nodes are the fault that lasts.
-        plan.lasting_fault = LastingFault::Nothing;
-        plan.step_factor += 1;
-        Some(Box::default())
-    }
-}
 
 impl World {
     /// Gives the cluster an ID, and schedules one or two recoveries.

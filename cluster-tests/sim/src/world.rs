@@ -14,7 +14,7 @@ use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, Silences, Violation};
 use super::plan::{Plan, SimTopic};
-use super::recovery::Recoveries;
+use super::recovery::state::Recoveries;
 use super::trace::{Trace, note};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;

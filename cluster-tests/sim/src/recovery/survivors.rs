@@ -117,8 +117,9 @@ impl World {
                 ));
             }
 
-            // A later leader has adopted the batch without appending a record that a survivor has.
-            let was_adopted = missed_unclean_election || elected_epoch < Some(acked.epoch);
+            // A survivor with an older last epoch may lose the batch if a later leader has adopted it (OPS-34), or has
+            // appended a retry of it that happens to have the same offset.
+            let was_adopted = missed_unclean_election || elected_epoch <= Some(acked.epoch);
             let is_passed_over = |other: &ObservedReplica| {
                 has_record_of(other, acked) && !(was_adopted && last_epoch(other) < elected_epoch)
             };

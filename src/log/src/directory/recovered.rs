@@ -4,25 +4,12 @@
 //! it may hold the only copy of its records. It is moved to `logs/recovered/<former cluster id>/` instead, where nothing
 //! opens or deletes it.
 
-use std::io::ErrorKind;
-
 use quorate_types::{ClusterId, TopicPartition};
 
 use crate::directory::identity::{HOSTED, read_hosted, write_hosted};
-use crate::directory::state::{LOGS, parse_name};
+use crate::directory::state::{LOGS, RECOVERED, list_if_exists, parse_name};
 use crate::error::{LogError, at};
-use crate::fs::{Dir, Entry};
-
-/// The name of the folder in [`LOGS`].
-pub(crate) const RECOVERED: &str = "recovered";
-
-/// The entries of a folder that may not exist.
-fn list<D: Dir>(dir: &D, path: &str) -> Result<Vec<Entry>, LogError> {
-    match dir.list(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        result => result.map_err(at(path)),
-    }
-}
+use crate::fs::Dir;
 
 /// Durably moves the logs that `keeps` rejects to `logs/recovered/`, and returns their new paths. `dir` is the data
 /// directory of a stopped node that belongs to `former_cluster`. After a crash, call this again.
@@ -40,7 +27,7 @@ pub fn set_aside_logs<D: Dir>(
         write_hosted(dir, &hosted).map_err(at(HOSTED))?;
     }
 
-    let mut entries = list(dir, LOGS)?;
+    let mut entries = list_if_exists(dir, LOGS)?;
     entries.retain(|entry| parse_name(&entry.name).is_some_and(|(_, id)| !keeps(&id)));
     if entries.is_empty() {
         return Ok(Vec::new());
@@ -63,17 +50,6 @@ pub fn set_aside_logs<D: Dir>(
     dir.sync_dir(&folder).map_err(at(&folder))?;
     dir.sync_dir(LOGS).map_err(at(LOGS))?;
     Ok(new_paths)
-}
-
-/// The number of logs in `logs/recovered/`.
-pub(crate) fn count_recovered_logs<D: Dir>(dir: &D) -> Result<u64, LogError> {
-    let parent = format!("{LOGS}/{RECOVERED}");
-    let mut count = 0;
-    for folder in list(dir, &parent)?.iter().filter(|entry| entry.is_dir) {
-        let entries = list(dir, &format!("{parent}/{}", folder.name))?;
-        count += entries.iter().filter(|entry| entry.is_dir).count() as u64;
-    }
-    Ok(count)
 }
 
 #[cfg(test)]

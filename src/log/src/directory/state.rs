@@ -23,12 +23,13 @@ use crate::directory::identity::{
     read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark,
     write_hosted, write_seen,
 };
-use crate::directory::recovered::{RECOVERED, count_recovered_logs};
 use crate::error::{LogError, at};
-use crate::fs::Dir;
+use crate::fs::{Dir, Entry};
 use crate::recovery::open::RecoveryContext;
 
 pub(crate) const LOGS: &str = "logs";
+/// The folder in [`LOGS`] for the logs that a recovery has set aside (OPS-34).
+pub(crate) const RECOVERED: &str = "recovered";
 const DELETED: &str = ".deleted-";
 /// The increment of the start count when the `seen-index` file is missing, which means that the operator is using an
 /// older copy of a lost directory. The metadata quorum accepts a node's proposals only from the process with the
@@ -279,6 +280,28 @@ impl<D: Dir> DirectoryState<D> {
         }
         result
     }
+}
+
+/// The entries of a folder that may not exist.
+pub(crate) fn list_if_exists<D: Dir>(dir: &D, path: &str) -> Result<Vec<Entry>, LogError> {
+    match dir.list(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        result => result.map_err(at(path)),
+    }
+}
+
+/// The number of logs in `logs/recovered/`.
+fn count_recovered_logs<D: Dir>(dir: &D) -> Result<u64, LogError> {
+    let parent = format!("{LOGS}/{RECOVERED}");
+    let mut count = 0;
+    for folder in list_if_exists(dir, &parent)?
+        .iter()
+        .filter(|entry| entry.is_dir)
+    {
+        let entries = list_if_exists(dir, &format!("{parent}/{}", folder.name))?;
+        count += entries.iter().filter(|entry| entry.is_dir).count() as u64;
+    }
+    Ok(count)
 }
 
 /// The directory name for a deleted partition: `<partition>.<topic id>.deleted-<ms since 1970>-<random>`.

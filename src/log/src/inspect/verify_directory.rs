@@ -9,8 +9,7 @@ use quorate_types::{
 
 use crate::directory::LOCK;
 use crate::directory::identity::{BOOT, CLEAN, HOSTED, META, Meta, SEEN, STARTS, decode_hosted};
-use crate::directory::recovered::RECOVERED;
-use crate::directory::state::{LOGS, deleted_at, parse_name};
+use crate::directory::state::{LOGS, RECOVERED, deleted_at, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::inspect::finding::{Findings, Severity};

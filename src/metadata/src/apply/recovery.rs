@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_auth::Secret;
 use quorate_types::{
     Bug, ClusterId, CoordinatorEpoch, GroupEpoch, GroupShard, LeaderEpoch, NodeId, PartitionEpoch,
-    RaftIndex, Term, Timestamp, is_injected,
+    RaftIndex, Term, Timestamp, TopicPartition, is_injected,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -95,6 +95,28 @@ impl Jumps {
 }
 
 impl MetadataImage {
+    /// The clusters from which this one was recovered, oldest first.
+    pub fn former_clusters(&self) -> &[FormerCluster] {
+        &self.former_clusters
+    }
+
+    /// The former cluster with this ID.
+    pub fn former_cluster(&self, id: ClusterId) -> Option<&FormerCluster> {
+        let mut clusters = self.former_clusters.iter();
+        clusters.find(|former| former.cluster_id == id)
+    }
+
+    /// Whether a node that comes from a former cluster may keep using its log of a partition. Otherwise the log must be
+    /// set aside before the node starts (OPS-34).
+    ///
+    /// A partition that was added to its topic in lost entries, and again after the recovery, has the same ID both times.
+    /// The two are unrelated, so the old log is not kept.
+    pub fn keeps_log(&self, former: &FormerCluster, node: NodeId, id: &TopicPartition) -> bool {
+        self.partition(id).is_some_and(|registration| {
+            registration.has_replica(node) && registration.first_epoch <= former.first_epoch
+        })
+    }
+
     /// This image without the cluster's secret key, for a backup (OPS-32). It is useful only for [`Self::recover`].
     #[must_use]
     pub fn for_backup(&self) -> Self {

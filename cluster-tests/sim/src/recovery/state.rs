@@ -1,0 +1,39 @@
+//! Which runs have recoveries, and what such a run remembers.
+
+use std::collections::BTreeMap;
+
+use quorate_types::TopicPartition;
+
+use crate::checks::monitor::PartitionMonitor;
+use crate::plan::{LastingFault, Plan, SimTopic};
+use crate::recovery::numbers::IssuedNumbers;
+
+/// The runs of this seed and all higher ones have recoveries.
+pub(crate) const FIRST_SEED: u64 = 1_000_000_000;
+
+/// The state of a run that has recoveries.
+#[derive(Default)]
+pub(crate) struct Recoveries {
+    /// The steps at which the quorum is destroyed, the next one last.
+    pub(super) due_steps: Vec<u64>,
+    /// The position of the earliest image that a recovery may start from.
+    pub(super) earliest_image: usize,
+    /// A recovery may bring a deleted topic back, so these are kept.
+    pub(crate) deleted_topics: Vec<SimTopic>,
+    pub(crate) deleted_monitors: BTreeMap<TopicPartition, PartitionMonitor>,
+    pub(super) numbers: IssuedNumbers,
+}
+
+impl Recoveries {
+    /// Returns `None` unless the seed's run has recoveries. Makes room for them in the plan.
+    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
+        if seed < FIRST_SEED {
+            return None;
+        }
+
+        // The lost nodes are the fault that lasts.
+        plan.lasting_fault = LastingFault::Nothing;
+        plan.step_factor += 1;
+        Some(Box::default())
+    }
+}
