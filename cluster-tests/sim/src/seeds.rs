@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::{Fault, Plan};
-use super::recovery::state::FIRST_SEED;
+use super::recovery::state::RECOVERY_SEEDS;
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
@@ -131,7 +131,7 @@ pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
 
 /// The seeds whose runs destroy and recover the quorum. No other function returns them.
 pub fn seeds_with_recoveries() -> impl Iterator<Item = u64> {
-    FIRST_SEED..
+    RECOVERY_SEEDS
 }
 
 /// The seeds whose runs have recoveries and consumer groups.

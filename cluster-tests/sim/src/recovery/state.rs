@@ -1,6 +1,7 @@
 //! Which runs have recoveries, and what such a run remembers.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use quorate_types::TopicPartition;
 
@@ -8,8 +9,8 @@ use crate::checks::monitor::PartitionMonitor;
 use crate::plan::{LastingFault, Plan, SimTopic};
 use crate::recovery::numbers::IssuedNumbers;
 
-/// The runs of this seed and all higher ones have recoveries.
-pub(crate) const FIRST_SEED: u64 = 1_000_000_000;
+/// The runs of these seeds have recoveries.
+pub(crate) const RECOVERY_SEEDS: Range<u64> = 1_000_000_000..2_000_000_000;
 
 /// The state of a run that has recoveries.
 #[derive(Default)]
@@ -27,7 +28,7 @@ pub(crate) struct Recoveries {
 impl Recoveries {
     /// Returns `None` unless the seed's run has recoveries. Makes room for them in the plan.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        if seed < FIRST_SEED {
+        if !RECOVERY_SEEDS.contains(&seed) {
             return None;
         }
 

@@ -522,6 +522,7 @@ mod tests {
             max_level: 1,
             listeners: mine.listeners.clone(),
             disk: quorate_metadata::DiskState::HasSpace,
+            recovered_logs: 0,
         };
         let replaced =
             |epoch, random| replaced_by(&mine, BrokerEpoch::new(5), &registered(epoch, random));
