@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// How long a step is remembered. This is longer than the clients' timeouts for connecting, and much shorter than the
 /// 5 minutes after which they ask the leader again anyway.
-const MEMORY: Duration = Duration::from_secs(20);
+const MEMORY: Duration = Duration::from_secs(60);
 /// How long the leader keeps redirecting a client whose offset does not change. Coming back once proves nothing, because
 /// kafka-python does so after every response of a follower, even an empty one.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -100,7 +100,7 @@ mod tests {
         };
 
         assert_eq!(stays(0, &[0, 1, 5, 6]), [false, true, true, false]);
-        assert_eq!(stays(0, &[19, 23, 24]), [true, true, false]);
+        assert_eq!(stays(0, &[59, 63, 64]), [true, true, false]);
         assert_eq!(
             stays(0, &[300]),
             [false],
