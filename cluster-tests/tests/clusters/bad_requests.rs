@@ -93,6 +93,20 @@ async fn three_active(node: &Endpoint) {
     .await;
 }
 
+/// Describes the topic. A description lacks a partition's log while its leader is new or slow, so this waits for all logs.
+async fn describe_with_logs(cluster: &Cluster) -> v1::TopicDescription {
+    eventually("every leader to describe its log", || async {
+        let topic = cluster.client.describe_topic(TOPIC).await;
+        let topic = topic.map_err(|error| error.to_string())?;
+        let mut partitions = topic.partitions.iter();
+        if partitions.any(|partition| partition.log.is_none()) {
+            return Err(format!("{:?}", topic.partitions));
+        }
+        Ok(topic)
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_is_wrong_is_refused_by_name_and_changes_nothing() {
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
@@ -131,7 +145,7 @@ async fn a_request_that_is_wrong_is_refused_by_name_and_changes_nothing() {
         .await
         .unwrap();
     client.produce(good()).await.unwrap();
-    let before = cluster.client.describe_topic(TOPIC).await.unwrap();
+    let before = describe_with_logs(&cluster).await;
     let topics = cluster.client.list_topics().await.unwrap();
     let epoch = before.partitions[0].leader_epoch;
     assert!(epoch > 0, "the leader was killed");
@@ -150,7 +164,7 @@ async fn a_request_that_is_wrong_is_refused_by_name_and_changes_nothing() {
         groups::commits(node).await;
         groups::of_no_group(node).await;
     }
-    let after = cluster.client.describe_topic(TOPIC).await.unwrap();
+    let after = describe_with_logs(&cluster).await;
     assert_eq!(after, before, "offsets, epochs and settings stay");
     assert_eq!(cluster.client.list_topics().await.unwrap(), topics);
 
@@ -158,7 +172,7 @@ async fn a_request_that_is_wrong_is_refused_by_name_and_changes_nothing() {
         produces::stream(node, produces::bad_produces(epoch)).await;
     }
     let high = |topic: &v1::TopicDescription| topic.partitions[0].high_watermark.unwrap();
-    let now = cluster.client.describe_topic(TOPIC).await.unwrap();
+    let now = describe_with_logs(&cluster).await;
     assert_eq!(
         high(&now),
         high(&before) + 3,
