@@ -36,7 +36,8 @@ pub const DECODERS: &[super::Target] = decoders! {
         DescribePartitionsRequest, DescribePartitionsResponse, LogLevelRequest, LogLevelResponse,
         SetFeatureRequest, SetFeatureResponse,
         WatchEventsRequest, ClusterEvent,
-        SetVotersRequest, QuorumDescription,
+        SetVotersRequest, QuorumDescription, BackupRequest, BackupChunk,
+        RecoverPartitionRequest, RecoverPartitionResponse,
         SubscribeRequest, SubscribeResponse, HeartbeatRequest, HeartbeatResponse,
         CommitOffsetsRequest, CommitOffsetsResponse, FetchOffsetsRequest, FetchOffsetsResponse,
         ListGroupsRequest, ListGroupsResponse, DescribeGroupRequest, DescribeGroupResponse,
@@ -54,7 +55,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         Process, CheckInRequest, CheckInReply,
         IdentifyRequest, IdentifyReply, HoldRequest, HoldReply, PulseMessage, PulseReply,
         FollowerMessage, LeaderMessage, Heartbeat, HeartbeatAnswer,
-        CopyRequest, CopyResponse,
+        CopyRequest, CopyResponse, FetchSnapshotRequest, FetchSnapshotReply,
     }
 };
 
