@@ -30,6 +30,10 @@ func transact(at, name string) {
 		kgo.ProducerLinger(0),
 	)
 	check(err)
+	// Abort the previous process's transaction now, as the other clients do. Its pending offsets would block the
+	// consumer until it times out, and that timeout starts over with every failover (TX-9).
+	_, _, err = session.Client().ProducerID(forever)
+	check(err)
 	write := func(key []byte, value string) {
 		first := &kgo.Record{Topic: name + "-out", Key: key, Value: []byte(value)}
 		second := &kgo.Record{Topic: name + "-too", Key: key, Value: []byte(value)}
