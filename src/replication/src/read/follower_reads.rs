@@ -3,12 +3,14 @@
 //! A follower serves only committed records, and never gives a response that a client treats as final. In every doubtful
 //! case it returns [`FetchError::NotLeader`], which sends the client back to the leader.
 
+use std::cell::LazyCell;
 use std::ops::Deref;
 use std::time::Duration;
 
 use quorate_log::Dir;
 use quorate_types::Offset;
 
+use crate::divergence::diverges_at;
 use crate::events::{Context, Peer, SILENT_INTERVALS, Timing};
 use crate::follower::{Phase, ReplicaFollower};
 use crate::read::fetch::{FetchError, FetchPosition};
@@ -79,9 +81,10 @@ impl ReadView {
             return Err(FetchError::NotLeader);
         }
 
-        match self.readable(position, history) {
-            Ok(Readable::UpTo(end)) => Ok(end),
-            Ok(Readable::Diverging(..)) | Err(_) => Err(FetchError::NotLeader),
+        let history = LazyCell::new(history);
+        match self.readable(position, || &**history) {
+            Ok(Readable::UpTo(end)) if self.has_last_record(position, || &**history) => Ok(end),
+            _ => Err(FetchError::NotLeader),
         }
     }
 
@@ -92,8 +95,26 @@ impl ReadView {
         position: &FetchPosition,
         history: impl FnOnce() -> H,
     ) -> bool {
+        let history = LazyCell::new(history);
         position.offset <= self.high_watermark
-            && matches!(self.next_read(position, history), Ok(Readable::UpTo(_)))
+            && matches!(
+                self.next_read(position, || &**history),
+                Ok(Readable::UpTo(_))
+            )
+            && self.has_last_record(position, || &**history)
+    }
+
+    /// Whether the last record that a reader has read can belong to this log. Unlike [`Self::readable`], this also detects
+    /// a record whose epoch is older than all epochs of this log.
+    fn has_last_record<'a>(
+        &self,
+        position: &FetchPosition,
+        history: impl FnOnce() -> &'a ReadHistory,
+    ) -> bool {
+        position.last_fetched_epoch.is_none_or(|epoch| {
+            let epochs = &history().epochs;
+            diverges_at(epochs, epoch, position.offset, self.log_start, self.log_end).is_none()
+        })
     }
 
     /// The error for a reader after reading this replica's log has failed. A follower sends the reader to the leader,

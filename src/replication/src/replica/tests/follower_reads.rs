@@ -46,6 +46,28 @@ fn with_three_records() -> Cluster {
 }
 
 #[test]
+fn a_reader_whose_last_epoch_is_older_than_the_whole_log_stays_at_the_leader() {
+    let mut cluster = Cluster::new();
+    cluster.kill(1);
+    cluster.fence(1);
+    cluster.pass(MOMENT);
+    assert_eq!(cluster.leader(), 2);
+    for mark in 0..3 {
+        cluster.produce(2, mark, Acks::All, None);
+    }
+    cluster.pass(MOMENT);
+
+    let after_epoch = |epoch| FetchPosition {
+        last_fetched_epoch: Some(LeaderEpoch::new(epoch)),
+        ..at(2)
+    };
+    assert_eq!(read(&cluster, 3, after_epoch(1)), Ok(3));
+    assert_eq!(read(&cluster, 3, after_epoch(0)), REFUSED);
+    assert!(may_redirect(&cluster, 2, after_epoch(1)));
+    assert!(!may_redirect(&cluster, 2, after_epoch(0)));
+}
+
+#[test]
 fn a_follower_serves_only_committed_records_and_leaves_all_errors_to_the_leader() {
     let mut cluster = with_three_records();
     let epoch = cluster.partition().leader_epoch;
