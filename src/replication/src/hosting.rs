@@ -363,8 +363,8 @@ impl Hosting {
     }
 
     /// Reports an offline replica to the quorum if a report is due, so that another in-sync replica leads. The only
-    /// in-sync replica is not reported, because no other one could take over (R13). An election by report is told that
-    /// the replica cannot lead (OPS-34).
+    /// in-sync replica is not reported, because no other one could take over (R13). During an election by report, the
+    /// report says that the replica cannot lead (OPS-34).
     fn report_offline(&mut self, id: TopicPartition, out: &mut Vec<HostingAction>) {
         let Some(view) = self.view_of(&id) else {
             return;

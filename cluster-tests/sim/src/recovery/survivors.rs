@@ -40,7 +40,7 @@ impl World {
         for (id, monitor) in &mut self.partitions {
             let replicas = image.partition(id).into_iter().flat_map(|it| it.nodes());
             monitor.survivors = Some(replicas.filter(|node| survivors.contains(node)).collect());
-            // The election decides anew which replicas are complete.
+            // The election determines again which replicas are complete.
             monitor.copies.clear();
             // The replicas' reports of losses (R7) may be gone with the lost entries or nodes.
             monitor.has_lost_witness |= has_lost_node || monitor.unclean.is_some();

@@ -189,7 +189,8 @@ impl Oracle {
         &self,
         replica: &Replica<SimDisk>,
     ) -> Result<BTreeMap<Offset, Bytes>, String> {
-        let (view, reader) = (replica.read_view(), replica.log().reader());
+        let view = replica.read_view();
+        let reader = replica.log().reader();
         let (mut next, mut seen) = (view.log_start, BTreeMap::new());
         let clean_end = reader.compacted().clean_end;
         while let Ok(slice) = reader.read(next, view.last_stable, 1_500)
