@@ -101,7 +101,7 @@ fields! { text;
     text.parse().ok() => NodeId, PathBuf, String, bool, i32, u32;
     text.parse().ok().or_else(|| parse_bytes(text).ok()) => u64;
     parse_bytes(text).ok()?.try_into().ok() => usize;
-    parse_duration(text).ok() => Duration;
+    text.parse().ok().map(Duration::from_millis).or_else(|| parse_duration(text).ok()) => Duration;
     parse_controllers(text).ok() => Vec<(NodeId, Endpoint)>;
     Some(match text {
         "on" => Self::On,

@@ -1,4 +1,4 @@
-//! Defines, parses and validates the settings of nodes, topics and the cluster.
+//! Defines, parses and validates the settings of nodes, topics, groups and the cluster.
 //!
 //! Every setting has a unit and a range. The error for an unknown name or an invalid value says where it was set.
 
@@ -6,6 +6,7 @@ mod address;
 mod cluster;
 mod derived;
 mod fields;
+mod group;
 mod kafka_listener;
 mod kafka_names;
 mod key;
@@ -22,6 +23,7 @@ mod units;
 
 pub use cluster::{BalanceMode, ClusterSettings};
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
+pub use group::{GROUP_SETTINGS, GroupDefault, GroupSetting, GroupSettings, NodeGroupSettings};
 pub use kafka_listener::KafkaListener;
 pub use key::{SettingDefinition, SettingKind, SettingValue};
 pub use keys::{KEYS, MAX_GROUP_BYTES, NodeSettings};

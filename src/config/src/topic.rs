@@ -94,7 +94,7 @@ fn other_settings() -> impl Iterator<Item = &'static TopicSetting> {
 }
 
 /// Trims a value and lowercases `true` and `false`, because Kafka accepts these spellings too.
-fn normalized(text: &str) -> String {
+pub(crate) fn normalized(text: &str) -> String {
     let value = text.trim();
     let mut words = ["true", "false"].into_iter();
     let word = words.find(|word| word.eq_ignore_ascii_case(value));
@@ -181,13 +181,7 @@ impl TopicSettings {
             } else {
                 normalized(value)
             };
-            if value.len() > TopicValue::MAX_LEN {
-                let reason = format!(
-                    "the value must not be longer than {} bytes",
-                    TopicValue::MAX_LEN
-                );
-                return Err(InvalidSetting::new(key, value, reason));
-            }
+            TopicValue::check_len(key, value)?;
         }
 
         Ok(config)

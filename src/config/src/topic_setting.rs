@@ -39,7 +39,7 @@ impl InvalidSetting {
     }
 }
 
-/// The type of a topic setting's value, with its range.
+/// The type of the value of a topic or group setting, with its range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopicValue {
     /// A number without a unit.
@@ -114,6 +114,15 @@ pub fn list_items(value: &str) -> Vec<&str> {
 impl TopicValue {
     /// The maximum length of a value in bytes, as in Kafka.
     pub(crate) const MAX_LEN: usize = i16::MAX as usize;
+
+    /// Rejects a value that is longer than [`Self::MAX_LEN`].
+    pub(crate) fn check_len(key: &str, value: &str) -> Result<(), InvalidSetting> {
+        if value.len() > Self::MAX_LEN {
+            let reason = format!("the value must not be longer than {} bytes", Self::MAX_LEN);
+            return Err(InvalidSetting::new(key, value, reason));
+        }
+        Ok(())
+    }
 
     /// Whether the value is a comma-separated list.
     pub fn is_list(&self) -> bool {

@@ -96,6 +96,7 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventSubject::Cluster => String::new(),
         EventSubject::Broker(node) => node.to_string(),
         EventSubject::Topic(_, topic) | EventSubject::Partition(_, topic) => topic.to_string(),
+        EventSubject::Group(group) => group.to_string(),
     };
 
     Some(match &event.kind {
@@ -125,6 +126,7 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         },
         EventKind::BrokerRemoved => format!("Node {name} was removed"),
         EventKind::ClusterAltered(_) => "Cluster settings were changed".to_owned(),
+        EventKind::GroupAltered(_) => format!("The settings of group {name} were changed"),
         _ => return None,
     })
 }
@@ -146,6 +148,7 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
     let (kind, subject) = match &event.subject {
         EventSubject::Cluster => (IncidentKind::Other, Subject::Cluster),
         EventSubject::Broker(node) => (IncidentKind::Other, Subject::Node(*node)),
+        EventSubject::Group(group) => (IncidentKind::Other, Subject::Group(group.clone())),
         EventSubject::Topic(_, topic) | EventSubject::Partition(_, topic) => {
             (IncidentKind::Topic, Subject::Topic(topic.clone()))
         }
@@ -184,12 +187,12 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
     }
 }
 
-/// Whether the event always starts a new incident. Changes to the cluster, a topic or a disk do, and so do the draining
-/// and the removal of a node.
+/// Whether the event always starts a new incident. Changes to the cluster, a topic, a group or a disk do, and so do the
+/// draining and the removal of a node.
 fn starts_incident(event: &ClusterEvent) -> bool {
     matches!(
         event.subject,
-        EventSubject::Cluster | EventSubject::Topic(..)
+        EventSubject::Cluster | EventSubject::Topic(..) | EventSubject::Group(_)
     ) || matches!(
         event.kind,
         EventKind::DiskStateChanged(_) | EventKind::BrokerMarked(_) | EventKind::BrokerRemoved
@@ -238,9 +241,9 @@ impl Incident {
                 EventKind::TopicCreated(partitions) => {
                     sentence(&counted(u64::from(*partitions), "partition", "partitions"))
                 }
-                EventKind::TopicAltered(settings) | EventKind::ClusterAltered(settings) => {
-                    sentence(settings)
-                }
+                EventKind::TopicAltered(settings)
+                | EventKind::ClusterAltered(settings)
+                | EventKind::GroupAltered(settings) => sentence(settings),
                 EventKind::SecurityChanged(change) => {
                     sentence(&format!("{change}, {}", event.cause))
                 }

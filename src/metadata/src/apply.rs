@@ -9,6 +9,7 @@ mod disks;
 mod election;
 mod election_by_report;
 mod features;
+mod group_settings;
 mod group_storage;
 mod groups;
 mod marks;
@@ -129,6 +130,7 @@ impl<'a> PendingImage<'a> {
             Command::ElectPreferredLeaders { partitions } => self.elect_preferred(partitions),
             Command::SetFeature { level } => self.set_feature(*level),
             Command::AlterGroups { changes } => self.alter_groups(changes),
+            Command::AlterGroupSettings(alter) => self.alter_group_settings(alter),
             Command::CommitOffsets { commits } => self.commit_offsets(commits),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(*count),
             Command::BumpProducerEpoch { id, epoch } => self.bump_producer_epoch(*id, *epoch),

@@ -15,7 +15,7 @@ use quorate_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::codec::code_by_name;
-use crate::command::group::{AlterGroup, OffsetCommit, RefusedItem};
+use crate::command::group::{AlterGroup, AlterGroupSettings, OffsetCommit, RefusedItem};
 use crate::command::transaction::{TransactionChange, TransactionResult};
 use crate::features::{MAX_LEVEL, MIN_LEVEL};
 use crate::image::broker::{BrokerMark, DiskState, is_zero};
@@ -384,6 +384,8 @@ pub enum Command {
         /// The changes, in order.
         changes: Vec<AlterGroup>,
     },
+    /// Changes a group's settings, whether or not the group exists.
+    AlterGroupSettings(AlterGroupSettings),
     /// Commits offsets. A refused offset does not affect the others.
     CommitOffsets {
         /// The commits, in order.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use quorate_types::words::node_list;
 use quorate_types::{
-    BrokerEpoch, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
+    BrokerEpoch, GroupId, LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
     TopicPartition, TransactionKey,
 };
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::event::cause::BrokerChange;
 use crate::image::broker::{BrokerMark, DiskState};
 
-/// The partition, topic or broker that an event is about, and in whose history it is stored.
+/// The partition, topic, broker or group that an event is about, and in whose history it is stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventSubject {
     /// The cluster as a whole, which has no history.
@@ -30,6 +30,8 @@ pub enum EventSubject {
     Topic(TopicId, TopicName),
     /// A partition of the topic with this name.
     Partition(TopicPartition, TopicName),
+    /// A group, which has no history.
+    Group(GroupId),
 }
 
 impl From<NodeId> for EventSubject {
@@ -45,6 +47,7 @@ impl fmt::Display for EventSubject {
             Self::Broker(node) => write!(f, "node {node}"),
             Self::Topic(_, topic) => write!(f, "topic {topic}"),
             Self::Partition(id, topic) => write!(f, "{topic}-{}", id.partition),
+            Self::Group(group) => write!(f, "group {group}"),
         }
     }
 }
@@ -56,7 +59,7 @@ pub struct ClusterEvent {
     pub index: RaftIndex,
     /// The time on the clock of the entry's proposer.
     pub time: Timestamp,
-    /// The partition, topic or broker that is affected.
+    /// The partition, topic, broker or group that is affected.
     pub subject: EventSubject,
     /// What happened.
     pub kind: EventKind,
@@ -174,6 +177,8 @@ event_kinds! { subject;
     BrokerRemoved = "broker-removed", "{subject} was removed";
     /// Cluster settings have changed.
     ClusterAltered(settings: Arc<str>) = "cluster-altered", "{subject}: {settings}";
+    /// A group's settings have changed.
+    GroupAltered(settings: Arc<str>) = "group-altered", "{subject}: {settings}";
 }
 
 fn mark_change(mark: BrokerMark) -> &'static str {

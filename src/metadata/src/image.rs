@@ -9,6 +9,7 @@ pub(crate) mod delta;
 pub(crate) mod election_by_report;
 pub(crate) mod former_clusters;
 pub(crate) mod group;
+pub(crate) mod group_configs;
 pub(crate) mod moves;
 pub(crate) mod offset_stability;
 pub(crate) mod origins;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
 use quorate_auth::Security;
-use quorate_config::{ClusterSettings, Throttle};
+use quorate_config::{ClusterSettings, GroupSettings, Throttle};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, LeaderEpoch, NodeId, ProducerEpoch,
     ProducerId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
@@ -39,6 +40,7 @@ use crate::image::broker::{Broker, BrokerState, DiskState};
 use crate::image::cluster_uptime::ClusterUptime;
 use crate::image::former_clusters::FormerCluster;
 use crate::image::group::{ConsumerMembers, Group, Offsets, Shard, group_shard};
+use crate::image::group_configs::GroupConfigs;
 use crate::image::origins::Origins;
 use crate::image::partition::Registration;
 use crate::image::producers::ProducerEpochs;
@@ -71,6 +73,7 @@ pub struct MetadataImage {
     pub(crate) groups: OrdMap<GroupId, Arc<Group>>,
     pub(crate) offsets: OrdMap<GroupId, Offsets>,
     pub(crate) group_accounts: GroupAccounts,
+    pub(crate) group_configs: GroupConfigs,
     /// The highest epoch of any deleted group. The epochs of a new group begin above it. A group that had used at least
     /// half of all epochs is ignored, because it would leave too few for new groups.
     pub(crate) highest_deleted_epoch: GroupEpoch,
@@ -115,6 +118,7 @@ impl MetadataImage {
             groups: OrdMap::new(),
             offsets: OrdMap::new(),
             group_accounts: GroupAccounts::default(),
+            group_configs: GroupConfigs::default(),
             highest_deleted_epoch: GroupEpoch::ZERO,
             cluster_uptime: ClusterUptime::default(),
             security: Arc::default(),
@@ -288,6 +292,24 @@ impl MetadataImage {
     /// The members of a group, if the coordinator assigns its partitions (KIP-848).
     pub fn consumer_members(&self, id: &GroupId) -> Option<&ConsumerMembers> {
         self.groups.get(id)?.members.consumer()
+    }
+
+    /// The settings of a group, or the defaults if it has none. The group need not exist (G10).
+    pub fn group_settings(&self, group: &GroupId) -> GroupSettings {
+        let config = self.group_configs.get(group);
+        config.map_or_else(GroupSettings::default, |config| config.settings.clone())
+    }
+
+    /// The settings of a group that have been set explicitly, by their Kafka names.
+    pub fn group_config(&self, group: &GroupId) -> &BTreeMap<String, String> {
+        static NO_VALUES: BTreeMap<String, String> = BTreeMap::new();
+        let config = self.group_configs.get(group);
+        config.map_or(&NO_VALUES, |config| &config.values)
+    }
+
+    /// The IDs of the groups that have explicit settings, in order. Some of these groups may not exist.
+    pub fn configured_groups(&self) -> impl Iterator<Item = &GroupId> {
+        self.group_configs.by_group.keys()
     }
 
     /// The committed offsets of a group. Empty if there are none, or no such group.

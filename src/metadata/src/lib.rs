@@ -20,7 +20,8 @@ pub use apply::Applied;
 pub use apply::recovery::{Recovery, RecoveryError};
 pub use codec::{CodecError, ImageError};
 pub use command::group::{
-    AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
+    AlterGroup, AlterGroupSettings, Committer, GroupClaim, MemberChange, OffsetCommit,
+    OffsetToCommit, RefusedItem,
 };
 pub use command::transaction::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,

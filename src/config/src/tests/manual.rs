@@ -1,7 +1,7 @@
 //! Checks that the reference tables in the manual list every setting with its default.
 
 use crate::topic_setting::NEVER;
-use crate::{KEYS, TOPIC_SETTINGS};
+use crate::{GROUP_SETTINGS, GroupDefault, KEYS, TOPIC_SETTINGS};
 
 const MANUAL: &str = include_str!("../../../../deploy/configuration.md");
 
@@ -37,6 +37,16 @@ fn the_manual_lists_every_topic_setting() {
             assert_listed(setting.name, None);
         } else {
             assert_listed(setting.name, Some(setting.default));
+        }
+    }
+}
+
+#[test]
+fn the_manual_lists_every_group_setting() {
+    for setting in &GROUP_SETTINGS {
+        match setting.default {
+            GroupDefault::Fixed(default) => assert_listed(setting.name, Some(default)),
+            GroupDefault::OfNode(_) => assert_listed(setting.name, None),
         }
     }
 }

@@ -4,6 +4,7 @@ mod brokers;
 mod copies;
 mod elections;
 mod envelopes;
+pub(crate) mod group_settings;
 pub(crate) mod groups;
 mod limits;
 pub(crate) mod moves;

@@ -21,6 +21,7 @@ use crate::image::former_clusters::FormerCluster;
 use crate::image::group::{
     Shard, StoredGroup, StoredOffsets, load_groups, load_offsets, store_groups, store_offsets,
 };
+use crate::image::group_configs::{GroupConfigs, StoredGroupConfig};
 use crate::image::origins::OriginWindow;
 use crate::image::partition::{Registration, is_epoch_zero};
 use crate::image::producers::StoredProducerEpochs;
@@ -57,6 +58,8 @@ pub(crate) struct StoredImage {
     groups: Vec<StoredGroup>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     offsets: StoredOffsets,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    group_configs: Vec<StoredGroupConfig>,
     #[serde(default, skip_serializing_if = "is_first_epoch")]
     former_epochs: GroupEpoch,
     uptime: ClusterUptime,
@@ -154,6 +157,7 @@ impl MetadataImage {
                 .collect(),
             groups: store_groups(&self.groups),
             offsets: store_offsets(&self.offsets),
+            group_configs: self.group_configs.to_stored(),
             former_epochs: self.highest_deleted_epoch,
             uptime: self.cluster_uptime,
             security: Arc::clone(&self.security),
@@ -207,6 +211,7 @@ impl MetadataImage {
             group_accounts: GroupAccounts::of(&groups, &offsets),
             groups,
             offsets,
+            group_configs: GroupConfigs::from_stored(stored.group_configs),
             highest_deleted_epoch: stored.former_epochs,
             cluster_uptime: stored.uptime,
             security: stored.security,

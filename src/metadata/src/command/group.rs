@@ -1,6 +1,8 @@
 //! The items of the commands that change groups and commit offsets. A node batches many items into one command. Each is
 //! validated separately, and the outcome lists those that were refused.
 
+use std::collections::BTreeMap;
+
 use quorate_auth::Tenant;
 use quorate_types::{
     CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, LeaderEpoch, MemberId,
@@ -107,6 +109,21 @@ impl AlterGroup {
             claim: None,
         }
     }
+}
+
+/// A change to a group's settings (G10). Unlike the other types here, it is a command of its own, and any node may
+/// propose it. If any setting is invalid, none is changed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterGroupSettings {
+    /// The group's ID. The group need not exist.
+    pub group: GroupId,
+    /// The settings to set, by their Kafka names.
+    pub set: BTreeMap<String, String>,
+    /// The settings to reset to their defaults.
+    pub unset: Vec<String>,
+    /// The tenant that sent the request, and the maximum number of groups that may have settings.
+    pub claim: GroupClaim,
 }
 
 /// An offset to commit, or to delete.

@@ -103,7 +103,7 @@ impl History {
             *settings = truncated(settings);
         }
         match subject {
-            EventSubject::Cluster => {}
+            EventSubject::Cluster | EventSubject::Group(_) => {}
             EventSubject::Broker(node) => push(&mut self.brokers, node, entry),
             EventSubject::Topic(id, _) => push(&mut self.topics, id, entry),
             EventSubject::Partition(id, _) => push(&mut self.partitions, id, entry),

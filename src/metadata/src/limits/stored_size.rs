@@ -3,6 +3,8 @@
 //! Text is counted at its encoded length. Numbers are counted at their maximum length, so that a commit or an election
 //! never changes a size. These sizes decide which commands are refused, so changing one changes the metadata format.
 
+use std::collections::BTreeMap;
+
 use quorate_auth::Tenant;
 use quorate_types::{GroupId, InstanceId, MemberId};
 
@@ -15,6 +17,8 @@ pub const MAX_SNAPSHOT_BYTES: u64 = 2 << 30;
 
 /// The limit for all groups with their members and committed offsets.
 pub(crate) const MAX_GROUP_BYTES: u64 = 512 << 20;
+/// The limit for the settings of all groups.
+pub(crate) const MAX_GROUP_CONFIG_BYTES: u64 = 64 << 20;
 /// The limit for all topics with their partitions and histories.
 pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 /// The limit for all transactional producers, including expired ones that are kept because the metadata still lists
@@ -28,6 +32,7 @@ pub(crate) const MAX_ABORTS: u64 = 1_000_000;
 // The remaining quarter is for brokers, users, ACLs, producer epochs and the outcomes of recent proposals.
 const _: () = assert!(
     MAX_GROUP_BYTES
+        + MAX_GROUP_CONFIG_BYTES
         + MAX_TOPIC_BYTES
         + MAX_PRODUCER_BYTES
         + MAX_STAGED_BYTES
@@ -38,6 +43,7 @@ const _: () = assert!(
 // The fixed size of each kind of item: its field names, punctuation and numbers.
 const ABORT_BYTES: u64 = 128;
 const GROUP_BYTES: u64 = 256;
+const GROUP_CONFIG_BYTES: u64 = 64;
 const MEMBER_BYTES: u64 = 256;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
@@ -90,6 +96,21 @@ pub(crate) fn group_bytes(id: &GroupId, tenant: &Tenant) -> u64 {
     GROUP_BYTES + 2 * string_bytes(id.as_str()) + tenant_bytes(tenant)
 }
 
+fn config_bytes(config: &BTreeMap<String, String>) -> u64 {
+    let settings = config.iter();
+    settings
+        .map(|(key, value)| string_bytes(key) + string_bytes(value))
+        .sum()
+}
+
+pub(crate) fn group_config_bytes(
+    id: &GroupId,
+    tenant: &Tenant,
+    config: &BTreeMap<String, String>,
+) -> u64 {
+    GROUP_CONFIG_BYTES + string_bytes(id.as_str()) + tenant_bytes(tenant) + config_bytes(config)
+}
+
 fn member_name_bytes(id: &MemberId, instance: Option<&InstanceId>, client: [&str; 2]) -> u64 {
     let instance = instance.map_or("", InstanceId::as_str);
     let names = [id.as_str(), instance].into_iter().chain(client);
@@ -122,15 +143,13 @@ pub(crate) fn classic_bytes(classic: &ClassicMembers) -> u64 {
 }
 
 pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
-    let config = topic.config.iter();
-    let config = config.map(|(key, value)| string_bytes(key) + string_bytes(value));
     let event_count = topic.changes.min(crate::event::history::MAX_EVENTS as u64);
     let total_replica_count = topic.replicas;
 
     TOPIC_BYTES
         + string_bytes(topic.name.as_str())
         + tenant_bytes(&topic.tenant)
-        + config.sum::<u64>()
+        + config_bytes(&topic.config)
         + event_count * TOPIC_EVENT_BYTES
         + u64::from(topic.partitions) * PARTITION_BYTES
         + total_replica_count * REPLICA_BYTES

@@ -354,7 +354,7 @@ pub(crate) fn quorum_from_proto(
 
 pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
     let (node, topic, partition) = match &event.subject {
-        EventSubject::Cluster => (None, None, None),
+        EventSubject::Cluster | EventSubject::Group(_) => (None, None, None),
         EventSubject::Broker(node) => (Some(*node), None, None),
         EventSubject::Topic(_, topic) => (None, Some(topic), None),
         EventSubject::Partition(id, topic) => (None, Some(topic), Some(id.partition)),

@@ -14,6 +14,7 @@ use quorate_types::{
     PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId, TopicPartition,
 };
 
+use crate::apply::tests::group_settings::{HEARTBEAT, SESSION, alter_as};
 use crate::apply::tests::groups::{alter, commit, joins, member};
 use crate::test_cluster::{P0, TOPIC, create, node, register, settings};
 use crate::{
@@ -175,6 +176,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     security::security(&mut life);
     transactions::transactions(&mut life);
     moves::moves_and_marks(&mut life);
+    group_settings(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {
@@ -541,4 +543,14 @@ fn producers(life: &mut Life) {
             epoch: ProducerEpoch::new(epoch),
         });
     }
+}
+
+fn group_settings(life: &mut Life) {
+    let both = [(SESSION, "6000"), (HEARTBEAT, "500")];
+    life.run(alter_as("root", "billing", &both, &[]));
+    life.run(alter_as("root", "billing", &[(SESSION, "0")], &[]));
+    life.run(alter_as("alice", "billing", &[], &[HEARTBEAT]));
+    life.run(alter_as("root", "audit", &both, &[]));
+    life.run(alter_as("root", "unused", &both, &[]));
+    life.run(alter_as("root", "unused", &[], &[SESSION, HEARTBEAT]));
 }
