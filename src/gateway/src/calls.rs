@@ -18,7 +18,7 @@ pub enum Route {
 }
 
 /// How a request identifies a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TopicKey<'a> {
     /// By name.
     Name(&'a str),

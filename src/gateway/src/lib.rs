@@ -30,6 +30,7 @@ pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
 pub use forward::{Forward, ForwardError, Retry};
 pub use gateway::{Gateway, GatewayConfig};
+pub use groups::patterns::PatternMatches;
 pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
 pub use logs::racks::RackView;

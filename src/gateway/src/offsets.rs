@@ -28,7 +28,7 @@ struct CheckedCommit {
 
 impl<'a> Groups<'a> {
     /// Validates a commit against this node's image. Rejects the offsets of partitions that do not exist, that the
-    /// caller may not read, or that the member does not own. Denials are written to the audit log only if
+    /// caller may not read, or that a gRPC member does not own. Denials are written to the audit log only if
     /// `is_image_confirmed`, which means that the quorum has just confirmed the image as current.
     ///
     /// # Errors
@@ -56,8 +56,11 @@ impl<'a> Groups<'a> {
             let members = image.consumer_members(group)?;
             members.members.get(&committer.member)
         });
+        // A Kafka client may commit for partitions that it does not own, depending on its epoch (G6).
         let is_owned = |partition: &TopicPartition| {
-            member.is_none_or(|member| member.owned.contains_key(partition))
+            member.is_none_or(|member| {
+                !member.profile.protocol.is_grpc() || member.owned.contains_key(partition)
+            })
         };
         let topics = self.caller.topics().for_operation(Operation::Read);
 

@@ -6,6 +6,7 @@
 //! so a new coordinator can continue where the previous one stopped.
 
 pub(crate) mod consumer_protocol;
+pub(crate) mod conversion;
 pub(crate) mod events;
 mod generation;
 mod requests;
@@ -55,6 +56,8 @@ pub(crate) struct ClassicState {
     /// LeaveGroup requests that have emptied the group, and wait until the image no longer shows their member.
     leaving: Vec<(RequestId, MemberId)>,
     in_flight: Option<Proposal>,
+    /// Why the group cannot be converted in its present form. This saves decoding all members for every attempt.
+    conversion_error: Option<GroupError>,
     /// The earliest time for the next proposal, after one has failed.
     not_before: Duration,
 }
@@ -231,6 +234,11 @@ impl ClassicState {
                 leader.into_iter().collect()
             }
             ClassicChange::Replacement { member, .. } => vec![member.clone()],
+            // The member that asked for the conversion caused the growth, and it is not in the group.
+            ClassicChange::Conversion(_) => {
+                self.conversion_error = Some(error.clone());
+                return;
+            }
         };
 
         if let Some(replacement) = self
@@ -295,6 +303,7 @@ impl ClassicState {
 
     /// Updates the state from the image, which may show a new generation, or a group that this node has just taken over.
     pub(crate) fn update_from_image(&mut self, cx: &ClassicContext<'_>, out: &mut Vec<Action>) {
+        self.conversion_error = None;
         let version = cx.version();
         if version == self.version {
             return;
@@ -307,8 +316,8 @@ impl ClassicState {
 
         let Some(members) = cx.members() else {
             if cx.group.is_some_and(|group| !group.members.is_empty()) {
-                // Members that use the other group protocol have joined first.
-                std::mem::take(self).fail_all(&GroupError::OtherProtocol, out);
+                // The coordinator now assigns the partitions. The members rejoin, and are served as G8 describes.
+                std::mem::take(self).fail_all(&GroupError::Rebalancing, out);
             }
             return;
         };
@@ -564,9 +573,9 @@ impl ClassicState {
 
         let skips_assignment = true;
         let mut joined = joined(cx, members, &member, skips_assignment);
-        if joined.leader == member && !join.can_skip_assignment {
+        if joined.leader.as_ref() == Some(&member) && !join.can_skip_assignment {
             // An older client would compute a new assignment, unless it believes that another member is the leader.
-            joined.leader = former;
+            joined.leader = Some(former);
             joined.members = Vec::new();
         }
         joined.skips_assignment &= join.can_skip_assignment;
@@ -611,7 +620,7 @@ impl Proposal {
     fn is_shown(&self, cx: &ClassicContext<'_>) -> bool {
         cx.version() != self.from
             || match &self.change {
-                ClassicChange::Generation(_) => false,
+                ClassicChange::Generation(_) | ClassicChange::Conversion(_) => false,
                 ClassicChange::Assignments(_) => cx
                     .members()
                     .is_some_and(|generation| generation.is_assigned),
@@ -648,6 +657,6 @@ fn joined(
         protocol: members.protocol.clone(),
         members: member_list,
         skips_assignment: skips_assignment && is_leader,
-        leader,
+        leader: Some(leader),
     }
 }

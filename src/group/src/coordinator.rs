@@ -9,6 +9,7 @@ mod commits;
 mod deletions;
 mod heartbeats;
 mod limits;
+mod mixed;
 #[cfg(test)]
 mod tests;
 
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use quorate_metadata::{
-    AlterGroup, ClusterUptime, GROUP_SHARDS, Group, GroupMembers, Ledger, MemberChange,
+    AlterGroup, ClusterUptime, GROUP_SHARDS, Ledger, MemberChange,
     MetadataImage, Tenant, group_shard,
 };
 use quorate_types::{Bug, CoordinatorEpoch, ErrorCode, GroupId, GroupShard, NodeId, is_injected};
@@ -216,11 +217,10 @@ impl Coordinator {
             .sessions
             .into_values()
             .filter_map(|session| session.waiting)
-            .map(|waiting| waiting.request);
-        let leaving = state.leaving.into_values().map(|(request, _)| request);
-        for request in waiting.chain(leaving) {
-            let result = Err(self.not_coordinator(id));
-            out.push(Action::Answer { request, result });
+            .map(|waiting| waiting.responder);
+        let leaving = state.leaving.into_values().map(|leave| leave.responder);
+        for responder in waiting.chain(leaving) {
+            responder.send(Err(self.not_coordinator(id)), out);
         }
     }
 
@@ -248,21 +248,6 @@ impl Coordinator {
             return Err(GroupError::CutOff);
         }
         Ok(*epoch)
-    }
-
-    /// Checks that a group has no members that use the other group protocol (classic or KIP-848). If the group does not
-    /// exist, checks that `tenant` may create it.
-    fn check_joinable(
-        &self,
-        tenant: &Tenant,
-        group: Option<&Group>,
-        is_same_type: impl Fn(&GroupMembers) -> bool,
-    ) -> Result<(), GroupError> {
-        match group {
-            Some(group) if group.members.is_empty() || is_same_type(&group.members) => Ok(()),
-            Some(_) => Err(GroupError::OtherProtocol),
-            None => self.check_group_limit(tenant),
-        }
     }
 
     /// Whether this node lacks recent contact with the controller, and may therefore have been replaced as coordinator.
@@ -387,8 +372,8 @@ impl Coordinator {
         let Some(state) = self.groups.get_mut(id) else {
             return;
         };
-        state.update_sessions(&self.timing, group, cx.now, out);
         state.clear_applied_proposal(version);
+        state.update_sessions(&self.timing, &image.group_settings(id), group, cx.now, out);
 
         if state.dirty && state.in_flight.is_none() && state.not_before <= cx.now {
             state.dirty = false;
@@ -418,7 +403,7 @@ impl Coordinator {
             .iter()
             .filter(|(id, _)| !state.pending.removed.contains(*id))
             .map(|(_, session)| session.deadline());
-        let leaving = state.leaving.values().map(|(_, until)| *until);
+        let leaving = state.leaving.values().map(|leave| leave.until);
         let retry_at = state
             .dirty
             .then_some(state.not_before.max(cx.now + RETRY_DELAY));

@@ -69,6 +69,7 @@ pub struct Heartbeat {
     pub in_use: BTreeSet<TopicPartition>,
     /// The member's subscription and settings, which are required to join. Send them with every heartbeat, because a
     /// coordinator may respond before a changed profile is committed. If that coordinator then fails, the change is lost.
+    /// Without a profile, the heartbeat of a Kafka client only extends its session, and releases nothing (G2).
     pub profile: Option<MemberProfile>,
     /// Whether the member leaves.
     pub leave: Leave,
@@ -184,6 +185,15 @@ pub enum GroupError {
         /// The maximum size.
         limit: usize,
     },
+    /// A classic group cannot be converted to server-side assignment (G9).
+    #[error(
+        "the group uses the classic protocol and cannot be converted, because {0}; choose another group id, or set \
+         group.protocol=classic"
+    )]
+    NotConvertible(&'static str),
+    /// A heartbeat omits fields that the member has not sent on this connection (G2).
+    #[error("this connection has not received the member's subscription yet; send a full heartbeat")]
+    Incomplete,
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
@@ -199,12 +209,12 @@ impl GroupError {
     /// The error code that clients receive.
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::NotCoordinator { coordinator: None } | Self::CutOff => {
+            Self::NotCoordinator { coordinator: None } | Self::CutOff | Self::Incomplete => {
                 ErrorCode::CoordinatorNotAvailable
             }
             Self::NotCoordinator { .. } => ErrorCode::NotCoordinator,
             Self::UnknownMember(_) | Self::UnknownInstance => ErrorCode::UnknownMemberId,
-            Self::UnknownGroup(_) => ErrorCode::GroupIdNotFound,
+            Self::UnknownGroup(_) | Self::NotConvertible(_) => ErrorCode::GroupIdNotFound,
             Self::FencedEpoch { .. } => ErrorCode::FencedMemberEpoch,
             Self::UnreleasedInstance => ErrorCode::UnreleasedInstanceId,
             Self::GroupFull(_) | Self::MetadataFull => ErrorCode::GroupMaxSizeReached,

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{ClassicMember, Group, GroupMembers, MetadataImage};
-use quorate_types::{MemberId, PartitionId, TopicName, TopicPartition};
+use quorate_types::{MemberId, TopicPartition};
+
+use crate::classic::consumer_protocol::existing_partitions;
 
 /// The state of a group, as far as the image shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,19 +45,7 @@ pub fn classic_partitions(
     member: &ClassicMember,
 ) -> BTreeSet<TopicPartition> {
     let assignment = crate::assigned_partitions(member).unwrap_or_default();
-    let topics = assignment.into_iter().filter_map(|(name, numbers)| {
-        let topic = image.topic_by_name(&TopicName::new(name).ok()?)?;
-        Some((topic.id, numbers))
-    });
-
-    let partitions = topics.flat_map(|(topic_id, numbers)| {
-        let ids = numbers.into_iter().flat_map(PartitionId::from_signed);
-        ids.map(move |partition| TopicPartition {
-            topic_id,
-            partition,
-        })
-    });
-    partitions.collect()
+    existing_partitions(image, &assignment)
 }
 
 /// The member that reads each partition.

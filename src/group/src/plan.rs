@@ -7,15 +7,14 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{AlterGroup, ConsumerMembers, MemberChange, MemberProfile, MetadataImage};
-use quorate_types::{Assignor, Bug, GroupId, MemberId, TopicId, TopicPartition, is_injected};
+use quorate_types::{Assignor, Bug, GroupEpoch, GroupId, MemberId, TopicId, TopicPartition, is_injected};
 
 use crate::assign::{Subscriber, assign};
 
 /// The maximum size of one change, approximately as encoded in the metadata log. Whatever does not fit follows in the next
 /// change. An entry must stay well below the size limit for messages between voters.
 pub(crate) const CHANGE_BYTES: usize = 512 << 10;
-/// Encoded size of one partition in a change.
-const PARTITION_BYTES: usize = 72;
+const PARTITION_BYTES: usize = MemberChange::PARTITION_BYTES;
 /// Encoded size of one member with its profile, without the topic names.
 const MEMBER_BYTES: usize = 512;
 
@@ -27,9 +26,18 @@ pub struct PendingChanges {
     /// Profiles of new members, and changed profiles.
     pub profiles: BTreeMap<MemberId, MemberProfile>,
     /// Partitions that their members have released.
-    pub released: BTreeMap<MemberId, BTreeSet<TopicPartition>>,
+    pub released: BTreeMap<MemberId, Release>,
     /// Partitions that their members are still processing. If possible, these members revoke other partitions instead.
     pub in_use: BTreeMap<MemberId, BTreeSet<TopicPartition>>,
+}
+
+/// The partitions that a member has given up.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Release {
+    /// The member epoch of the heartbeat that reported it.
+    pub epoch: GroupEpoch,
+    /// The partitions.
+    pub partitions: BTreeSet<TopicPartition>,
 }
 
 /// A member as it will be after the change.
@@ -70,7 +78,8 @@ pub fn next_change(
     let mut members = next_members(current, pending, &mut budget);
     inherit(current, &gone, &mut members);
     let topics = topics_of(image, &members);
-    let target = assign(assignor(&members), &subscribers(&members, image), &topics);
+    let assignor = preferred_assignor(members.values().map(|member| member.profile));
+    let target = assign(assignor, &subscribers(&members, image), &topics);
 
     // Revoke the partitions that a member should no longer have, and assign those that no other member owns.
     let owned_by_any: BTreeSet<TopicPartition> = members
@@ -124,7 +133,7 @@ fn fit(mut change: MemberChange, budget: &mut usize) -> Option<MemberChange> {
     let mut member_bytes = MEMBER_BYTES;
     if let Some(profile) = &change.profile {
         // In JSON, each name has two quotes and a comma.
-        let names = profile.topics.iter().map(|name| name.as_str().len() + 3);
+        let names = profile.subscription_strings().map(|name| name.len() + 3);
         member_bytes += names.sum::<usize>();
     }
 
@@ -150,6 +159,7 @@ fn has_effect(change: &MemberChange) -> bool {
         member: _,
         profile,
         release,
+        released_at: _,
         revoke,
         assign,
     } = change;
@@ -176,15 +186,11 @@ fn next_members<'a>(
             .cloned();
 
         let revoking: BTreeSet<TopicPartition> = member.revoking().collect();
-        let released = pending
-            .released
-            .get(id)
-            .map(|partitions| revoking.intersection(partitions).copied())
-            .into_iter()
-            .flatten();
-        change
-            .release
-            .extend(released.take(*budget / PARTITION_BYTES));
+        if let Some(release) = pending.released.get(id) {
+            let released = revoking.intersection(&release.partitions).copied();
+            change.release = released.take(*budget / PARTITION_BYTES).collect();
+            change.released_at = Some(release.epoch);
+        }
         *budget -= change.release.len() * PARTITION_BYTES;
         let revoking: BTreeSet<TopicPartition> = revoking
             .iter()
@@ -246,13 +252,11 @@ fn inherit(
     }
 }
 
-/// The assignor that most members prefer; the first one on a tie.
-fn assignor(members: &BTreeMap<MemberId, PlannedMember<'_>>) -> Assignor {
+/// The assignor that most of these members prefer; the first one on a tie.
+pub fn preferred_assignor<'a>(profiles: impl Iterator<Item = &'a MemberProfile> + Clone) -> Assignor {
     let votes = |assignor: &Assignor| {
-        members
-            .values()
-            .filter(|member| member.profile.assignor == *assignor)
-            .count()
+        let profiles = profiles.clone();
+        profiles.filter(|profile| profile.assignor == *assignor).count()
     };
     let mut winner = Assignor::default();
     for assignor in Assignor::ALL {

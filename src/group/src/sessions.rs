@@ -4,27 +4,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_metadata::{ConsumerMembers, GroupVersion, Member, MemberProfile};
+use quorate_config::GroupSettings;
+use quorate_metadata::{ConsumerMembers, GroupVersion, Member, MemberProfile, MemberProtocol};
 use quorate_types::{Bug, GroupEpoch, InstanceId, MemberId, TopicPartition, is_injected};
 
-use crate::events::{Action, GroupError, Heartbeat, ProposalId, RequestId};
+use crate::events::{Action, GroupError, Heartbeat, Leave, ProposalId};
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
-use crate::plan::PendingChanges;
+use crate::plan::{PendingChanges, Release};
+use crate::responder::Responder;
 use crate::timing::{GroupTiming, session_timeout};
 
 /// The approximate number of bytes that the coordinator holds for a profile until it is in the image.
 pub(crate) fn profile_memory(profile: &MemberProfile) -> usize {
-    let topics = profile.topics.iter();
-    let topics = topics.map(|name| ITEM_MEMORY + name.as_str().len());
-    MEMBER_MEMORY + topics.sum::<usize>()
+    let strings = profile.subscription_strings();
+    MEMBER_MEMORY + strings.map(|name| ITEM_MEMORY + name.len()).sum::<usize>()
 }
 
 /// A heartbeat that waits for a new assignment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WaitingHeartbeat {
-    pub(crate) request: RequestId,
+    pub(crate) responder: Responder,
     /// The epoch that the member knows.
     pub(crate) epoch: GroupEpoch,
+    pub(crate) until: Duration,
+}
+
+/// A request to leave, which waits until the image shows that the member is gone or away.
+#[derive(Debug)]
+pub(crate) struct WaitingLeave {
+    pub(crate) responder: Responder,
     pub(crate) until: Duration,
 }
 
@@ -43,8 +51,8 @@ pub(crate) struct Session {
     pub(crate) being_removed: bool,
     /// Whether the member is not in the image yet. Its session starts when it is.
     pub(crate) joining: bool,
-    /// Whether this is a static member that has stopped and will return (KIP-345).
-    pub(crate) will_return: bool,
+    /// Whether this coordinator has heard from the member, and not only found it in the image.
+    pub(crate) has_contact: bool,
     pub(crate) waiting: Option<WaitingHeartbeat>,
 }
 
@@ -63,8 +71,7 @@ pub(crate) struct ProposalInFlight {
 pub(crate) struct GroupSessions {
     pub(crate) sessions: BTreeMap<MemberId, Session>,
     pub(crate) pending: PendingChanges,
-    /// Members that are leaving, with the request to answer and its timeout.
-    pub(crate) leaving: BTreeMap<MemberId, (RequestId, Duration)>,
+    pub(crate) leaving: BTreeMap<MemberId, WaitingLeave>,
     pub(crate) in_flight: Option<ProposalInFlight>,
     /// The earliest time for the next proposal, after one has failed.
     pub(crate) not_before: Duration,
@@ -87,11 +94,9 @@ impl GroupSessions {
 
         self.sessions.retain(|_, session| {
             if session.joining
-                && let Some(waiting) = session.waiting
+                && let Some(waiting) = session.waiting.take()
             {
-                let request = waiting.request;
-                let result = Err(error.clone());
-                out.push(Action::Answer { request, result });
+                waiting.responder.send(Err(error.clone()), out);
             }
             !session.joining
         });
@@ -134,9 +139,9 @@ impl GroupSessions {
                 .get(id)
                 .is_none_or(|member| restore_fixed_fields_and_compare(profile, member))
         });
-        pending.released.retain(|id, released| {
+        pending.released.retain(|id, release| {
             let member = group.members.get(id);
-            released.retain(|partition| {
+            release.partitions.retain(|partition| {
                 member.is_some_and(|member| {
                     member
                         .owned
@@ -144,7 +149,7 @@ impl GroupSessions {
                         .is_some_and(|ownership| ownership.revoking)
                 })
             });
-            !released.is_empty()
+            !release.partitions.is_empty()
         });
         pending
             .in_use
@@ -164,21 +169,71 @@ impl GroupSessions {
             })
     }
 
-    /// Whether a member other than `except` is joining with this instance ID.
-    pub(crate) fn is_instance_joining(&self, instance: &InstanceId, except: &MemberId) -> bool {
-        let mut profiles = self.pending.profiles.iter();
-        profiles.any(|(id, profile)| id != except && profile.instance.as_ref() == Some(instance))
+    /// Extends the session of a member in the image, from which a request has just arrived.
+    pub(crate) fn extend_session(
+        &mut self,
+        id: &MemberId,
+        member: &Member,
+        now: Duration,
+    ) -> &mut Session {
+        let expires_at = now + session_timeout(member);
+        let session = self.sessions.entry(id.clone());
+        let session = session.or_insert_with(|| Session::new(expires_at));
+        session.expires_at = session.expires_at.max(expires_at);
+        session.has_contact = true;
+        session
     }
 
-    /// Adds the contents of a heartbeat to the pending changes: a changed profile, the partitions in use, and the released
-    /// partitions.
+    /// The member that is joining with this instance ID, and is not in the image yet.
+    pub(crate) fn joining_with_instance(
+        &self,
+        instance: &InstanceId,
+    ) -> Option<(&MemberId, &MemberProfile)> {
+        self.pending.profiles.iter().find(|(id, profile)| {
+            profile.instance.as_ref() == Some(instance)
+                && self.sessions.get(*id).is_some_and(|session| session.joining)
+        })
+    }
+
+    /// A member's profile, including a change that is not in the image yet.
+    pub(crate) fn newest_profile<'a>(&'a self, id: &MemberId, member: &'a Member) -> &'a MemberProfile {
+        self.pending.profiles.get(id).unwrap_or(&member.profile)
+    }
+
+    /// Whether a member must revoke a partition, or another change is under way.
+    pub(crate) fn is_reconciling(&self) -> bool {
+        let is_revoking = |session: &Session| !session.revoking.is_empty();
+        self.dirty || self.in_flight.is_some() || self.sessions.values().any(is_revoking)
+    }
+
+    /// Lets a request to leave wait for the image. It replaces an earlier one of the same member.
+    pub(crate) fn add_leave(&mut self, id: MemberId, leave: WaitingLeave, out: &mut Vec<Action>) {
+        if let Some(former) = self.leaving.insert(id, leave) {
+            former.responder.send(Err(GroupError::Undecided), out);
+        }
+    }
+
+    /// Adds the contents of a heartbeat to the pending changes: a changed profile, whether the member is away, the
+    /// partitions in use, and the released partitions.
     pub(crate) fn add_reported_changes(&mut self, member: &Member, mut heartbeat: Heartbeat) {
+        let is_away = heartbeat.leave == Leave::ForNow;
+        let only_extends_session =
+            heartbeat.profile.is_none() && !is_away && !member.profile.protocol.is_grpc();
+        if only_extends_session {
+            return;
+        }
+
+        let mut profile = match heartbeat.profile {
+            Some(profile) if !is_away => profile,
+            _ => self.newest_profile(&heartbeat.member, member).clone(),
+        };
+        profile.is_away = is_away;
         let pending = &mut self.pending;
-        if let Some(mut profile) = heartbeat.profile
-            && restore_fixed_fields_and_compare(&mut profile, member)
-        {
+        if restore_fixed_fields_and_compare(&mut profile, member) {
             pending.profiles.insert(heartbeat.member.clone(), profile);
             self.dirty = true;
+        } else {
+            pending.profiles.remove(&heartbeat.member);
         }
 
         heartbeat
@@ -202,12 +257,14 @@ impl GroupSessions {
 
         // A heartbeat with an older member epoch does not say what the member owns now.
         if heartbeat.epoch == member.epoch || is_injected(Bug::AcceptOldEpochRelease) {
-            let released: BTreeSet<_> = member
+            let partitions: BTreeSet<_> = member
                 .revoking()
                 .filter(|partition| !heartbeat.owned.contains(partition))
                 .collect();
-            if !released.is_empty() {
-                pending.released.insert(heartbeat.member, released);
+            if !partitions.is_empty() {
+                let epoch = heartbeat.epoch;
+                let release = Release { epoch, partitions };
+                pending.released.insert(heartbeat.member, release);
                 self.dirty = true;
             }
         }
@@ -218,10 +275,12 @@ impl GroupSessions {
     pub(crate) fn update_sessions(
         &mut self,
         timing: &GroupTiming,
+        settings: &GroupSettings,
         group: Option<&ConsumerMembers>,
         now: Duration,
         out: &mut Vec<Action>,
     ) {
+        let is_reconciling = self.is_reconciling();
         let member_of = |id: &MemberId| group.and_then(|members| members.members.get(id));
         let mut ended_sessions = Vec::new();
         for (id, session) in &mut self.sessions {
@@ -236,9 +295,7 @@ impl GroupSessions {
                     } else {
                         GroupError::UnknownMember(id.clone())
                     };
-                    let request = waiting.request;
-                    let result = Err(error);
-                    out.push(Action::Answer { request, result });
+                    waiting.responder.send(Err(error), out);
                 }
                 ended_sessions.push(id.clone());
                 continue;
@@ -253,18 +310,14 @@ impl GroupSessions {
             if session.being_removed
                 && let Some(waiting) = session.waiting.take()
             {
-                let request = waiting.request;
-                let result = Err(GroupError::UnknownMember(id.clone()));
-                out.push(Action::Answer { request, result });
+                let error = GroupError::UnknownMember(id.clone());
+                waiting.responder.send(Err(error), out);
             }
 
-            if let Some(waiting) = session.waiting
-                && (waiting.epoch != member.epoch || waiting.until <= now)
-            {
-                session.waiting = None;
-                let request = waiting.request;
-                let result = Ok(timing.answer(member));
-                out.push(Action::Answer { request, result });
+            let is_due = |waiting: &mut WaitingHeartbeat| waiting.epoch != member.epoch || waiting.until <= now;
+            if let Some(waiting) = session.waiting.take_if(is_due) {
+                let answer = timing.answer(member, settings, is_reconciling);
+                waiting.responder.send(Ok(answer), out);
             }
         }
 
@@ -275,16 +328,17 @@ impl GroupSessions {
             }
         }
 
-        self.leaving.retain(|id, (request, until)| {
-            let result = match member_of(id) {
-                None => Ok(timing.leave_answer()),
-                Some(_) if *until <= now => Err(GroupError::Undecided),
-                Some(_) => return true,
-            };
-            let request = *request;
-            out.push(Action::Answer { request, result });
-            false
-        });
+        for (id, leave) in std::mem::take(&mut self.leaving) {
+            let has_left = member_of(&id)
+                .is_none_or(|member| member.profile.is_away && !self.pending.removed.contains(&id));
+            if has_left {
+                leave.responder.send(Ok(timing.leave_answer()), out);
+            } else if leave.until <= now {
+                leave.responder.send(Err(GroupError::Undecided), out);
+            } else {
+                self.leaving.insert(id, leave);
+            }
+        }
     }
 
     /// Allows the next proposal once the image shows the last one or a newer change.
@@ -312,7 +366,7 @@ impl Session {
             revoking: BTreeSet::new(),
             being_removed: false,
             joining: false,
-            will_return: false,
+            has_contact: false,
             waiting: None,
         }
     }
@@ -335,7 +389,7 @@ impl Session {
 
     /// The earliest time at which one of this session's timers expires.
     pub(crate) fn deadline(&self) -> Duration {
-        let answer_due = self.waiting.map(|waiting| waiting.until);
+        let answer_due = self.waiting.as_ref().map(|waiting| waiting.until);
         let revocation_deadline = if self.being_removed {
             None
         } else {
@@ -366,12 +420,15 @@ impl Session {
 ///
 /// The host is fixed because different nodes may see the member at different addresses. The instance ID is the member's
 /// identity. The session timeout is fixed because a member that has missed the last response relies on the old timeout.
+/// Kafka's consumer protocol does not tell members their session timeout, so theirs follows the group's settings (G10).
 pub(crate) fn restore_fixed_fields_and_compare(
     profile: &mut MemberProfile,
     member: &Member,
 ) -> bool {
     profile.client_host.clone_from(&member.profile.client_host);
     profile.instance.clone_from(&member.profile.instance);
-    profile.session_timeout_ms = member.profile.session_timeout_ms;
+    if member.profile.protocol != MemberProtocol::Consumer {
+        profile.session_timeout_ms = member.profile.session_timeout_ms;
+    }
     *profile != member.profile
 }

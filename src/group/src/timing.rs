@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_metadata::{GroupClaim, Member, Tenant};
+use quorate_config::GroupSettings;
+use quorate_metadata::{GroupClaim, Member, MemberProtocol, Tenant};
 use quorate_types::GroupEpoch;
 
 use crate::events::Answer;
@@ -10,6 +11,9 @@ use crate::events::Answer;
 /// Each heartbeat interval is divided into this many slots. Waiting heartbeats due in the same slot
 /// are answered together, so that many idle members cause few wakeups.
 const ANSWER_SLOTS: u32 = 32;
+
+/// The heartbeat interval of Kafka's clients while partitions are moving. Their heartbeats do not wait for news (G3).
+const RECONCILING_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeouts and limits of consumer groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,12 +99,43 @@ impl GroupTiming {
         until - Duration::from_nanos(nanos_into_slot)
     }
 
-    pub(crate) fn answer(&self, member: &Member) -> Answer {
+    /// The session timeout of a group's members that use Kafka's consumer protocol, and cannot choose their own (G10).
+    pub fn consumer_session_timeout(&self, settings: &GroupSettings) -> Duration {
+        let (_, default, _) = self.session;
+        settings.consumer_session_timeout.unwrap_or(default)
+    }
+
+    /// The heartbeat interval of those members. It is at most half of their session timeout, so that one heartbeat may
+    /// be late.
+    pub fn consumer_heartbeat_interval(&self, settings: &GroupSettings) -> Duration {
+        let interval = settings.consumer_heartbeat_interval;
+        let interval = interval.unwrap_or(self.heartbeat_interval);
+        interval.min(self.consumer_session_timeout(settings) / 2)
+    }
+
+    /// The answer to a member's heartbeat. `is_reconciling` says whether the group's assignment is about to change.
+    pub(crate) fn answer(
+        &self,
+        member: &Member,
+        settings: &GroupSettings,
+        is_reconciling: bool,
+    ) -> Answer {
+        let session_timeout = session_timeout(member);
+        let mut heartbeat_interval = self.heartbeat_interval;
+        if member.profile.protocol == MemberProtocol::Consumer {
+            // A new session timeout in the settings applies only once it is in the member's profile.
+            heartbeat_interval = self.consumer_heartbeat_interval(settings);
+            heartbeat_interval = heartbeat_interval.min(session_timeout / 2);
+            if is_reconciling {
+                heartbeat_interval = heartbeat_interval.min(RECONCILING_INTERVAL);
+            }
+        }
+
         Answer {
             epoch: member.epoch,
             assigned: member.assigned().collect(),
-            heartbeat_interval: self.heartbeat_interval,
-            session_timeout: session_timeout(member),
+            heartbeat_interval,
+            session_timeout,
         }
     }
 
@@ -117,4 +152,9 @@ impl GroupTiming {
 
 pub(crate) fn session_timeout(member: &Member) -> Duration {
     Duration::from_millis(member.profile.session_timeout_ms.into())
+}
+
+/// Converts a timeout to the milliseconds that a profile stores.
+pub(crate) fn milliseconds(timeout: Duration) -> u32 {
+    u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }

@@ -6,7 +6,7 @@ pub(crate) mod api_versions;
 mod describe_transactions;
 mod fetch;
 mod find_coordinator;
-mod groups;
+pub(crate) mod groups;
 mod init_producer_id;
 mod list_offsets;
 mod metadata;
@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use kafka_protocol::messages::TopicName;
 use kafka_protocol::protocol::StrBytes;
+use quorate_gateway::TopicKey;
 use quorate_metadata::CommittedPosition;
 use quorate_types::{
     ErrorCode, GroupId, Isolation, LeaderEpoch, NodeId, Offset, RequestError, TopicId,
@@ -56,6 +57,12 @@ pub(crate) async fn dispatch(
         ApiKey::SyncGroup => groups::classic::sync(session, version, request).await,
         ApiKey::Heartbeat => groups::classic::heartbeat(session, version, request).await,
         ApiKey::LeaveGroup => groups::classic::leave(session, version, request).await,
+        ApiKey::ConsumerGroupHeartbeat => {
+            groups::consumer::heartbeat(session, version, request).await
+        }
+        ApiKey::ConsumerGroupDescribe => {
+            groups::consumer_describe::handle(session, version, request).await
+        }
         ApiKey::ListGroups => groups::list(session, version, request).await,
         ApiKey::DescribeGroups => groups::describe(session, version, request).await,
         ApiKey::DeleteGroups => groups::delete(session, version, request).await,
@@ -207,13 +214,30 @@ fn distinct(mut names: Vec<&str>) -> Vec<&str> {
 }
 
 /// Removes duplicate partitions, for the same reason as [`distinct`].
-fn distinct_partitions(mut topics: TopicPartitions<'_>) -> TopicPartitions<'_> {
-    let mut unique = BTreeMap::<&str, BTreeSet<i32>>::new();
-    for (name, indexes) in &mut topics {
-        let unique = unique.entry(*name).or_default();
+fn distinct_partitions<K: Ord + Copy>(mut topics: Vec<(K, Vec<i32>)>) -> Vec<(K, Vec<i32>)> {
+    let mut unique = BTreeMap::<K, BTreeSet<i32>>::new();
+    for (topic, indexes) in &mut topics {
+        let unique = unique.entry(*topic).or_default();
         indexes.retain(|index| unique.insert(*index));
     }
     topics
+}
+
+/// Reads the topic of an offset request. From version 10 on, OffsetCommit and OffsetFetch identify it by ID.
+fn read_topic_key<'a>(request: &mut Reader<'a>, has_id: bool) -> Decoded<TopicKey<'a>> {
+    if !has_id {
+        return request.string().map(TopicKey::Name);
+    }
+    let id = request.topic_id()?;
+    Ok(TopicKey::Id(id.unwrap_or(TopicId::from_bytes([0; 16]))))
+}
+
+/// Converts a request's topic to the name and the ID in a response. The one that the request lacks is empty.
+fn topic_key_to_wire(topic: TopicKey<'_>) -> (TopicName, uuid::Uuid) {
+    match topic {
+        TopicKey::Name(name) | TopicKey::Both(name, _) => (topic_name(name), uuid::Uuid::nil()),
+        TopicKey::Id(id) => (TopicName::default(), uuid(id)),
+    }
 }
 
 /// The partitions that a request selects. `None` means all partitions.
@@ -237,8 +261,8 @@ impl<'a> PartitionFilter<'a> {
     }
 }
 
-/// Flattens the topics of a request into pairs of topic name and partition.
-fn with_topics<'a, P>(topics: &'a [(&'a str, Vec<P>)]) -> Vec<(&'a str, &'a P)> {
+/// Flattens the topics of a request into pairs of topic and partition.
+fn with_topics<K: Copy, P>(topics: &[(K, Vec<P>)]) -> Vec<(K, &P)> {
     let partitions = topics
         .iter()
         .flat_map(|(name, partitions)| partitions.iter().map(move |partition| (*name, partition)));

@@ -266,6 +266,7 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
             QuotaKind::ControllerMutationRate
         }
         K::Heartbeat
+        | K::ConsumerGroupHeartbeat
         | K::JoinGroup
         | K::SyncGroup
         | K::LeaveGroup

@@ -27,6 +27,7 @@ pub(crate) enum ApiFamily {
     OffsetCommit,
     /// JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
     Group,
+    ConsumerGroupHeartbeat,
     /// InitProducerId, AddPartitionsToTxn, AddOffsetsToTxn and EndTxn. Older versions have no `PRODUCER_FENCED`.
     Transaction {
         knows_fenced: bool,
@@ -105,6 +106,7 @@ const OFFSET_COMMIT: &[E] = &[
     E::CoordinatorNotAvailable,
     E::RequestTimedOut,
     E::UnknownTopicOrPartition,
+    E::UnknownTopicId,
     E::OffsetMetadataTooLarge,
     E::InvalidCommitOffsetSize,
     E::InvalidRequest,
@@ -133,6 +135,24 @@ const GROUP: &[E] = &[
     E::InvalidSessionTimeout,
 ];
 
+/// Clients recover from the first six codes, and end the application after any other (G4).
+const CONSUMER_GROUP_HEARTBEAT: &[E] = &[
+    E::NotCoordinator,
+    E::CoordinatorNotAvailable,
+    E::CoordinatorLoadInProgress,
+    E::UnknownMemberId,
+    E::FencedMemberEpoch,
+    E::TopicAuthorizationFailed,
+    E::InvalidRequest,
+    E::InvalidRegularExpression,
+    E::UnsupportedAssignor,
+    E::UnreleasedInstanceId,
+    E::FencedInstanceId,
+    E::GroupMaxSizeReached,
+    E::GroupAuthorizationFailed,
+    E::GroupIdNotFound,
+];
+
 /// Returns the code to send to the client. A code that is not valid for the API becomes `UNKNOWN_SERVER_ERROR`.
 pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
     let translated = match api {
@@ -158,16 +178,25 @@ pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
             _ => E::LeaderNotAvailable,
         },
         ApiFamily::OffsetCommit => match code {
-            E::PartitionNotOwned => E::StaleMemberEpoch,
+            E::PartitionNotOwned | E::FencedMemberEpoch => E::StaleMemberEpoch,
             // Tools that reset offsets expect this code.
             E::NonEmptyGroup => E::UnknownMemberId,
-            E::FencedMemberEpoch => E::IllegalGeneration,
+            // Only requests that identify topics by ID get this code.
+            E::UnknownTopicId => code,
             E::GroupMaxSizeReached => E::InvalidCommitOffsetSize,
             _ => coordinator_code(code),
         },
         // Clients accept a timeout only in the response to an offset commit.
         ApiFamily::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
         ApiFamily::Group => coordinator_code(code),
+        ApiFamily::ConsumerGroupHeartbeat => match code {
+            // Clients simply retry this code, without looking for another coordinator.
+            E::RequestTimedOut | E::ThrottlingQuotaExceeded => E::CoordinatorLoadInProgress,
+            E::InvalidGroupId => E::InvalidRequest,
+            E::PolicyViolation => E::GroupMaxSizeReached,
+            E::GroupIdNotFound => code,
+            _ => coordinator_code(code),
+        },
         ApiFamily::Transaction { knows_fenced } => transaction_code(code, knows_fenced),
         ApiFamily::TxnOffsetCommit(version) => match code {
             E::PartitionNotOwned
@@ -210,6 +239,7 @@ fn valid_codes(api: ApiFamily) -> Option<&'static [ErrorCode]> {
         ApiFamily::DeleteRecords => Some(DELETE_RECORDS),
         ApiFamily::OffsetCommit => Some(OFFSET_COMMIT),
         ApiFamily::Group => Some(GROUP),
+        ApiFamily::ConsumerGroupHeartbeat => Some(CONSUMER_GROUP_HEARTBEAT),
         // The function `code` already restricts the codes of Metadata. Kafka's admin tools print any code with its
         // message.
         ApiFamily::Metadata | ApiFamily::GroupAdmin | ApiFamily::Admin => None,
@@ -328,6 +358,21 @@ mod tests {
                     "{api:?}: {error} became {translated}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn a_temporary_error_does_not_end_a_member_of_a_consumer_group() {
+        use quorate_group::GroupError as G;
+
+        let of_coordinator = [G::CutOff, G::Incomplete, G::Undecided, G::Overloaded];
+        let of_gateway = [E::LeaderNotAvailable, E::SaslAuthenticationFailed];
+        for error in of_coordinator.iter().map(G::code).chain(of_gateway) {
+            let translated = code(ApiFamily::ConsumerGroupHeartbeat, error);
+            assert!(
+                CONSUMER_GROUP_HEARTBEAT[..3].contains(&translated),
+                "{error} became {translated}"
+            );
         }
     }
 

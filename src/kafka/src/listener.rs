@@ -9,13 +9,14 @@ use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_gateway::{Gateway, Logins};
 use quorate_macros::boxed;
-use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit};
+use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit, SharedLimit};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::all_topics::AllTopicsCache;
+use crate::api::groups::consumer::{ConnectionMembers, MEMBER_MEMORY_BYTES};
 use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
@@ -83,6 +84,7 @@ impl KafkaServer {
                 broker_settings: config.broker_settings.clone(),
                 all_topics: AllTopicsCache::default(),
                 log_limit: LogLimit::default(),
+                member_memory: SharedLimit::new(MEMBER_MEMORY_BYTES),
                 conversions: Conversions::default(),
             }),
             config,
@@ -225,6 +227,7 @@ impl Connections {
             refresh: None,
             batch_order: Arc::default(),
             reader: SkippingReader::default(),
+            members: ConnectionMembers::default(),
             open: accepted.open,
         };
 

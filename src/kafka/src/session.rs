@@ -7,11 +7,12 @@ use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_broker::FetchSet;
 use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
-use quorate_net::{LogLimit, OpenConnection, Peer};
+use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
 use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopicsCache;
+use crate::api::groups::consumer::ConnectionMembers;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::redirects::RedirectHistory;
@@ -38,6 +39,8 @@ pub(crate) struct Shared {
     pub(crate) all_topics: AllTopicsCache,
     pub(crate) conversions: Conversions,
     pub(crate) log_limit: LogLimit,
+    /// The memory for what the connections know about their group members.
+    pub(crate) member_memory: SharedLimit,
 }
 
 /// The SASL message that a connection expects next.
@@ -92,6 +95,8 @@ pub(crate) struct Session {
     pub(crate) fetch_set: FetchSet,
     /// The partitions that a client with a rack was recently told to read from another node.
     pub(crate) redirects: RedirectHistory,
+    /// The group members that send ConsumerGroupHeartbeat requests on this connection.
+    pub(crate) members: ConnectionMembers,
     /// The connection's slot in the connection quota.
     pub(crate) open: OpenConnection,
 }

@@ -54,6 +54,8 @@ pub(crate) enum ApiKey {
     DescribeProducers = 61,
     DescribeTransactions = 65,
     ListTransactions = 66,
+    ConsumerGroupHeartbeat = 68,
+    ConsumerGroupDescribe = 69,
     ListConfigResources = 74,
     DescribeTopicPartitions = 75,
 }
@@ -75,13 +77,13 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
 }
 
 /// All supported APIs, sorted by key. ApiVersions advertises this table, so clients may use anything in it.
-pub(crate) static APIS: [Api; 50] = [
+pub(crate) static APIS: [Api; 52] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
     api(ApiKey::ListOffsets, 0..=10, 6),
     api(ApiKey::Metadata, 0..=13, 9),
-    api(ApiKey::OffsetCommit, 0..=9, 8),
-    api(ApiKey::OffsetFetch, 0..=9, 6),
+    api(ApiKey::OffsetCommit, 0..=10, 8),
+    api(ApiKey::OffsetFetch, 0..=10, 6),
     api(ApiKey::FindCoordinator, 0..=6, 3),
     api(ApiKey::JoinGroup, 0..=9, 6),
     api(ApiKey::Heartbeat, 0..=4, 4),
@@ -124,6 +126,8 @@ pub(crate) static APIS: [Api; 50] = [
     api(ApiKey::DescribeProducers, 0..=0, 0),
     api(ApiKey::DescribeTransactions, 0..=0, 0),
     api(ApiKey::ListTransactions, 0..=2, 0),
+    api(ApiKey::ConsumerGroupHeartbeat, 0..=1, 0),
+    api(ApiKey::ConsumerGroupDescribe, 0..=1, 0),
     api(ApiKey::ListConfigResources, 0..=1, 0),
     api(ApiKey::DescribeTopicPartitions, 0..=0, 0),
 ];

@@ -5,6 +5,7 @@
 //! applied atomically. The submodules implement the individual commands as methods of `PendingImage`.
 
 mod brokers;
+mod classic_groups;
 mod disks;
 mod election;
 mod election_by_report;

@@ -214,6 +214,11 @@ impl MetadataImage {
         self.topics.get(&id)
     }
 
+    /// The IDs of all topics, by name. Unlike [`Self::topics`], this changes only when a topic is created or deleted.
+    pub fn topic_ids(&self) -> &OrdMap<TopicName, TopicId> {
+        &self.topic_ids
+    }
+
     /// The topic with this name.
     pub fn topic_by_name(&self, name: &TopicName) -> Option<&Topic> {
         self.topic_ids.get(name).and_then(|id| self.topics.get(id))

@@ -48,7 +48,7 @@ pub use image::election_by_report::{ElectionByReport, LogEnd, ReportedLog, Unmar
 pub use image::former_clusters::FormerCluster;
 pub use image::group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
-    MemberProfile, Offsets, Owned, Shard, group_shard, shard_of,
+    MemberProfile, MemberProtocol, Offsets, Owned, Shard, group_shard, shard_of,
 };
 pub use image::moves::{Move, MoveReason, ReplicaChange};
 pub use image::offset_stability::OffsetStability;

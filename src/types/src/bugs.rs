@@ -261,6 +261,16 @@ pub enum Bug {
     DeleteByOldImage,
     /// The planner does not count the moves that are under way (violates OPS-16).
     ForgetMoves,
+    /// A member is assumed to own only what it has reported, not what it may still take from the last response (violates G1).
+    OwnedWithoutLastAnswer,
+    /// A heartbeat that omits the member's partitions releases none (violates G1).
+    NullReleasesNothing,
+    /// Only the coordinator that a static member has told knows that the member has stopped (violates G5).
+    AwayIsLocal,
+    /// A conversion forgets the partitions that a cooperative member was not assigned but may still read (violates G9).
+    ConversionForgetsOwned,
+    /// A conversion records that the members received their partitions at the new epoch (violates G9).
+    ConversionRenewsSince,
 }
 
 #[cfg(all(test, debug_assertions))]

@@ -149,7 +149,7 @@ impl World {
             return;
         };
         let member = &mut groups.seats[seat];
-        let leads = joined.leader == joined.member;
+        let leads = joined.leader.as_ref() == Some(&joined.member);
         member.enter(joined.member, joined.generation, Vec::new());
         if let Some(program) = &mut member.classic {
             program.has_id = true;

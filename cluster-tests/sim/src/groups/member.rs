@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_group::{Answer, Member, OffsetAndEpoch, PartitionState};
-use quorate_metadata::MemberProfile;
+use quorate_metadata::{MemberProfile, MemberProtocol};
 use quorate_types::{
     Assignor, GroupEpoch, InstanceId, MemberId, NodeId, Offset, TopicName, TopicPartition,
 };
@@ -69,6 +69,9 @@ impl Seat {
             session_timeout_ms: plan.session.as_millis() as u32,
             rebalance_timeout_ms: plan.rebalance.as_millis() as u32,
             assignor: plan.assignor,
+            protocol: MemberProtocol::Grpc,
+            pattern: None,
+            is_away: false,
         };
         Self {
             group,

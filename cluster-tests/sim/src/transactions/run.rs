@@ -1,6 +1,8 @@
 //! Starts the transactional clients, passes their events on, and moves the input of their chain from member to member.
 
-use quorate_metadata::{AlterGroup, Command, MemberChange, MemberProfile, TransactionChange};
+use quorate_metadata::{
+    AlterGroup, Command, MemberChange, MemberProfile, MemberProtocol, TransactionChange,
+};
 use quorate_types::{Assignor, MemberId, NodeId, ProducerEpoch, TransactionKey};
 use rand::Rng;
 
@@ -100,6 +102,9 @@ impl World {
             session_timeout_ms: 1,
             rebalance_timeout_ms: 1,
             assignor: Assignor::Uniform,
+            protocol: MemberProtocol::Grpc,
+            pattern: None,
+            is_away: false,
         };
         let joins = MemberChange {
             profile: Some(profile),

@@ -14,8 +14,8 @@ use quorate_group::{
     Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RequestId,
 };
 use quorate_metadata::{
-    AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage,
-    Outcome, RefusedItem, Shard, Tenant,
+    AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MetadataImage, Outcome,
+    RefusedItem, Shard, Tenant,
 };
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
@@ -414,6 +414,10 @@ fn log_change(change: &AlterGroup) {
         tracing::info!(%group, "deleting the group");
         return;
     }
+    if matches!(change.classic, Some(ClassicChange::Conversion(_))) {
+        tracing::info!(%group, "converting the classic group, because a member with the consumer protocol is joining");
+        return;
+    }
 
     let names = |members: Vec<&MemberId>| {
         let first_names = members.iter().take(MAX_NAMES).map(ToString::to_string);
@@ -429,7 +433,7 @@ fn log_change(change: &AlterGroup) {
     let joining = names(joiners.map(|change| &change.member).collect());
     let leaving = names(change.gone.iter().collect());
     if !joining.is_empty() {
-        tracing::info!(%group, members = joining, "members joined the group or changed their subscription");
+        tracing::info!(%group, members = joining, "members joined the group, changed their subscription or stopped temporarily");
     }
     if !leaving.is_empty() {
         tracing::info!(%group, members = leaving, "members left the group or their sessions expired");
@@ -438,18 +442,8 @@ fn log_change(change: &AlterGroup) {
 
 /// Approximate size of a change in the metadata log.
 fn change_size(change: &AlterGroup) -> Size {
-    const PARTITION_BYTES: usize = 64;
     const MEMBER_BYTES: usize = 320;
-    let profile = |profile: &MemberProfile| {
-        let topics = profile.topics.iter().map(|topic| topic.as_str().len() + 3);
-        topics.sum::<usize>() + profile.client_id.len() + profile.client_host.len()
-    };
-    let members = change.members.iter().map(|member| {
-        let partition_count = member.release.len() + member.revoke.len() + member.assign.len();
-        MEMBER_BYTES
-            + PARTITION_BYTES * partition_count
-            + member.profile.as_ref().map_or(0, profile)
-    });
+    let members = change.members.iter().map(MemberChange::size);
 
     Size {
         items: change.gone.len() + change.members.len().max(1),

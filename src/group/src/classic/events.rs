@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_metadata::{Assignment as ClassicAssignment, ClassicMember, Tenant};
-use quorate_types::{GroupEpoch, GroupId, InstanceId, MemberId};
+use quorate_types::{GroupEpoch, GroupId, InstanceId, MemberId, TopicPartition};
 
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 
@@ -101,6 +101,14 @@ pub enum ClassicAnswer {
         /// The member's assignment, as encoded by the group leader.
         assignment: Arc<[u8]>,
     },
+    /// The response to [`ClassicRequest::Sync`] in a group whose partitions the coordinator assigns (G8). Its protocol
+    /// type is `consumer`.
+    Assigned {
+        /// The client-side assignor that the member prefers.
+        protocol: String,
+        /// The partitions that the member may read.
+        partitions: Vec<TopicPartition>,
+    },
     /// The response to a heartbeat or a request to leave.
     Done,
 }
@@ -116,8 +124,8 @@ pub struct Joined {
     pub protocol_type: String,
     /// The assignor that all members support.
     pub protocol: String,
-    /// The group leader, which computes the assignment.
-    pub leader: MemberId,
+    /// The group leader, which computes the assignment. `None` if the coordinator does that (G8).
+    pub leader: Option<MemberId>,
     /// All members of the generation. Empty unless the member is the group leader.
     pub members: Vec<(MemberId, Arc<ClassicMember>)>,
     /// Whether the group leader must keep the current assignment instead of computing a new one.

@@ -66,8 +66,16 @@ impl Coordinator {
         self.ensure_is_coordinator(cx, &id)?;
         let image = Arc::clone(&self.image);
         let group = image.group(&id).map(|group| &**group);
+        if let Some(members) = image.consumer_members(&id)
+            && !members.members.is_empty()
+        {
+            return self.handle_in_mixed_group(cx, request_id, request, members, out);
+        }
+
         if let ClassicRequest::Join(join) = &request {
-            self.check_joinable(&join.tenant, group, |members| members.classic().is_some())?;
+            if group.is_none() {
+                self.check_group_limit(&join.tenant)?;
+            }
             self.check_memory(&join.tenant, join.pending_request_bytes())?;
             self.set_group_tenant(&id, &join.tenant);
         }
@@ -102,6 +110,29 @@ impl Coordinator {
         Ok(None)
     }
 
+    /// Proposes to convert a classic group to server-side assignment, unless it is rebalancing or being changed (G9).
+    ///
+    /// # Errors
+    /// The reason why the group cannot be converted.
+    pub(super) fn convert(
+        &mut self,
+        cx: &Context<'_>,
+        id: &GroupId,
+        out: &mut Vec<Action>,
+    ) -> Result<(), GroupError> {
+        let classic_cx = ClassicContext {
+            now: cx.now,
+            timing: &self.timing,
+            group: self.image.group(id).map(|group| &**group),
+        };
+        if let Some(state) = self.classic.get_mut(id)
+            && let Some(change) = state.conversion(&classic_cx, &self.image)?
+        {
+            self.propose_classic(id, change, out);
+        }
+        Ok(())
+    }
+
     /// Updates a classic group's state from the image.
     pub(super) fn update_classic(&mut self, cx: &Context<'_>, id: &GroupId, out: &mut Vec<Action>) {
         let image = Arc::clone(&self.image);
@@ -117,6 +148,12 @@ impl Coordinator {
             group,
         };
         let state = self.classic.entry(id.clone()).or_default();
+        if let Some(members) = image.consumer_members(id) {
+            for member in state.departed_members(members) {
+                let sessions = self.groups.entry(id.clone()).or_default();
+                sessions.pending.removed.insert(member.clone());
+            }
+        }
         state.update_from_image(&classic_cx, out);
         self.advance_classic(cx, id, out);
     }

@@ -13,7 +13,7 @@ impl Coordinator {
     /// necessary, a claim that charges the group to the committing user (`tenant`).
     ///
     /// Membership can be checked here because the image has every member whose join was acknowledged. All other checks are
-    /// made when the commit is applied. As in Kafka, a commit also extends the session of a classic group's member.
+    /// made when the commit is applied. As in Kafka, a commit also extends the session of a classic member.
     ///
     /// # Errors
     /// [`GroupError`].
@@ -39,6 +39,14 @@ impl Coordinator {
                     && let Some(state) = self.classic.get_mut(id)
                 {
                     state.extend_session(&committer.member, cx.now);
+                }
+                if let Some(members) = group.members.consumer()
+                    && let Some(member) = members.members.get(&committer.member)
+                    && member.profile.protocol.is_classic()
+                    && let Some(state) = self.groups.get_mut(id)
+                    && !state.is_being_removed(&committer.member, cx.now)
+                {
+                    state.extend_session(&committer.member, member, cx.now);
                 }
             }
             (Some(committer), _) => {

@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{ConsumerMembers, Group};
-use quorate_types::{Bug, GroupEpoch, InstanceId, MemberId, is_injected};
+use quorate_metadata::{ConsumerMembers, Group, Member, MemberProfile, MemberProtocol};
+use quorate_types::{Bug, GroupEpoch, MemberId, is_injected};
 
 use super::Coordinator;
 use crate::events::{Action, Context, GroupError, Heartbeat, Leave, RequestId};
-use crate::sessions::{Session, WaitingHeartbeat, profile_memory};
-use crate::timing::session_timeout;
+use crate::responder::Responder;
+use crate::sessions::{GroupSessions, Session, WaitingHeartbeat, WaitingLeave, profile_memory};
 
 /// How long a member that joins or leaves waits for the quorum's decision.
-const DECISION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DECISION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Coordinator {
     /// Handles a heartbeat. It is answered exactly once, now or later.
@@ -25,45 +25,42 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) {
         self.detect_pause(cx);
+        self.handle_heartbeat(cx, Responder::Heartbeat(request), heartbeat, out);
+    }
+
+    /// Handles a heartbeat, or a request of the classic protocol that has been translated into one.
+    pub(super) fn handle_heartbeat(
+        &mut self,
+        cx: &Context<'_>,
+        responder: Responder,
+        heartbeat: Heartbeat,
+        out: &mut Vec<Action>,
+    ) {
         let id = heartbeat.group.clone();
-        match self.handle_heartbeat(cx, request, heartbeat, out) {
+        let image = Arc::clone(&self.image);
+        let group = image.group(&id).map(|group| &**group);
+        let members = image.consumer_members(&id);
+        let member = members.and_then(|members| members.members.get(&heartbeat.member));
+
+        let result = self.ensure_is_coordinator(cx, &id).and_then(|_| match member {
+            Some(member) => self.heartbeat_of_member(cx, &responder, heartbeat, member, out),
+            None => self.join(cx, &responder, heartbeat, group, out),
+        });
+        match result {
             Ok(()) => self.advance(cx, &id, out),
-            Err(error) => {
-                let result = Err(error);
-                out.push(Action::Answer { request, result });
-            }
+            Err(error) => responder.send(Err(error), out),
         }
     }
 
-    fn handle_heartbeat(
+    fn heartbeat_of_member(
         &mut self,
         cx: &Context<'_>,
-        request: RequestId,
+        responder: &Responder,
         heartbeat: Heartbeat,
+        member: &Member,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        self.ensure_is_coordinator(cx, &heartbeat.group)?;
-
-        let image = Arc::clone(&self.image);
-        let group = image.group(&heartbeat.group).map(|group| &**group);
-        let member = group
-            .and_then(|group| group.members.consumer())
-            .and_then(|consumer| consumer.members.get(&heartbeat.member));
-        let Some(member) = member else {
-            return self.join(cx, request, heartbeat, group, out);
-        };
-
-        if heartbeat.epoch > member.epoch {
-            let current = member.epoch;
-            return Err(GroupError::FencedEpoch { current });
-        }
-        if let Some(profile) = &heartbeat.profile
-            && profile.topics != member.profile.topics
-            && heartbeat.leave == Leave::No
-        {
-            self.check_memory(&heartbeat.tenant, profile_memory(profile))?;
-            self.set_group_tenant(&heartbeat.group, &heartbeat.tenant);
-        }
+        self.check_heartbeat(&heartbeat, member)?;
 
         let will_return = heartbeat.leave == Leave::ForNow && member.profile.instance.is_some();
         let is_leaving = heartbeat.leave != Leave::No && !will_return;
@@ -72,47 +69,71 @@ impl Coordinator {
             && !is_leaving
             && !is_injected(Bug::AnswerRemovedMember)
         {
-            return Err(GroupError::UnknownMember(heartbeat.member));
+            if is_being_replaced(state, member) {
+                return Err(GroupError::FencedInstance);
+            }
+            let has_stopped_reading = heartbeat.epoch == GroupEpoch::ZERO || will_return;
+            if member.profile.protocol != MemberProtocol::Consumer || !has_stopped_reading {
+                return Err(GroupError::UnknownMember(heartbeat.member));
+            }
+
+            // Kafka's clients rejoin under their old ID, which would be refused until the session has expired (G5).
+            state.dirty |= state.pending.removed.insert(heartbeat.member.clone());
+            if !will_return {
+                responder.clone().send(Err(GroupError::Undecided), out);
+                return Ok(());
+            }
         }
 
-        let expires_at = cx.now + session_timeout(member);
-        let session = state
-            .sessions
-            .entry(heartbeat.member.clone())
-            .or_insert_with(|| Session::new(expires_at));
-        session.expires_at = session.expires_at.max(expires_at);
+        let session = state.extend_session(&heartbeat.member, member, cx.now);
         // The new heartbeat replaces one that is still waiting.
         if let Some(waiting) = session.waiting.take() {
-            let result = Ok(self.timing.answer(member));
-            let request = waiting.request;
-            out.push(Action::Answer { request, result });
+            let settings = self.image.group_settings(&heartbeat.group);
+            let is_reconciling = true;
+            let answer = self.timing.answer(member, &settings, is_reconciling);
+            waiting.responder.send(Ok(answer), out);
+        }
+
+        let responder = responder.clone();
+        if heartbeat.leave == Leave::No {
+            session.waiting = Some(WaitingHeartbeat {
+                responder,
+                epoch: heartbeat.epoch,
+                until: self.timing.answer_at(cx.now, heartbeat.wait),
+            });
+        } else {
+            let until = cx.now + DECISION_TIMEOUT;
+            let leave = WaitingLeave { responder, until };
+            state.add_leave(heartbeat.member.clone(), leave, out);
         }
 
         if is_leaving {
-            state.pending.removed.insert(heartbeat.member.clone());
-            let deadline = cx.now + DECISION_TIMEOUT;
-            if let Some((former, _)) = state.leaving.insert(heartbeat.member, (request, deadline)) {
-                let result = Err(GroupError::Undecided);
-                let request = former;
-                out.push(Action::Answer { request, result });
-            }
+            state.pending.removed.insert(heartbeat.member);
             state.dirty = true;
-            return Ok(());
+        } else {
+            state.add_reported_changes(member, heartbeat);
         }
+        Ok(())
+    }
 
-        session.will_return = will_return;
-        if will_return {
-            let result = Ok(self.timing.answer(member));
-            out.push(Action::Answer { request, result });
-            return Ok(());
+    /// Validates the heartbeat of a member in the image, and charges a new subscription to its sender.
+    fn check_heartbeat(&mut self, heartbeat: &Heartbeat, member: &Member) -> Result<(), GroupError> {
+        if heartbeat.epoch > member.epoch {
+            let current = member.epoch;
+            return Err(GroupError::FencedEpoch { current });
         }
+        let (Some(profile), Leave::No) = (&heartbeat.profile, heartbeat.leave) else {
+            return Ok(());
+        };
 
-        session.waiting = Some(WaitingHeartbeat {
-            request,
-            epoch: heartbeat.epoch,
-            until: self.timing.answer_at(cx.now, heartbeat.wait),
-        });
-        state.add_reported_changes(member, heartbeat);
+        if profile.protocol.name() != member.profile.protocol.name() {
+            let message = "a member that uses another protocol has this member id; choose another one";
+            return Err(GroupError::Invalid(message.to_owned()));
+        }
+        if profile.topics != member.profile.topics {
+            self.check_memory(&heartbeat.tenant, profile_memory(profile))?;
+            self.set_group_tenant(&heartbeat.group, &heartbeat.tenant);
+        }
         Ok(())
     }
 
@@ -120,7 +141,7 @@ impl Coordinator {
     fn join(
         &mut self,
         cx: &Context<'_>,
-        request: RequestId,
+        responder: &Responder,
         heartbeat: Heartbeat,
         group: Option<&Group>,
         out: &mut Vec<Action>,
@@ -131,8 +152,9 @@ impl Coordinator {
                 None => GroupError::UnknownGroup(heartbeat.group),
             });
         }
+        let members = group.and_then(|group| group.members.consumer());
         if heartbeat.epoch > GroupEpoch::ZERO {
-            return Err(GroupError::UnknownMember(heartbeat.member));
+            return Err(former_member_error(members, heartbeat));
         }
         let Some(profile) = heartbeat.profile else {
             let message =
@@ -140,12 +162,20 @@ impl Coordinator {
             return Err(GroupError::Invalid(message));
         };
 
-        self.check_joinable(&heartbeat.tenant, group, |members| {
-            members.consumer().is_some()
-        })?;
+        match group {
+            None => self.check_group_limit(&heartbeat.tenant)?,
+            Some(group) if members.is_some() || group.members.is_empty() => {}
+            Some(_) if profile.protocol != MemberProtocol::Consumer => {
+                return Err(GroupError::OtherProtocol);
+            }
+            Some(_) => {
+                self.convert(cx, &heartbeat.group, out)?;
+                // The member can join once the image shows the conversion.
+                return Err(GroupError::Undecided);
+            }
+        }
         self.check_memory(&heartbeat.tenant, profile_memory(&profile))?;
 
-        let members = group.and_then(|group| group.members.consumer());
         let state = self.groups.entry(heartbeat.group.clone()).or_default();
         let joining = state
             .pending
@@ -155,21 +185,8 @@ impl Coordinator {
             .filter(|id| members.is_none_or(|consumer| !consumer.members.contains_key(*id)));
         let member_count = members.map_or(0, |consumer| consumer.members.len()) + joining.count();
 
-        // A static member may replace an earlier member with its instance ID only if that member has said that it stops.
-        let is_instance_joining = |instance| state.is_instance_joining(instance, &heartbeat.member);
-        if profile.instance.as_ref().is_some_and(is_instance_joining) {
-            return Err(GroupError::UnreleasedInstance);
-        }
-        let predecessor = profile
-            .instance
-            .as_ref()
-            .and_then(|instance| member_with_instance(members?, instance));
-        if let Some(former) = predecessor {
-            let session = state.sessions.get(former);
-            if session.is_none_or(|session| !session.will_return) {
-                return Err(GroupError::UnreleasedInstance);
-            }
-            state.pending.removed.insert(former.clone());
+        if let Some(former) = predecessor(state, members, &heartbeat.member, &profile)? {
+            state.pending.removed.insert(former);
         } else if member_count >= self.timing.max_members {
             return Err(GroupError::GroupFull(member_count));
         }
@@ -181,15 +198,14 @@ impl Coordinator {
             .or_insert_with(|| Session::new(until));
         session.expires_at = until;
         session.joining = true;
+        session.has_contact = true;
         let waiting = WaitingHeartbeat {
-            request,
+            responder: responder.clone(),
             epoch: GroupEpoch::ZERO,
             until,
         };
         if let Some(former) = session.waiting.replace(waiting) {
-            let result = Err(GroupError::Undecided);
-            let request = former.request;
-            out.push(Action::Answer { request, result });
+            former.responder.send(Err(GroupError::Undecided), out);
         }
 
         state.pending.profiles.insert(heartbeat.member, profile);
@@ -199,13 +215,69 @@ impl Coordinator {
     }
 }
 
-fn member_with_instance<'a>(
-    group: &'a ConsumerMembers,
-    instance: &InstanceId,
-) -> Option<&'a MemberId> {
-    group
-        .members
-        .iter()
-        .find(|(_, member)| member.profile.instance.as_ref() == Some(instance))
-        .map(|(id, _)| id)
+/// Whether a member is joining to take the place of this static Kafka client.
+pub(super) fn is_being_replaced(state: &GroupSessions, member: &Member) -> bool {
+    let instance = member.profile.instance.as_ref();
+    !member.profile.protocol.is_grpc()
+        && instance.is_some_and(|instance| state.joining_with_instance(instance).is_some())
+}
+
+/// The error for a member that is no longer in the group. A Kafka client whose instance ID has passed to a classic member
+/// must stop, because it would otherwise rejoin and take the ID back (G8).
+fn former_member_error(members: Option<&ConsumerMembers>, heartbeat: Heartbeat) -> GroupError {
+    if let Some(profile) = &heartbeat.profile
+        && profile.protocol == MemberProtocol::Consumer
+        && let Some(instance) = &profile.instance
+        && members.is_some_and(|members| members.with_instance(instance).is_some())
+    {
+        return GroupError::FencedInstance;
+    }
+    GroupError::UnknownMember(heartbeat.member)
+}
+
+/// Returns the member whose place a joining static member takes, if there is one (G5, G8).
+///
+/// # Errors
+/// [`GroupError::UnreleasedInstance`] if another member is using the instance ID, or [`GroupError::Undecided`] if that is
+/// not known yet.
+fn predecessor(
+    state: &GroupSessions,
+    members: Option<&ConsumerMembers>,
+    id: &MemberId,
+    profile: &MemberProfile,
+) -> Result<Option<MemberId>, GroupError> {
+    let Some(instance) = &profile.instance else {
+        return Ok(None);
+    };
+    // Classic members never say that they stop. A gRPC member relies on its session, so nobody may end that early.
+    let passes_at_once = |holder: &MemberProfile| {
+        (profile.protocol.is_classic() || holder.protocol.is_classic()) && !holder.protocol.is_grpc()
+    };
+
+    if let Some((joining_id, joining_profile)) = state.joining_with_instance(instance)
+        && joining_id != id
+    {
+        return Err(if passes_at_once(joining_profile) {
+            GroupError::Undecided
+        } else {
+            GroupError::UnreleasedInstance
+        });
+    }
+    let Some((holder_id, holder)) = members.and_then(|members| members.with_instance(instance)) else {
+        return Ok(None);
+    };
+
+    let session = state.sessions.get(holder_id);
+    let has_contact = session.is_some_and(|session| session.has_contact);
+    let is_away = state.newest_profile(holder_id, holder).is_away
+        && (has_contact || !is_injected(Bug::AwayIsLocal));
+    if is_away || passes_at_once(&holder.profile) || state.pending.removed.contains(holder_id) {
+        return Ok(Some(holder_id.clone()));
+    }
+
+    // The holder may have stopped while the group had no coordinator. The other error would end a Kafka client's program.
+    if !has_contact && profile.protocol == MemberProtocol::Consumer {
+        return Err(GroupError::Undecided);
+    }
+    Err(GroupError::UnreleasedInstance)
 }

@@ -54,15 +54,15 @@ fn encode(error: i16, version: i16) -> Body {
         // The throttle time.
         out.i32(0);
     }
-    let has_transactions = version >= 4;
-    let features = features(has_transactions);
+    let allows_level_zero = version >= 4;
+    let features = features(allows_level_zero);
     out.tags(&features);
     Body::new(out, None)
 }
 
 /// Encodes the cluster's features under Kafka's names, as tagged fields (KIP-584). Tools assume that a cluster without
-/// `metadata.version` is very old. Other features, such as `group.version`, will be listed once they are implemented.
-fn features(has_transactions: bool) -> [(usize, Writer); 3] {
+/// `metadata.version` is very old.
+fn features(allows_level_zero: bool) -> [(usize, Writer); 3] {
     // Each entry has the name, the lowest supported level and the finalized level. The Java client bumps its epoch for
     // each transaction only at `transaction.version` 2 (KIP-890). Older versions of ApiVersions do not allow a lowest
     // level of 0.
@@ -73,8 +73,9 @@ fn features(has_transactions: bool) -> [(usize, Writer); 3] {
             METADATA_VERSION,
         ),
         ("transaction.version", 0, 2),
+        ("group.version", 0, 1),
     ];
-    let listed = if has_transactions {
+    let listed = if allows_level_zero {
         &all[..]
     } else {
         &all[..1]
@@ -92,7 +93,7 @@ fn features(has_transactions: bool) -> [(usize, Writer); 3] {
     };
     // Clients accept a new list of features only if this epoch has increased.
     let mut epoch = Writer::for_tagged_field();
-    epoch.i64(has_transactions.into());
+    epoch.i64(allows_level_zero.into());
     let supported = list(false);
     let finalized = list(true);
     [(0, supported), (1, epoch), (2, finalized)]

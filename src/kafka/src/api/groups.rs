@@ -1,11 +1,13 @@
 //! ListGroups, DescribeGroups and DeleteGroups: the admin APIs for groups.
 
 pub(crate) mod classic;
+pub(crate) mod consumer;
+pub(crate) mod consumer_describe;
 pub(crate) mod offset_commit;
 pub(crate) mod offset_delete;
 pub(crate) mod offset_fetch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
@@ -15,8 +17,8 @@ use kafka_protocol::messages::{
     DeleteGroupsResponse, DescribeGroupsResponse, GroupId as KafkaGroupId, ListGroupsResponse,
 };
 use quorate_auth::{Operation, Resource};
-use quorate_metadata::{Group, GroupMembers, Member, MetadataImage};
-use quorate_types::{ErrorCode, GroupId, TopicPartition};
+use quorate_metadata::{Group, GroupMembers, MetadataImage, Topic};
+use quorate_types::{ErrorCode, GroupId, TopicId, TopicPartition};
 
 use crate::api::{distinct, map_concurrently, text};
 use crate::errors::{self, ApiFamily, NONE};
@@ -204,7 +206,7 @@ fn describe_group(
                     .with_group_instance_id(instance(profile.instance.as_ref()))
                     .with_client_id(text(&profile.client_id))
                     .with_client_host(text(&format!("/{}", profile.client_host)))
-                    .with_member_assignment(assignment(session, image, member))
+                    .with_member_assignment(encode_assignment(session, image, member.assigned()))
             })
             .collect(),
     };
@@ -219,30 +221,48 @@ fn describe_group(
         .with_members(members)
 }
 
-/// Encodes a member's assignment as the leader of a classic group would (ConsumerProtocolAssignment, version 0). Topics
-/// that the caller may not describe are left out (SEC-26).
-fn assignment(session: &Session, image: &MetadataImage, member: &Member) -> Bytes {
-    let mut topics: BTreeMap<_, Vec<TopicPartition>> = BTreeMap::new();
-    for partition in session
+/// Groups partitions by topic. Topics that the caller may not describe are left out (SEC-26).
+fn visible_by_topic<'a>(
+    session: &Session,
+    image: &'a MetadataImage,
+    partitions: impl IntoIterator<Item = TopicPartition>,
+) -> Vec<(&'a Topic, Vec<i32>)> {
+    let partitions = session
         .caller
         .topics()
-        .visible_partitions(image, member.assigned())
-    {
-        if let Some(topic) = image.topic(partition.topic_id) {
-            topics.entry(&topic.name).or_default().push(partition);
-        }
-    }
+        .visible_partitions(image, partitions);
+    let topics =
+        by_topic(&partitions).filter_map(|(id, numbers)| Some((image.topic(id)?, numbers)));
+    topics.collect()
+}
+
+/// Groups sorted partitions by topic.
+fn by_topic(partitions: &[TopicPartition]) -> impl Iterator<Item = (TopicId, Vec<i32>)> {
+    let topics = partitions.chunk_by(|a, b| a.topic_id == b.topic_id);
+    topics.map(|partitions| {
+        let numbers = partitions.iter().map(|id| id.partition.to_signed());
+        (partitions[0].topic_id, numbers.collect())
+    })
+}
+
+/// Encodes a member's sorted partitions as the leader of a classic group would (ConsumerProtocolAssignment, version 0).
+fn encode_assignment(
+    session: &Session,
+    image: &MetadataImage,
+    partitions: impl IntoIterator<Item = TopicPartition>,
+) -> Bytes {
+    let topics = visible_by_topic(session, image, partitions);
 
     let mut bytes = BytesMut::new();
     // The version of the encoding.
     bytes.put_i16(0);
     bytes.put_i32(i32::try_from(topics.len()).unwrap_or(i32::MAX));
-    for (name, partitions) in topics {
+    for (Topic { name, .. }, partitions) in topics {
         bytes.put_i16(i16::try_from(name.as_str().len()).unwrap_or(i16::MAX));
         bytes.put_slice(name.as_str().as_bytes());
         bytes.put_i32(i32::try_from(partitions.len()).unwrap_or(i32::MAX));
         for partition in partitions {
-            bytes.put_i32(partition.partition.to_signed());
+            bytes.put_i32(partition);
         }
     }
     // No user data.

@@ -18,7 +18,6 @@ use crate::command::group::{
 use crate::command::transaction::TransactionOffsets;
 use crate::image::MetadataImage;
 use crate::image::broker::BrokerState;
-use crate::image::classic_members::ClassicChange;
 use crate::image::group::{
     CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, Member, Offsets, Owned,
     Shard, choose_coordinator,
@@ -91,7 +90,7 @@ impl PendingImage<'_> {
 
         let mut group = old.map_or_else(|| self.new_group(), |group| Group::clone(group));
         match &alter.classic {
-            Some(change) => change_classic(&mut group, change)?,
+            Some(change) => self.change_classic(&mut group, change)?,
             None if alter.delete && alter.gone.is_empty() => {}
             None => self.change_members(&mut group, alter)?,
         }
@@ -152,8 +151,8 @@ impl PendingImage<'_> {
 
         // Release all partitions before assigning any, so that a partition can change its owner in a single command.
         for change in &alter.members {
-            self.add_or_update_member(members, epoch, change)?;
             release(members, epoch, change)?;
+            self.add_or_update_member(members, epoch, change)?;
         }
 
         for change in &alter.members {
@@ -190,6 +189,7 @@ impl PendingImage<'_> {
             let profile = change.profile.clone();
             let member = Member {
                 epoch,
+                known_epoch: epoch,
                 profile: profile.ok_or(ErrorCode::UnknownMemberId)?,
                 subscribed_at: self.at.index,
                 owned: Default::default(),
@@ -289,7 +289,11 @@ impl PendingImage<'_> {
 
         let member = self.image.committing_member(&commit.group, by)?;
         self.claim_group(&commit.group, claim)?;
-        Ok(member)
+
+        // Kafka lets a member commit for any partition unless its epoch is outdated, and programs rely on that (G6).
+        let may_commit_any =
+            |member: &Member| !member.profile.protocol.is_grpc() && by.epoch >= member.known_epoch;
+        Ok(member.filter(|member| !may_commit_any(member)))
     }
 
     /// Restarts the retention period of a group without members, and creates the group if necessary. The epoch is
@@ -337,7 +341,7 @@ impl PendingImage<'_> {
 
     fn commit_in_transaction(&mut self, staged: &StagedOffsets) -> Result<(), ErrorCode> {
         let commit = &staged.commit;
-        // For a classic group, the member was checked when the offsets were staged. A later rebalance does not matter,
+        // A Kafka client's membership was checked when the offsets were staged. A later rebalance does not matter,
         // because the partitions' next owners wait for this transaction before they start reading.
         let member = if staged.needs_ownership {
             self.image.transaction_committer(commit)?
@@ -396,14 +400,7 @@ impl PendingImage<'_> {
                 return Err(ErrorCode::InvalidRequest);
             }
 
-            let owned = member
-                .owned
-                .get(&partition)
-                .ok_or(ErrorCode::PartitionNotOwned)?;
-            if committer.epoch < owned.since && !is_injected(Bug::AnyMemberEpoch) {
-                return Err(ErrorCode::StaleMemberEpoch);
-            }
-
+            let owned = member.check_owned(&partition, committer.epoch)?;
             ordering_key = committer.seq.map(|seq| (owned.since, seq));
             let last_key = offsets.get(&partition).and_then(|current| current.by);
             // Ignore a duplicate, or a commit that a newer one has overtaken.
@@ -544,15 +541,15 @@ impl MetadataImage {
                     .get(&by.member)
                     .ok_or(ErrorCode::UnknownMemberId)?;
                 if by.epoch > member.epoch {
-                    return Err(ErrorCode::FencedMemberEpoch);
+                    return Err(member.epoch_error(ErrorCode::FencedMemberEpoch));
                 }
                 Ok(Some(Arc::clone(member)))
             }
         }
     }
 
-    /// Whether the coordinator has assigned one of the staged partitions to a member since they were staged. Such a member
-    /// starts at the committed offset without waiting for the transaction.
+    /// Whether the coordinator has assigned one of the staged partitions to a gRPC member since they were staged. Such a
+    /// member starts at the committed offset without waiting for the transaction.
     fn is_taken_over(&self, staged: &StagedOffsets) -> bool {
         let members = self.consumer_members(&staged.commit.group);
         let offsets = self.offsets(&staged.commit.group);
@@ -560,7 +557,8 @@ impl MetadataImage {
         staged.partitions().any(|partition| {
             let assigned_at = members.and_then(|members| {
                 let owner = members.members.get(members.owners.get(&partition)?)?;
-                Some(owner.owned.get(&partition)?.since)
+                let since = owner.owned.get(&partition)?.since;
+                owner.profile.protocol.is_grpc().then_some(since)
             });
             // A member that has since left the group can still be detected by its last commit, whose ordering key starts
             // with the epoch at which that member received the partition.
@@ -570,17 +568,30 @@ impl MetadataImage {
         })
     }
 
-    /// [`Self::committing_member`] for the offsets of a transaction.
+    /// Checks the member that sends the offsets of a transaction. Returns it if it must still own the partitions when the
+    /// transaction commits, which only gRPC members must (TX-2).
     pub(crate) fn transaction_committer(
         &self,
         commit: &TransactionOffsets,
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
-        match &commit.by {
-            Some(by) if !is_injected(Bug::OffsetsOfOldOwner) => {
-                self.committing_member(&commit.group, by)
+        let by = match &commit.by {
+            Some(by) if !is_injected(Bug::OffsetsOfOldOwner) => by,
+            _ => return Ok(None),
+        };
+        let member = match self.committing_member(&commit.group, by)? {
+            Some(member) if !member.profile.protocol.is_grpc() => member,
+            member => return Ok(member),
+        };
+
+        // With an older epoch, the offsets may be for a partition whose next owner has already started to read (G6).
+        if by.epoch < member.epoch {
+            for offset in &commit.offsets {
+                if self.partition(&offset.partition).is_some() {
+                    member.check_owned(&offset.partition, by.epoch)?;
+                }
             }
-            _ => Ok(None),
         }
+        Ok(None)
     }
 }
 
@@ -588,35 +599,10 @@ impl MetadataImage {
 ///
 /// # Errors
 /// `INVALID_REQUEST` if the group has run out of epochs. It can then only be deleted.
-fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
+pub(super) fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
     let next = group.epoch.checked_next();
     group.epoch = next.ok_or(ErrorCode::InvalidRequest)?;
     Ok(())
-}
-
-/// Applies a change to a classic group. Only a new generation bumps the group epoch.
-fn change_classic(group: &mut Group, change: &ClassicChange) -> Result<(), ErrorCode> {
-    if let ClassicChange::Generation(generation) = change {
-        if !group.members.is_empty() && group.members.classic().is_none() {
-            return Err(ErrorCode::InconsistentGroupProtocol);
-        }
-        bump_epoch(group)?;
-        group.members = GroupMembers::Classic(generation.clone().into());
-        return Ok(());
-    }
-
-    let GroupMembers::Classic(members) = &mut group.members else {
-        return Err(ErrorCode::InconsistentGroupProtocol);
-    };
-    match change {
-        ClassicChange::Generation(_) => Ok(()),
-        ClassicChange::Assignments(assignments) => members.assign(assignments),
-        ClassicChange::Replacement {
-            former,
-            member,
-            profile,
-        } => members.replace(former, member, profile),
-    }
 }
 
 fn remove_member(members: &mut ConsumerMembers, id: &MemberId) -> Result<(), ErrorCode> {
@@ -635,20 +621,29 @@ fn release(
     epoch: GroupEpoch,
     change: &MemberChange,
 ) -> Result<(), ErrorCode> {
+    if change.release.is_empty() {
+        return Ok(());
+    }
+
+    let member = members.members.get_mut(&change.member);
+    let member = Arc::make_mut(member.ok_or(ErrorCode::UnknownMemberId)?);
     for partition in &change.release {
         if members.owners.get(partition) != Some(&change.member) {
             return Err(ErrorCode::PartitionNotOwned);
         }
 
         members.owners.remove(partition);
-        let owned = members
-            .edit_at_epoch(&change.member, epoch)
-            .and_then(|member| member.owned.remove(partition));
+        let owned = member.owned.remove(partition);
         assert!(
             owned.is_some(),
             "the owner of {partition} must list it among its partitions"
         );
     }
+
+    member.known_epoch = member
+        .known_epoch
+        .max(change.released_at.unwrap_or_default());
+    member.epoch = epoch;
     Ok(())
 }
 

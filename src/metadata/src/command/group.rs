@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_auth::Tenant;
 use quorate_types::{
-    CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, LeaderEpoch, MemberId,
+    CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, InstanceId, LeaderEpoch, MemberId,
     TopicPartition,
 };
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use crate::image::classic_members::ClassicChange;
 use crate::image::committed_position::CommittedPosition;
 use crate::image::group::{GroupVersion, MemberProfile};
 use crate::limits::ledger::is_privileged;
+use crate::limits::stored_size::string_bytes;
 
 /// The tenant on whose behalf a command uses a group, and the limit that applies if the command creates the group (M26).
 /// A tenant is the principal whose share of the cluster's limits is charged for the group.
@@ -42,6 +43,9 @@ pub struct MemberChange {
     /// Partitions that the member has given up, and that become free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub release: Vec<TopicPartition>,
+    /// The member epoch of the request that gave up the partitions in `release`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub released_at: Option<GroupEpoch>,
     /// Partitions that the member must revoke.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoke: Vec<TopicPartition>,
@@ -51,16 +55,38 @@ pub struct MemberChange {
     pub assign: Vec<TopicPartition>,
 }
 
+/// The size of a [`MemberChange`] in the metadata log without its strings and partitions.
+const MEMBER_CHANGE_BYTES: usize = 256;
+
 impl MemberChange {
+    /// The size of one partition of a change in the metadata log.
+    pub const PARTITION_BYTES: usize = 72;
+
     /// Creates an empty change, for the caller to fill in.
     pub fn of(member: MemberId) -> Self {
         Self {
             member,
             profile: None,
             release: Vec::new(),
+            released_at: None,
             revoke: Vec::new(),
             assign: Vec::new(),
         }
+    }
+
+    /// The approximate size of the change in the metadata log, in bytes.
+    pub fn size(&self) -> usize {
+        let profile = self.profile.iter().flat_map(|profile| {
+            let instance = profile.instance.as_ref().map(InstanceId::as_str);
+            let client = [profile.client_id.as_str(), &profile.client_host];
+            profile.subscription_strings().chain(instance).chain(client)
+        });
+        let strings: u64 = profile
+            .chain([self.member.as_str()])
+            .map(string_bytes)
+            .sum();
+        let partitions = self.release.len() + self.revoke.len() + self.assign.len();
+        MEMBER_CHANGE_BYTES + strings as usize + partitions * Self::PARTITION_BYTES
     }
 }
 

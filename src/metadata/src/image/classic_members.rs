@@ -10,6 +10,7 @@ use quorate_types::{ErrorCode, InstanceId, MemberId};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::base64_bytes;
+use crate::command::group::MemberChange;
 
 /// A generation of a classic group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -78,6 +79,9 @@ pub enum ClassicChange {
         /// The member's new timeouts and metadata, with an empty assignment.
         profile: Box<ClassicMember>,
     },
+    /// Hands the assignment over to the coordinator (G9). It lists every member of the generation with its profile, the
+    /// partitions that it is assigned, and those that it must revoke.
+    Conversion(Vec<MemberChange>),
 }
 
 impl ClassicChange {
@@ -93,6 +97,7 @@ impl ClassicChange {
             Self::Replacement {
                 member, profile, ..
             } => profile.size(member, profile.metadata.len()),
+            Self::Conversion(members) => return members.iter().map(MemberChange::size).sum(),
         };
 
         // Base64 turns three bytes into four.

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use quorate_auth::Tenant;
 use quorate_types::{
-    Assignor, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard, InstanceId,
-    LeaderEpoch, MemberId, NodeId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
+    Assignor, Bug, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard,
+    InstanceId, LeaderEpoch, MemberId, NodeId, RaftIndex, Timestamp, TopicId, TopicName,
+    TopicPartition, is_injected,
 };
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -72,6 +73,51 @@ pub struct Owned {
     pub revoking: bool,
 }
 
+/// The protocol of a member whose partitions the coordinator assigns.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+pub enum MemberProtocol {
+    /// Quorate's gRPC API (M22).
+    #[default]
+    Grpc,
+    /// Kafka's ConsumerGroupHeartbeat (KIP-848).
+    Consumer,
+    /// Kafka's classic protocol, in a group that has been converted or that other members have created (G8).
+    Classic {
+        /// The client-side assignor that the member prefers. It is never run, but responses must name it.
+        assignor: String,
+    },
+}
+
+impl MemberProtocol {
+    /// The protocol's name. For Kafka clients, this is the value of their `group.protocol` setting.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Grpc => "grpc",
+            Self::Consumer => "consumer",
+            Self::Classic { .. } => "classic",
+        }
+    }
+
+    /// Whether this is [`Self::Grpc`].
+    pub fn is_grpc(&self) -> bool {
+        *self == Self::Grpc
+    }
+
+    /// The client-side assignor if this is [`Self::Classic`].
+    pub fn classic_assignor(&self) -> Option<&str> {
+        match self {
+            Self::Classic { assignor } => Some(assignor),
+            Self::Grpc | Self::Consumer => None,
+        }
+    }
+
+    /// Whether this is [`Self::Classic`].
+    pub fn is_classic(&self) -> bool {
+        self.classic_assignor().is_some()
+    }
+}
+
 /// A member's subscription and settings, as its client sent them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -91,6 +137,25 @@ pub struct MemberProfile {
     pub rebalance_timeout_ms: u32,
     /// The assignor that the member prefers. The group uses the one that most members prefer.
     pub assignor: Assignor,
+    /// The protocol that the member's client uses.
+    #[serde(default, skip_serializing_if = "MemberProtocol::is_grpc")]
+    pub protocol: MemberProtocol,
+    /// The regular expression with which the member subscribes, for display only. `topics` includes its matches (G7).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pattern: Option<String>,
+    /// Whether this is a static member that has stopped, so that another member may take its place (G5).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_away: bool,
+}
+
+impl MemberProfile {
+    /// The subscribed topics, the pattern and the classic assignor: the strings that can make a profile large.
+    pub fn subscription_strings(&self) -> impl Iterator<Item = &str> {
+        let topics = self.topics.iter().map(TopicName::as_str);
+        topics
+            .chain(self.pattern.as_deref())
+            .chain(self.protocol.classic_assignor())
+    }
 }
 
 /// A member of a group.
@@ -98,6 +163,9 @@ pub struct MemberProfile {
 pub struct Member {
     /// The member epoch: the group epoch of the last change that affected this member.
     pub epoch: GroupEpoch,
+    /// The member epoch at which the member joined or last released a partition. Its client knows this epoch or a later
+    /// one (G6).
+    pub known_epoch: GroupEpoch,
     /// The subscription and settings.
     pub profile: MemberProfile,
     /// The log index at which the subscribed topics last changed.
@@ -117,6 +185,31 @@ impl Member {
     pub fn revoking(&self) -> impl Iterator<Item = TopicPartition> {
         let owned = self.owned.iter().filter(|(_, owned)| owned.revoking);
         owned.map(|(partition, _)| *partition)
+    }
+
+    /// Checks that the member has owned a partition since `epoch` or earlier (KIP-1251), and returns its ownership.
+    pub(crate) fn check_owned(
+        &self,
+        partition: &TopicPartition,
+        epoch: GroupEpoch,
+    ) -> Result<&Owned, ErrorCode> {
+        let code = match self.owned.get(partition) {
+            Some(owned) if owned.since <= epoch || is_injected(Bug::AnyMemberEpoch) => {
+                return Ok(owned);
+            }
+            Some(_) => ErrorCode::StaleMemberEpoch,
+            None => ErrorCode::PartitionNotOwned,
+        };
+        Err(self.epoch_error(code))
+    }
+
+    /// The error for a commit with a wrong epoch. Clients of the classic protocol know only `ILLEGAL_GENERATION`.
+    pub(crate) fn epoch_error(&self, code: ErrorCode) -> ErrorCode {
+        if self.profile.protocol.is_classic() {
+            ErrorCode::IllegalGeneration
+        } else {
+            code
+        }
     }
 }
 
@@ -305,6 +398,12 @@ impl Group {
 }
 
 impl ConsumerMembers {
+    /// The static member with this instance ID.
+    pub fn with_instance(&self, instance: &InstanceId) -> Option<(&MemberId, &Arc<Member>)> {
+        let mut members = self.members.iter();
+        members.find(|(_, member)| member.profile.instance.as_ref() == Some(instance))
+    }
+
     /// Sets a member's epoch and returns the member for modification. Returns `None` if there is no such member.
     pub(crate) fn edit_at_epoch(
         &mut self,
@@ -339,6 +438,7 @@ pub(crate) struct StoredGroup {
 struct StoredMember {
     id: MemberId,
     epoch: GroupEpoch,
+    known_epoch: GroupEpoch,
     profile: MemberProfile,
     subscribed_at: RaftIndex,
     owned: Vec<(TopicPartition, Owned)>,
@@ -349,6 +449,7 @@ impl StoredMember {
         Self {
             id: id.clone(),
             epoch: member.epoch,
+            known_epoch: member.known_epoch,
             profile: member.profile.clone(),
             subscribed_at: member.subscribed_at,
             owned: member
@@ -398,6 +499,7 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             }
             let loaded_member = Member {
                 epoch: member.epoch,
+                known_epoch: member.known_epoch,
                 profile: member.profile,
                 subscribed_at: member.subscribed_at,
                 owned: member.owned.into_iter().collect(),

@@ -16,8 +16,7 @@ pub struct StagedOffsets {
     pub(crate) at: RaftIndex,
     /// The group epoch when the offsets were staged.
     pub(crate) group_epoch: GroupEpoch,
-    /// Whether the sender's group uses coordinator-side assignment (M22). If so, the sender must still own the partitions
-    /// when the transaction commits.
+    /// Whether the sender is a gRPC member (M22). If so, it must still own the partitions when the transaction commits.
     pub(crate) needs_ownership: bool,
     /// The partitions whose offset a later request has committed or deleted. As in Kafka, the later request wins.
     pub(crate) superseded: BTreeSet<TopicPartition>,

@@ -44,7 +44,7 @@ const _: () = assert!(
 const ABORT_BYTES: u64 = 128;
 const GROUP_BYTES: u64 = 256;
 const GROUP_CONFIG_BYTES: u64 = 64;
-const MEMBER_BYTES: u64 = 256;
+const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
@@ -120,11 +120,13 @@ fn member_name_bytes(id: &MemberId, instance: Option<&InstanceId>, client: [&str
 pub(crate) fn member_bytes(id: &MemberId, member: &Member) -> u64 {
     let profile = &member.profile;
     let client = [profile.client_id.as_str(), &profile.client_host];
-    let topics = profile.topics.iter();
 
     MEMBER_BYTES
         + member_name_bytes(id, profile.instance.as_ref(), client)
-        + topics.map(|name| string_bytes(name.as_str())).sum::<u64>()
+        + profile
+            .subscription_strings()
+            .map(string_bytes)
+            .sum::<u64>()
         + member.owned.len() as u64 * OWNED_PARTITION_BYTES
 }
 

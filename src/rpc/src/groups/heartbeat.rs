@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_gateway::{Caller, Retry, Route};
 use quorate_group::{GroupTiming, HEARTBEATS_PER_SESSION, Heartbeat, Leave};
-use quorate_metadata::{MemberProfile, MetadataImage};
+use quorate_metadata::{MemberProfile, MemberProtocol, MetadataImage};
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, PartitionId, TopicName, TopicPartition};
 use quorate_wire::ErrorInfo;
@@ -61,6 +61,9 @@ pub(crate) fn check_profile(
         session_timeout_ms: milliseconds(session),
         rebalance_timeout_ms: milliseconds(rebalance),
         assignor: quorate_wire::assignor_from_proto(profile.assignor)?,
+        protocol: MemberProtocol::Grpc,
+        pattern: None,
+        is_away: false,
     })
 }
 

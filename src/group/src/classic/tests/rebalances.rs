@@ -151,7 +151,7 @@ fn members_get_what_their_leader_assigns() {
     assert!(world.classic_answers.is_empty(), "others may join");
     world.pass(Duration::from_millis(50));
     let (a, b) = (world.joined(join_a), world.joined(join_b));
-    assert_eq!((a.leader, b.leader), (member("a"), member("a")));
+    assert_eq!((a.leader.unwrap(), b.leader.unwrap()), (member("a"), member("a")));
     assert_eq!((&a.protocol[..], a.members.len()), ("range", 2));
     assert_eq!(&a.members[1].1.metadata[..], b"b");
     assert!(b.members.is_empty(), "only the leader needs them");
@@ -186,7 +186,7 @@ fn a_member_that_joins_or_leaves_makes_all_others_join_again() {
     world.leave("b");
     let (a, c) = (world.joined(join_a), world.joined(join_c));
     assert_eq!((a.generation.get(), a.members.len()), (2, 2));
-    assert_eq!((c.leader, world.members()), (member("a"), 2));
+    assert_eq!((c.leader.unwrap(), world.members()), (member("a"), 2));
     assert_eq!(world.heartbeat("a", 1), Some(ErrorCode::IllegalGeneration));
     assert_eq!(world.heartbeat("b", 1), Some(ErrorCode::UnknownMemberId));
 }
@@ -216,7 +216,7 @@ fn members_that_are_silent_or_do_not_join_in_time_are_removed() {
     let join_b = world.joins(join("b", false));
     let join_a = world.joins(join("a", true));
     let (a, b) = (world.joined(join_a), world.joined(join_b));
-    assert_eq!((a.leader, b.generation.get()), (member("a"), 3));
+    assert_eq!((a.leader.unwrap(), b.generation.get()), (member("a"), 3));
     world.sync("b", 3, &[]);
     for _ in 0..21 {
         world.pass(REBALANCE / 20);
@@ -363,14 +363,14 @@ fn a_static_member_that_returns_gets_its_place_and_the_old_one_is_fenced() {
         world.joins(join("b", false)),
     );
     world.pass(Duration::from_millis(500));
-    assert_eq!(world.joined(a).leader, member("a"));
+    assert_eq!(world.joined(a).leader.unwrap(), member("a"));
     world.joined(b);
     world.sync("b", 1, &[]);
     world.sync("a", 1, &["a", "b"]);
     world.classic_answers.clear();
     let rejoin = world.joins(static_join("a2", "one"));
     let back = world.joined(rejoin);
-    assert_eq!((back.generation.get(), back.leader), (1, member("a2")));
+    assert_eq!((back.generation.get(), back.leader.unwrap()), (1, member("a2")));
     assert!(back.skips_assignment);
     let sync = world.sync("a2", 1, &[]);
     assert_eq!(world.assignment(sync), "for a");
@@ -389,7 +389,7 @@ fn a_static_member_that_returns_gets_its_place_and_the_old_one_is_fenced() {
     request.can_skip_assignment = false;
     let rejoin = world.joins(request);
     let old = world.joined(rejoin);
-    assert_eq!((old.leader, old.members.len()), (member("a2"), 0));
+    assert_eq!((old.leader.unwrap(), old.members.len()), (member("a2"), 0));
 }
 
 #[test]

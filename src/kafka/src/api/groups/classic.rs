@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kafka_protocol::messages::join_group_response::JoinGroupResponseMember;
 use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{
@@ -13,6 +14,7 @@ use quorate_metadata::{Assignment, ClassicMember};
 use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, RequestError};
 use tracing::warn;
 
+use crate::api::groups::{CONSUMERS, encode_assignment};
 use crate::api::{group_id, text};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
@@ -93,7 +95,7 @@ fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
     MemberId::new(name).map(Some).map_err(invalid)
 }
 
-fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
+pub(super) fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
     let invalid = |error| RequestError::new(ErrorCode::InvalidRequest, format!("{error}"));
     // An empty instance ID is treated as absent.
     name.filter(|id| !id.is_empty())
@@ -219,19 +221,19 @@ fn joined_response(version: i16, joined: Joined) -> JoinGroupResponse {
         JoinGroupResponseMember::default()
             .with_member_id(text(id.as_str()))
             .with_group_instance_id(instance.map(|id| text(id.as_str())))
-            .with_metadata(bytes::Bytes::copy_from_slice(&member.metadata))
+            .with_metadata(Bytes::copy_from_slice(&member.metadata))
     });
     JoinGroupResponse::default()
         .with_generation_id(generation(joined.generation))
         .with_protocol_type((version >= 7).then(|| text(&joined.protocol_type)))
         .with_protocol_name(Some(text(&joined.protocol)))
-        .with_leader(text(joined.leader.as_str()))
+        .with_leader(text(joined.leader.as_ref().map_or("", MemberId::as_str)))
         .with_skip_assignment(joined.skips_assignment)
         .with_member_id(text(joined.member.as_str()))
         .with_members(members.collect())
 }
 
-fn generation(epoch: GroupEpoch) -> i32 {
+pub(super) fn generation(epoch: GroupEpoch) -> i32 {
     i32::try_from(epoch.get()).unwrap_or(i32::MAX)
 }
 
@@ -293,24 +295,35 @@ pub(crate) async fn sync(
         Err(error) => Err(error),
     };
 
+    let synced = |protocol_type: &str, name: &str, assignment: Bytes| {
+        let differs =
+            |expected: Option<&str>, actual: &str| expected.is_some_and(|name| name != actual);
+        if differs(expected_type, protocol_type) || differs(expected_name, name) {
+            let code = ErrorCode::InconsistentGroupProtocol.number();
+            return SyncGroupResponse::default().with_error_code(code);
+        }
+        let if_supported = |name: &str| (version >= 5).then(|| text(name));
+        SyncGroupResponse::default()
+            .with_protocol_type(if_supported(protocol_type))
+            .with_protocol_name(if_supported(name))
+            .with_assignment(assignment)
+    };
     let response = match answer {
         Ok(ClassicAnswer::Synced {
             protocol_type,
-            protocol: name,
+            protocol,
             assignment,
+        }) => synced(
+            &protocol_type,
+            &protocol,
+            Bytes::copy_from_slice(&assignment),
+        ),
+        Ok(ClassicAnswer::Assigned {
+            protocol,
+            partitions,
         }) => {
-            let differs =
-                |expected: Option<&str>, actual: &str| expected.is_some_and(|name| name != actual);
-            if differs(expected_type, &protocol_type) || differs(expected_name, &name) {
-                let code = ErrorCode::InconsistentGroupProtocol.number();
-                SyncGroupResponse::default().with_error_code(code)
-            } else {
-                let if_supported = |name: &str| (version >= 5).then(|| text(name));
-                SyncGroupResponse::default()
-                    .with_protocol_type(if_supported(&protocol_type))
-                    .with_protocol_name(if_supported(&name))
-                    .with_assignment(bytes::Bytes::copy_from_slice(&assignment))
-            }
+            let assignment = encode_assignment(session, &session.caller.metadata(), partitions);
+            synced(CONSUMERS, expected_name.unwrap_or(&protocol), assignment)
         }
         Ok(_) => SyncGroupResponse::default(),
         Err(error) => {

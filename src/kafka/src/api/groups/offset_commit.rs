@@ -9,13 +9,16 @@ use kafka_protocol::messages::offset_commit_response::{
 };
 use quorate_auth::Operation;
 use quorate_gateway::{KeptClient, MAX_OFFSETS, NamedOffset, TopicKey};
-use quorate_metadata::Committer;
+use quorate_metadata::{Committer, GroupMembers};
 use quorate_types::{
-    ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicName,
+    ErrorCode, GroupEpoch, GroupId, InstanceId, MemberId, PartitionId, RequestError, TopicName,
 };
 
 use crate::api::transactions::{NEW_EPOCHS_FROM, read_key, required};
-use crate::api::{committed_position, group_id_or_empty, leader_epoch, topic_name, with_topics};
+use crate::api::{
+    committed_position, group_id_or_empty, leader_epoch, read_topic_key, topic_key_to_wire,
+    with_topics,
+};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -35,7 +38,7 @@ struct CommitRequest<'a> {
     member: &'a str,
     /// The instance id of a static member.
     instance: Option<&'a str>,
-    topics: Vec<(&'a str, Vec<PartitionOffset<'a>>)>,
+    topics: Vec<(TopicKey<'a>, Vec<PartitionOffset<'a>>)>,
 }
 
 fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'a>> {
@@ -53,7 +56,8 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
         let _retention = request.i64()?;
     }
 
-    let topics = read_offsets(request, |partition| match version {
+    let has_topic_ids = version >= 10;
+    let topics = read_offsets(request, has_topic_ids, |partition| match version {
         6.. => partition.i32(),
         1 => partition.i64().map(|_time| -1),
         _ => Ok(-1),
@@ -70,10 +74,11 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
 
 fn read_offsets<'a>(
     request: &mut Reader<'a>,
+    has_topic_ids: bool,
     leader_epoch: impl Fn(&mut Reader<'a>) -> Decoded<i32>,
-) -> Decoded<Vec<(&'a str, Vec<PartitionOffset<'a>>)>> {
+) -> Decoded<Vec<(TopicKey<'a>, Vec<PartitionOffset<'a>>)>> {
     request.structs(|topic| {
-        let name = topic.string()?;
+        let key = read_topic_key(topic, has_topic_ids)?;
         let offsets = topic.structs(|partition| {
             Ok(PartitionOffset {
                 partition: partition.i32()?,
@@ -82,7 +87,7 @@ fn read_offsets<'a>(
                 metadata: partition.nullable_string()?.unwrap_or_default(),
             })
         })?;
-        Ok((name, offsets))
+        Ok((key, offsets))
     })
 }
 
@@ -153,7 +158,8 @@ pub(crate) async fn in_transaction(
         3.. => (reader.i32()?, reader.string()?, reader.nullable_string()?),
         _ => (-1, "", None),
     };
-    let topics = read_offsets(&mut reader, |partition| {
+    let has_topic_ids = false;
+    let topics = read_offsets(&mut reader, has_topic_ids, |partition| {
         if version >= 2 {
             partition.i32()
         } else {
@@ -219,7 +225,7 @@ fn respond(
     let rejections: BTreeMap<usize, ErrorCode> = outcome.unwrap_or_default().into_iter().collect();
     let mut index = 0;
 
-    let topics = request.topics.iter().map(|(name, offsets)| {
+    let topics = request.topics.iter().map(|(topic, offsets)| {
         let partitions = offsets.iter().map(|offset| {
             let rejection = request_error.or(rejections.get(&index).copied());
             index += 1;
@@ -228,8 +234,10 @@ fn respond(
                 .with_partition_index(offset.partition)
                 .with_error_code(code.map_or(NONE, ErrorCode::number))
         });
+        let (name, id) = topic_key_to_wire(*topic);
         OffsetCommitResponseTopic::default()
-            .with_name(topic_name(name))
+            .with_name(name)
+            .with_topic_id(id)
             .with_partitions(partitions.collect())
     });
     OffsetCommitResponse::default().with_topics(topics.collect())
@@ -334,13 +342,15 @@ async fn check<'a>(
 /// # Errors
 /// The reason why this offset cannot be committed, which does not affect the other offsets of the request.
 fn named_offset<'a>(
-    topic: &'a str,
+    topic: TopicKey<'a>,
     offset: &PartitionOffset<'a>,
 ) -> Result<NamedOffset<'a>, ErrorCode> {
     let unknown = ErrorCode::UnknownTopicOrPartition;
-    TopicName::new(topic).map_err(|_| unknown)?;
+    if let TopicKey::Name(name) = topic {
+        TopicName::new(name).map_err(|_| unknown)?;
+    }
     let named_offset = NamedOffset {
-        topic: TopicKey::Name(topic),
+        topic,
         partition: PartitionId::from_signed(offset.partition).map_err(|_| unknown)?,
         offset: Some(committed_position(offset.offset)?),
         leader_epoch: leader_epoch(offset.leader_epoch),
@@ -353,14 +363,19 @@ fn named_offset<'a>(
 /// Whether another member now holds the instance ID of this static member.
 fn is_instance_id_taken(session: &Session, group: &GroupId, request: &CommitRequest<'_>) -> bool {
     let image = session.caller.metadata();
-    let members = image.group(group).and_then(|group| group.members.classic());
-    members.is_some_and(|classic| {
-        let mut others = classic
-            .members
-            .iter()
-            .filter(|(id, _)| id.as_str() != request.member);
-        others.any(|(_, member)| {
-            member.instance.as_ref().map(|instance| instance.as_str()) == request.instance
-        })
-    })
+    let is_other_holder = |id: &MemberId, instance: &Option<InstanceId>| {
+        id.as_str() != request.member
+            && instance.as_ref().map(InstanceId::as_str) == request.instance
+    };
+    match image.group(group).map(|group| &group.members) {
+        Some(GroupMembers::Classic(classic)) => {
+            let mut members = classic.members.iter();
+            members.any(|(id, member)| is_other_holder(id, &member.instance))
+        }
+        Some(GroupMembers::Consumer(consumer)) => {
+            let mut members = consumer.members.iter();
+            members.any(|(id, member)| is_other_holder(id, &member.profile.instance))
+        }
+        None => false,
+    }
 }

@@ -1,6 +1,6 @@
 //! OffsetDelete: deletes a group's committed offsets for topics that none of its members subscribe to (KIP-496).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::messages::OffsetDeleteResponse;
 use kafka_protocol::messages::offset_delete_response::{
@@ -9,7 +9,7 @@ use kafka_protocol::messages::offset_delete_response::{
 use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_group::topics_of_all;
-use quorate_metadata::Committer;
+use quorate_metadata::{Committer, Group, GroupMembers};
 use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError, TopicName};
 
 use crate::api::groups::offset_commit::commit;
@@ -62,6 +62,35 @@ pub(crate) async fn delete_offsets(
     Ok(Body::of(&response, version))
 }
 
+/// Returns the topics that a group's members subscribe to, and a member in whose name other offsets can be deleted. In a
+/// classic group, the deletion is thereby rejected if the group has rebalanced in the meantime.
+///
+/// Returns `None` if the members are not consumers, or if all of them use gRPC and so cannot delete offsets (M25).
+fn subscription(group: &Group) -> Option<(BTreeSet<&str>, Committer)> {
+    let (topics, member, epoch) = match &group.members {
+        GroupMembers::Classic(classic) => (
+            topics_of_all(classic)?,
+            classic.leader.as_ref()?,
+            group.epoch,
+        ),
+        GroupMembers::Consumer(consumer) => {
+            let mut members = consumer.members.iter();
+            let (id, member) = members.find(|(_, member)| !member.profile.protocol.is_grpc())?;
+            let topics = consumer
+                .members
+                .values()
+                .flat_map(|member| &member.profile.topics);
+            (topics.map(TopicName::as_str).collect(), id, member.epoch)
+        }
+    };
+    let committer = Committer {
+        member: member.clone(),
+        epoch,
+        seq: None,
+    };
+    Some((topics, committer))
+}
+
 async fn delete(
     session: &Session,
     id: &GroupId,
@@ -80,15 +109,16 @@ async fn delete(
         return Err(RequestError::new(ErrorCode::GroupIdNotFound, why));
     }
 
-    let group = lookup.flatten();
-    let members = group
-        .and_then(|group| group.members.classic())
-        .filter(|classic| !classic.members.is_empty());
-    let subscribed_topics = members.map(|classic| {
-        let why = format!("group {id} has members whose subscribed topics are unknown");
-        topics_of_all(classic).ok_or_else(|| RequestError::new(ErrorCode::NonEmptyGroup, why))
-    });
-    let subscribed_topics = subscribed_topics.transpose()?.unwrap_or_default();
+    let (subscribed_topics, committer) = match lookup.flatten() {
+        Some(group) if !group.members.is_empty() => {
+            let (topics, committer) = subscription(group).ok_or_else(|| {
+                let why = format!("the offsets of group {id} cannot be deleted while it has these members; stop them first");
+                RequestError::new(ErrorCode::NonEmptyGroup, why)
+            })?;
+            (topics, Some(committer))
+        }
+        _ => (BTreeSet::new(), None),
+    };
 
     let mut rejections = Rejections::new();
     // The indexes in the request of each partition, which may be listed more than once.
@@ -125,21 +155,13 @@ async fn delete(
         return Ok(rejections);
     }
 
-    // Delete in the name of the group's leader, so that the deletion is rejected if the group has rebalanced since its
-    // subscriptions were checked above.
-    let committer = match (group, members) {
-        (Some(group), Some(classic)) => classic.leader.clone().map(|leader| Committer {
-            member: leader,
-            epoch: group.epoch,
-            seq: None,
-        }),
-        _ => None,
-    };
     let commit_rejections = commit(session, id, committer.as_ref(), &offsets).await?;
     for (index, code) in commit_rejections {
         if matches!(
             code,
-            ErrorCode::IllegalGeneration | ErrorCode::UnknownMemberId
+            ErrorCode::IllegalGeneration
+                | ErrorCode::UnknownMemberId
+                | ErrorCode::FencedMemberEpoch
         ) {
             let why = format!("the members of group {id} changed in the meantime");
             return Err(RequestError::new(ErrorCode::CoordinatorLoadInProgress, why));

@@ -8,19 +8,26 @@ use kafka_protocol::messages::offset_fetch_response::{
 };
 use kafka_protocol::messages::{GroupId as KafkaGroupId, OffsetFetchResponse};
 use quorate_auth::{Operation, Resource};
-use quorate_gateway::Caller;
-use quorate_metadata::{CommittedOffset, MetadataImage, OffsetStability, Offsets};
-use quorate_types::{ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicName, TopicPartition};
+use quorate_gateway::{Caller, TopicKey};
+use quorate_metadata::{CommittedOffset, GroupMembers, MetadataImage, OffsetStability, Offsets};
+use quorate_types::{
+    ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicId, TopicName, TopicPartition,
+};
 
 use crate::api::groups::classic::member_client_id;
-use crate::api::{committed_offset_to_wire, distinct_partitions, text, topic_name};
+use crate::api::{
+    committed_offset_to_wire, distinct_partitions, read_topic_key, text, topic_name, uuid,
+};
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
 
-/// Topic names, each with its partition indexes.
-type Partitions<'a> = Vec<(&'a str, Vec<i32>)>;
+/// The first version that identifies topics by ID.
+const TOPIC_IDS_FROM: i16 = 10;
+
+/// Topics, each with its partition indexes.
+type Partitions<'a> = Vec<(TopicKey<'a>, Vec<i32>)>;
 
 struct RequestedGroup<'a> {
     id: &'a str,
@@ -30,7 +37,10 @@ struct RequestedGroup<'a> {
 
 /// The offsets of a topic.
 struct TopicOffsets {
+    /// The topic's name. Empty if the request has an unknown ID instead.
     topic: String,
+    /// The topic's ID, unless the request has its name.
+    id: Option<TopicId>,
     /// The error code for all partitions of the topic.
     code: i16,
     partitions: Vec<(i32, Option<CommittedOffset>)>,
@@ -46,8 +56,11 @@ fn partition_code(topic_code: i16, is_unstable: bool) -> i16 {
     }
 }
 
-fn topics<'a>(request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
-    request.nullable_structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))
+fn topics<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
+    request.nullable_structs(|topic| {
+        let key = read_topic_key(topic, version >= TOPIC_IDS_FROM)?;
+        Ok((key, topic.list(Reader::i32)?))
+    })
 }
 
 /// Merges duplicate groups and partitions. Otherwise a small request could cause a huge response, because an offset's
@@ -82,14 +95,14 @@ pub(crate) async fn handle(
     let groups = match version {
         ..8 => vec![RequestedGroup {
             id: request.string()?,
-            topics: topics(&mut request)?,
+            topics: topics(version, &mut request)?,
         }],
         _ => request.structs(|group| {
             let id = group.string()?;
             if version >= 9 {
                 let _member = (group.nullable_string()?, group.i32()?);
             }
-            let topics = topics(group)?;
+            let topics = topics(version, group)?;
             Ok(RequestedGroup { id, topics })
         })?,
     };
@@ -114,7 +127,8 @@ pub(crate) async fn handle(
     let response = match version {
         ..8 => single_group_response(version, group_offsets.next().unwrap_or_default()),
         _ => {
-            OffsetFetchResponse::default().with_groups(group_offsets.map(group_response).collect())
+            let groups = group_offsets.map(|group| group_response(version, group));
+            OffsetFetchResponse::default().with_groups(groups.collect())
         }
     };
     // Versions 0 and 1 have the same response.
@@ -169,7 +183,10 @@ fn fetch<'a>(
         let authorization = lookup
             .as_ref()
             .map_err(|code| *code)
-            .and_then(|_| check(caller, Resource::topic(&topic.topic)));
+            .and_then(|_| match topic.id {
+                Some(_) if topic.topic.is_empty() => Err(ErrorCode::UnknownTopicId),
+                _ => check(caller, Resource::topic(&topic.topic)),
+            });
         if let Err(code) = authorization {
             topic.code = code.number();
             for (_, offset) in &mut topic.partitions {
@@ -236,11 +253,17 @@ fn withhold_unstable(
 /// Guesses from the client ID whether the caller is a member or a tool, because the request has no member ID.
 fn may_be_member(caller: &Caller, image: &MetadataImage, group: &GroupId) -> bool {
     let client_id = member_client_id(caller);
-    let classic = image.group(group).and_then(|group| group.members.classic());
-    classic.is_some_and(|classic| {
-        let mut members = classic.members.values();
-        members.any(|member| member.client_id == client_id)
-    })
+    match image.group(group).map(|group| &group.members) {
+        Some(GroupMembers::Classic(classic)) => {
+            let mut members = classic.members.values();
+            members.any(|member| member.client_id == client_id)
+        }
+        Some(GroupMembers::Consumer(consumer)) => {
+            let mut profiles = consumer.members.values().map(|member| &member.profile);
+            profiles.any(|profile| profile.protocol.is_classic() && profile.client_id == client_id)
+        }
+        None => false,
+    }
 }
 
 /// Returns the offsets of the requested partitions. A partition that does not exist gets no offset and no error,
@@ -250,10 +273,25 @@ fn requested_offsets(
     offsets: &Offsets,
     topics: &Partitions<'_>,
 ) -> Vec<TopicOffsets> {
-    let topics = topics.iter().map(|(name, numbers)| {
-        let topic = TopicName::new(name)
-            .ok()
-            .and_then(|topic_name| image.topic_by_name(&topic_name));
+    let topics = topics.iter().map(|(key, numbers)| {
+        let (topic, name, id) = match *key {
+            TopicKey::Name(name) | TopicKey::Both(name, _) => {
+                let valid_name = TopicName::new(name).ok();
+                (
+                    valid_name.and_then(|name| image.topic_by_name(&name)),
+                    name,
+                    None,
+                )
+            }
+            TopicKey::Id(id) => {
+                let topic = image.topic(id);
+                (
+                    topic,
+                    topic.map_or("", |topic| topic.name.as_str()),
+                    Some(id),
+                )
+            }
+        };
         let committed = |number: i32| {
             let partition = PartitionId::from_signed(number).ok()?;
             let id = TopicPartition::new(topic?.id, partition);
@@ -261,7 +299,8 @@ fn requested_offsets(
         };
 
         TopicOffsets {
-            topic: (*name).to_owned(),
+            topic: name.to_owned(),
+            id,
             code: NONE,
             partitions: numbers
                 .iter()
@@ -285,6 +324,7 @@ fn all_offsets(image: &MetadataImage, group: &GroupId) -> Vec<TopicOffsets> {
             last_topic = Some(topic.id);
             topics.push(TopicOffsets {
                 topic: topic.name.to_string(),
+                id: Some(topic.id),
                 code: NONE,
                 partitions: Vec::new(),
                 unstable: BTreeSet::new(),
@@ -330,7 +370,7 @@ fn single_group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchRe
 }
 
 /// Builds the entry for one group in the response for version 8 and later.
-fn group_response(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
+fn group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
     let code = group.code;
     let topics = group.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
@@ -347,9 +387,11 @@ fn group_response(group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
                     .with_metadata(Some(text(""))),
             }
         });
-        OffsetFetchResponseTopics::default()
-            .with_name(topic_name(&topic.topic))
-            .with_partitions(partitions.collect())
+        let response = OffsetFetchResponseTopics::default().with_partitions(partitions.collect());
+        match topic.id {
+            Some(id) if version >= TOPIC_IDS_FROM => response.with_topic_id(uuid(id)),
+            _ => response.with_name(topic_name(&topic.topic)),
+        }
     });
 
     OffsetFetchResponseGroup::default()

@@ -11,8 +11,8 @@ use quorate_types::{
 use crate::test_cluster::{Cluster, P0, TOPIC, node, register};
 use crate::{
     AlterGroup, Assignment, ClassicChange, ClassicMember, ClassicMembers, Command, Committer,
-    GROUP_SHARDS, MemberChange, MemberProfile, MetadataImage, OffsetCommit, OffsetToCommit,
-    Outcome,
+    GROUP_SHARDS, MemberChange, MemberProfile, MemberProtocol, MetadataImage, OffsetCommit,
+    OffsetToCommit, Outcome,
 };
 
 const P1: TopicPartition = TopicPartition::new(TOPIC, PartitionId::new(1));
@@ -34,6 +34,9 @@ pub(crate) fn profile() -> MemberProfile {
         session_timeout_ms: 45_000,
         rebalance_timeout_ms: 60_000,
         assignor: Assignor::Uniform,
+        protocol: MemberProtocol::Grpc,
+        pattern: None,
+        is_away: false,
     }
 }
 

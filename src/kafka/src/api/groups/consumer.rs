@@ -1,0 +1,290 @@
+//! ConsumerGroupHeartbeat: membership in a group whose partitions the coordinator assigns (KIP-848, G1 to G7).
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
+use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
+use quorate_auth::Operation;
+use quorate_gateway::{Caller, PatternMatches};
+use quorate_group::{Completion, HeartbeatSender, Leave, PartialHeartbeat};
+use quorate_metadata::{MetadataImage, Shard};
+use quorate_net::SharedPermit;
+use quorate_types::{
+    Assignor, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicId,
+    TopicName, TopicPartition,
+};
+
+use crate::api::groups::by_topic;
+use crate::api::groups::classic::{generation, instance_id, member_client_id};
+use crate::api::{group_id, text, uuid};
+use crate::errors::{self, ApiFamily};
+use crate::reader::{Decoded, Reader};
+use crate::response::Body;
+use crate::session::Session;
+
+/// The memory in bytes that all connections of a node may use for their members.
+pub(crate) const MEMBER_MEMORY_BYTES: usize = 256 << 20;
+/// The maximum number of members that one connection remembers. Real clients have one.
+const MAX_MEMBERS: usize = 64;
+
+/// The member epoch of a request to leave.
+const LEAVE_EPOCH: i32 = -1;
+/// The member epoch of a static member that stops and will return.
+const STATIC_LEAVE_EPOCH: i32 = -2;
+
+/// The members of one connection, starting with the least recently used. A member that is forgotten because of a limit
+/// continues as after a reconnection (G2).
+#[derive(Default)]
+pub(crate) struct ConnectionMembers(Vec<(ConnectionMember, SharedPermit)>);
+
+struct ConnectionMember {
+    group: GroupId,
+    id: MemberId,
+    completion: Completion,
+    matches: PatternMatches,
+}
+
+impl ConnectionMembers {
+    /// Removes and returns a member's state, which is empty if the member is unknown.
+    fn take(&mut self, group: GroupId, id: MemberId) -> ConnectionMember {
+        let mut members = self.0.iter();
+        match members.position(|(member, _)| member.id == id && member.group == group) {
+            Some(index) => self.0.remove(index).0,
+            None => ConnectionMember {
+                group,
+                id,
+                completion: Completion::default(),
+                matches: PatternMatches::default(),
+            },
+        }
+    }
+
+    fn insert(&mut self, member: ConnectionMember, memory: SharedPermit) {
+        if self.0.len() == MAX_MEMBERS {
+            self.0.remove(0);
+        }
+        self.0.push((member, memory));
+    }
+}
+
+struct Request<'a> {
+    group: &'a str,
+    member: &'a str,
+    epoch: i32,
+    instance: Option<&'a str>,
+    rebalance_timeout_ms: i32,
+    topics: Option<Vec<&'a str>>,
+    pattern: Option<&'a str>,
+    assignor: Option<&'a str>,
+    owned: Option<Vec<(Option<TopicId>, Vec<i32>)>>,
+}
+
+fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<Request<'a>> {
+    let group = request.string()?;
+    let member = request.string()?;
+    let epoch = request.i32()?;
+    let instance = request.nullable_string()?;
+    let _rack = request.nullable_string()?;
+
+    let decoded = Request {
+        group,
+        member,
+        epoch,
+        instance,
+        rebalance_timeout_ms: request.i32()?,
+        topics: request.nullable_list(Reader::string)?,
+        pattern: match version {
+            0 => None,
+            _ => request.nullable_string()?,
+        },
+        assignor: request.nullable_string()?,
+        owned: request
+            .nullable_structs(|topic| Ok((topic.topic_id()?, topic.list(Reader::i32)?)))?,
+    };
+    request.tags()?;
+    Ok(decoded)
+}
+
+fn invalid(message: String) -> RequestError {
+    RequestError::new(ErrorCode::InvalidRequest, message)
+}
+
+impl Request<'_> {
+    fn member_id(&self, version: i16) -> Result<MemberId, RequestError> {
+        // Only from version 1 on does a member choose its own ID (KIP-1082).
+        let id = if version == 0 && self.member.is_empty() && self.epoch == 0 {
+            MemberId::new(&uuid::Uuid::new_v4().to_string())
+        } else {
+            MemberId::new(self.member)
+        };
+        id.map_err(|error| invalid(error.to_string()))
+    }
+
+    fn check(&self, image: &MetadataImage) -> Result<PartialHeartbeat, RequestError> {
+        let leave = match self.epoch {
+            0.. => Leave::No,
+            LEAVE_EPOCH => Leave::ForGood,
+            STATIC_LEAVE_EPOCH => Leave::ForNow,
+            epoch => {
+                return Err(invalid(format!(
+                    "the member epoch is {epoch}, but must be {STATIC_LEAVE_EPOCH} or more"
+                )));
+            }
+        };
+        let assignor = self.assignor.map(|name| {
+            Assignor::from_name(name).ok_or_else(|| {
+                let names = Assignor::ALL.map(Assignor::name).join(" or ");
+                let message =
+                    format!("there is no assignor {name}; set group.remote.assignor to {names}");
+                RequestError::new(ErrorCode::UnsupportedAssignor, message)
+            })
+        });
+        let rebalance_timeout = u64::try_from(self.rebalance_timeout_ms).ok();
+
+        // A topic with an illegal name cannot exist. The client learns that from its metadata.
+        let names = self.topics.as_ref().map(|names| names.iter());
+        Ok(PartialHeartbeat {
+            epoch: GroupEpoch::new(u32::try_from(self.epoch).unwrap_or(0)),
+            leave,
+            instance: instance_id(self.instance)?,
+            rebalance_timeout: rebalance_timeout.map(Duration::from_millis),
+            topics: names.map(|names| names.flat_map(|name| TopicName::new(name)).collect()),
+            pattern: self.pattern.map(str::to_owned),
+            assignor: assignor.transpose()?,
+            owned: self
+                .owned
+                .as_ref()
+                .map(|owned| existing_partitions(image, owned)),
+        })
+    }
+}
+
+/// Omits the partitions that are not in the image. The coordinator's image has all that it has assigned.
+fn existing_partitions(
+    image: &MetadataImage,
+    topics: &[(Option<TopicId>, Vec<i32>)],
+) -> BTreeSet<TopicPartition> {
+    let mut partitions = BTreeSet::new();
+    for (id, numbers) in topics {
+        if let Some(topic) = id.and_then(|id| image.topic(id)) {
+            let ids = numbers.iter().copied().flat_map(PartitionId::from_signed);
+            let ids = ids.filter(|id| id.get() < topic.partitions);
+            partitions.extend(ids.map(|id| TopicPartition::new(topic.id, id)));
+        }
+    }
+    partitions
+}
+
+pub(crate) async fn heartbeat(
+    session: &mut Session,
+    version: i16,
+    mut reader: Reader<'_>,
+) -> Decoded<Body> {
+    let request = decode(version, &mut reader)?;
+
+    let response = respond(session, version, &request)
+        .await
+        .unwrap_or_else(|error| {
+            let (code, message) =
+                errors::code_and_message(ApiFamily::ConsumerGroupHeartbeat, error);
+            ConsumerGroupHeartbeatResponse::default()
+                .with_error_code(code)
+                .with_error_message(Some(text(&message)))
+        });
+    Ok(Body::of(&response, version))
+}
+
+async fn respond(
+    session: &mut Session,
+    version: i16,
+    request: &Request<'_>,
+) -> Result<ConsumerGroupHeartbeatResponse, RequestError> {
+    let caller = &session.caller;
+    caller
+        .groups()
+        .authorize(Operation::Read, request.group)
+        .await?;
+    let group = group_id(request.group)?;
+    let id = request.member_id(version)?;
+    // Kafka's clients are never forwarded, so this fails unless this node is the coordinator.
+    let (_, shard) = caller.groups().coordinator(&group)?;
+    let partial = request.check(&caller.metadata())?;
+
+    let response =
+        ConsumerGroupHeartbeatResponse::default().with_member_id(Some(text(id.as_str())));
+    let is_leaving = partial.leave != Leave::No;
+    let mut member = session.members.take(group, id);
+    let result = member
+        .heartbeat(caller, shard, partial, response.clone())
+        .await;
+
+    if is_leaving {
+        // Java waits for a response with the epoch of its request, even if the member or the group is already gone.
+        return match result {
+            Err(error)
+                if !matches!(
+                    error.code,
+                    ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound
+                ) =>
+            {
+                Err(error)
+            }
+            _ => Ok(response.with_member_epoch(request.epoch)),
+        };
+    }
+
+    let bytes = member.group.as_str().len() + member.completion.memory() + member.matches.memory();
+    if let Some(memory) = session
+        .shared
+        .member_memory
+        .try_acquire(&caller.tenant(), bytes)
+    {
+        session.members.insert(member, memory);
+    }
+    result
+}
+
+impl ConnectionMember {
+    /// Completes a request, passes it to the coordinator, and fills in `response`.
+    async fn heartbeat(
+        &mut self,
+        caller: &Caller,
+        shard: Shard,
+        request: PartialHeartbeat,
+        response: ConsumerGroupHeartbeatResponse,
+    ) -> Result<ConsumerGroupHeartbeatResponse, RequestError> {
+        let result = self.completion.on_request(request);
+        result.map_err(|error| RequestError::new(error.code(), error.to_string()))?;
+
+        let groups = caller.groups();
+        let settings = caller.metadata().group_settings(&self.group);
+        let mut heartbeat = self.completion.heartbeat(HeartbeatSender {
+            group: self.group.clone(),
+            member: self.id.clone(),
+            client_id: member_client_id(caller),
+            client_host: caller.login().host.to_string(),
+            tenant: caller.tenant(),
+            session_timeout: groups.timing().consumer_session_timeout(&settings),
+            heartbeat_interval: groups.timing().consumer_heartbeat_interval(&settings),
+        });
+        groups
+            .resolve_subscription(&mut heartbeat, &mut self.matches)
+            .await?;
+        let answer = groups.heartbeat(heartbeat, shard).await?;
+
+        let assignment = self.completion.on_answer(&answer).then(|| {
+            let topics = by_topic(&answer.assigned).map(|(id, partitions)| {
+                TopicPartitions::default()
+                    .with_topic_id(uuid(id))
+                    .with_partitions(partitions)
+            });
+            Assignment::default().with_topic_partitions(topics.collect())
+        });
+        let interval_ms = i32::try_from(answer.heartbeat_interval.as_millis()).unwrap_or(i32::MAX);
+        Ok(response
+            .with_member_epoch(generation(answer.epoch))
+            .with_heartbeat_interval_ms(interval_ms)
+            .with_assignment(assignment))
+    }
+}
