@@ -118,7 +118,8 @@ impl Completion {
         let is_full = request.is_full();
         if request.epoch == GroupEpoch::ZERO {
             if !is_full {
-                let message = "a joining member must specify its subscription and its rebalance timeout";
+                let message =
+                    "a joining member must specify its subscription and its rebalance timeout";
                 return Err(GroupError::Invalid(message.to_owned()));
             }
             // A member that joins has given up all partitions, and has forgotten all earlier responses.
@@ -197,7 +198,9 @@ impl Completion {
             topics: fields.topics.clone(),
             session_timeout_ms: milliseconds(sender.session_timeout),
             // The member hears of a revocation up to one interval after the coordinator has started the timer.
-            rebalance_timeout_ms: milliseconds(fields.rebalance_timeout + sender.heartbeat_interval),
+            rebalance_timeout_ms: milliseconds(
+                fields.rebalance_timeout + sender.heartbeat_interval,
+            ),
             assignor: fields.assignor,
             protocol: MemberProtocol::Consumer,
             pattern: fields.pattern.clone(),

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use imbl::ordmap::DiffItem;
 use quorate_metadata::{
-    AlterGroup, ClusterUptime, GROUP_SHARDS, Ledger, MemberChange,
-    MetadataImage, Tenant, group_shard,
+    AlterGroup, ClusterUptime, GROUP_SHARDS, Ledger, MemberChange, MetadataImage, Tenant,
+    group_shard,
 };
 use quorate_types::{Bug, CoordinatorEpoch, ErrorCode, GroupId, GroupShard, NodeId, is_injected};
 

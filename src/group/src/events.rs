@@ -192,7 +192,9 @@ pub enum GroupError {
     )]
     NotConvertible(&'static str),
     /// A heartbeat omits fields that the member has not sent on this connection (G2).
-    #[error("this connection has not received the member's subscription yet; send a full heartbeat")]
+    #[error(
+        "this connection has not received the member's subscription yet; send a full heartbeat"
+    )]
     Incomplete,
     /// The request is invalid.
     #[error("{0}")]

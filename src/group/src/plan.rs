@@ -7,7 +7,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_metadata::{AlterGroup, ConsumerMembers, MemberChange, MemberProfile, MetadataImage};
-use quorate_types::{Assignor, Bug, GroupEpoch, GroupId, MemberId, TopicId, TopicPartition, is_injected};
+use quorate_types::{
+    Assignor, Bug, GroupEpoch, GroupId, MemberId, TopicId, TopicPartition, is_injected,
+};
 
 use crate::assign::{Subscriber, assign};
 
@@ -253,10 +255,14 @@ fn inherit(
 }
 
 /// The assignor that most of these members prefer; the first one on a tie.
-pub fn preferred_assignor<'a>(profiles: impl Iterator<Item = &'a MemberProfile> + Clone) -> Assignor {
+pub fn preferred_assignor<'a>(
+    profiles: impl Iterator<Item = &'a MemberProfile> + Clone,
+) -> Assignor {
     let votes = |assignor: &Assignor| {
         let profiles = profiles.clone();
-        profiles.filter(|profile| profile.assignor == *assignor).count()
+        profiles
+            .filter(|profile| profile.assignor == *assignor)
+            .count()
     };
     let mut winner = Assignor::default();
     for assignor in Assignor::ALL {

@@ -191,12 +191,19 @@ impl GroupSessions {
     ) -> Option<(&MemberId, &MemberProfile)> {
         self.pending.profiles.iter().find(|(id, profile)| {
             profile.instance.as_ref() == Some(instance)
-                && self.sessions.get(*id).is_some_and(|session| session.joining)
+                && self
+                    .sessions
+                    .get(*id)
+                    .is_some_and(|session| session.joining)
         })
     }
 
     /// A member's profile, including a change that is not in the image yet.
-    pub(crate) fn newest_profile<'a>(&'a self, id: &MemberId, member: &'a Member) -> &'a MemberProfile {
+    pub(crate) fn newest_profile<'a>(
+        &'a self,
+        id: &MemberId,
+        member: &'a Member,
+    ) -> &'a MemberProfile {
         self.pending.profiles.get(id).unwrap_or(&member.profile)
     }
 
@@ -314,7 +321,9 @@ impl GroupSessions {
                 waiting.responder.send(Err(error), out);
             }
 
-            let is_due = |waiting: &mut WaitingHeartbeat| waiting.epoch != member.epoch || waiting.until <= now;
+            let is_due = |waiting: &mut WaitingHeartbeat| {
+                waiting.epoch != member.epoch || waiting.until <= now
+            };
             if let Some(waiting) = session.waiting.take_if(is_due) {
                 let answer = timing.answer(member, settings, is_reconciling);
                 waiting.responder.send(Ok(answer), out);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{
-    Command, CreateTopic, Envelope, LogId, MemberProfile, MemberProtocol, MetadataImage, Origin, Outcome,
-    RegisterBroker, Tenant,
+    Command, CreateTopic, Envelope, LogId, MemberProfile, MemberProtocol, MetadataImage, Origin,
+    Outcome, RegisterBroker, Tenant,
 };
 use quorate_types::{
     Assignor, DirectoryId, Endpoint, GroupEpoch, GroupId, Incarnation, MemberId, NodeId, Term,
@@ -38,9 +38,9 @@ pub(crate) fn profile() -> MemberProfile {
         session_timeout_ms: SESSION.as_millis() as u32,
         rebalance_timeout_ms: 20_000,
         assignor: Assignor::Uniform,
-protocol: MemberProtocol::Grpc,
-pattern: None,
-is_away: false,
+        protocol: MemberProtocol::Grpc,
+        pattern: None,
+        is_away: false,
     }
 }
 

@@ -71,7 +71,11 @@ impl<'a> Subscription<'a> {
 
         // Some clients declare version 1 but end the message as in version 0.
         let has_owned = version >= 1 && !fields.0.is_empty();
-        let owned = if has_owned { fields.partitions()? } else { Vec::new() };
+        let owned = if has_owned {
+            fields.partitions()?
+        } else {
+            Vec::new()
+        };
         Some(Self { topics, owned })
     }
 }

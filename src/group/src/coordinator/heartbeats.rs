@@ -42,10 +42,12 @@ impl Coordinator {
         let members = image.consumer_members(&id);
         let member = members.and_then(|members| members.members.get(&heartbeat.member));
 
-        let result = self.ensure_is_coordinator(cx, &id).and_then(|_| match member {
-            Some(member) => self.heartbeat_of_member(cx, &responder, heartbeat, member, out),
-            None => self.join(cx, &responder, heartbeat, group, out),
-        });
+        let result = self
+            .ensure_is_coordinator(cx, &id)
+            .and_then(|_| match member {
+                Some(member) => self.heartbeat_of_member(cx, &responder, heartbeat, member, out),
+                None => self.join(cx, &responder, heartbeat, group, out),
+            });
         match result {
             Ok(()) => self.advance(cx, &id, out),
             Err(error) => responder.send(Err(error), out),
@@ -117,7 +119,11 @@ impl Coordinator {
     }
 
     /// Validates the heartbeat of a member in the image, and charges a new subscription to its sender.
-    fn check_heartbeat(&mut self, heartbeat: &Heartbeat, member: &Member) -> Result<(), GroupError> {
+    fn check_heartbeat(
+        &mut self,
+        heartbeat: &Heartbeat,
+        member: &Member,
+    ) -> Result<(), GroupError> {
         if heartbeat.epoch > member.epoch {
             let current = member.epoch;
             return Err(GroupError::FencedEpoch { current });
@@ -127,7 +133,8 @@ impl Coordinator {
         };
 
         if profile.protocol.name() != member.profile.protocol.name() {
-            let message = "a member that uses another protocol has this member id; choose another one";
+            let message =
+                "a member that uses another protocol has this member id; choose another one";
             return Err(GroupError::Invalid(message.to_owned()));
         }
         if profile.topics != member.profile.topics {
@@ -251,7 +258,8 @@ fn predecessor(
     };
     // Classic members never say that they stop. A gRPC member relies on its session, so nobody may end that early.
     let passes_at_once = |holder: &MemberProfile| {
-        (profile.protocol.is_classic() || holder.protocol.is_classic()) && !holder.protocol.is_grpc()
+        (profile.protocol.is_classic() || holder.protocol.is_classic())
+            && !holder.protocol.is_grpc()
     };
 
     if let Some((joining_id, joining_profile)) = state.joining_with_instance(instance)
@@ -263,7 +271,8 @@ fn predecessor(
             GroupError::UnreleasedInstance
         });
     }
-    let Some((holder_id, holder)) = members.and_then(|members| members.with_instance(instance)) else {
+    let Some((holder_id, holder)) = members.and_then(|members| members.with_instance(instance))
+    else {
         return Ok(None);
     };
 

@@ -101,7 +101,9 @@ impl Coordinator {
         let wait = match member {
             Some(member)
                 if member.profile.topics != profile.topics
-                    || member.revoking().any(|partition| !owned.contains(&partition)) =>
+                    || member
+                        .revoking()
+                        .any(|partition| !owned.contains(&partition)) =>
             {
                 DECISION_TIMEOUT.min(session_timeout(member) / 2)
             }

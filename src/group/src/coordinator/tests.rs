@@ -2,7 +2,9 @@
 
 mod failover;
 mod joins;
+mod kafka_members;
 mod limits;
+mod mixed;
 mod rebalances;
 mod sessions;
 mod waits;

@@ -127,7 +127,8 @@ impl Run {
                 (program.has_id, program.generation, program.assigned) =
                     (true, joined.generation.get(), None);
                 let members = joined.members.iter().map(|(id, _)| id.to_string());
-                program.leads = (joined.leader.as_ref() == Some(&joined.member)).then(|| members.collect());
+                program.leads =
+                    (joined.leader.as_ref() == Some(&joined.member)).then(|| members.collect());
             }
             ClassicAnswer::Synced { assignment, .. } => {
                 program.assigned = Some(String::from_utf8(assignment.to_vec()).unwrap());

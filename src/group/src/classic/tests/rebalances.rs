@@ -151,7 +151,10 @@ fn members_get_what_their_leader_assigns() {
     assert!(world.classic_answers.is_empty(), "others may join");
     world.pass(Duration::from_millis(50));
     let (a, b) = (world.joined(join_a), world.joined(join_b));
-    assert_eq!((a.leader.unwrap(), b.leader.unwrap()), (member("a"), member("a")));
+    assert_eq!(
+        (a.leader.unwrap(), b.leader.unwrap()),
+        (member("a"), member("a"))
+    );
     assert_eq!((&a.protocol[..], a.members.len()), ("range", 2));
     assert_eq!(&a.members[1].1.metadata[..], b"b");
     assert!(b.members.is_empty(), "only the leader needs them");
@@ -370,7 +373,10 @@ fn a_static_member_that_returns_gets_its_place_and_the_old_one_is_fenced() {
     world.classic_answers.clear();
     let rejoin = world.joins(static_join("a2", "one"));
     let back = world.joined(rejoin);
-    assert_eq!((back.generation.get(), back.leader.unwrap()), (1, member("a2")));
+    assert_eq!(
+        (back.generation.get(), back.leader.unwrap()),
+        (1, member("a2"))
+    );
     assert!(back.skips_assignment);
     let sync = world.sync("a2", 1, &[]);
     assert_eq!(world.assignment(sync), "for a");
