@@ -133,6 +133,7 @@ impl Run {
             ClassicAnswer::Synced { assignment, .. } => {
                 program.assigned = Some(String::from_utf8(assignment.to_vec()).unwrap());
             }
+            ClassicAnswer::Assigned { .. } => panic!("only classic members are in the group"),
             ClassicAnswer::Done => {}
         }
     }
