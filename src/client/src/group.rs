@@ -16,6 +16,7 @@ mod options;
 mod partitions;
 mod poll_timeout;
 mod session;
+mod settings;
 mod start;
 
 pub use commit::OffsetToCommit;

@@ -13,6 +13,7 @@
 //! | [`GroupConsumer`] | [`Client::group`] | member of a consumer group: shares the partitions of its topics with the other members, and starts at the committed offsets |
 //! | topics | [`Client::create_topic`], [`Client::alter_topic`], [`Client::describe_topic`], [`Client::delete_topic`] | |
 //! | groups | [`Client::list_groups`], [`Client::describe_group`], [`Client::alter_offsets`], [`Client::delete_group`] | |
+//! | group settings | [`Client::group_settings`], [`Client::alter_group_settings`], [`Client::list_group_settings`] | |
 //!
 //! # Example
 //! This sends a record and reads it as a group member. The programs in `examples/` show more:

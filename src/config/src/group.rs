@@ -1,7 +1,7 @@
 //! The settings of a group, which have the same names as in Kafka (G10).
 //!
-//! To add a setting, declare it in the table below and list it in `deploy/configuration.md`. The metadata, the APIs, the
-//! command line and the console all work from [`GROUP_SETTINGS`].
+//! To add a setting, declare it in the table below and list it in `deploy/configuration.md`. The metadata, the APIs,
+//! the command line and the console all work from [`GROUP_SETTINGS`].
 
 #[cfg(test)]
 mod tests;
@@ -152,8 +152,8 @@ impl GroupSettings {
     /// Checks the settings against a node's bounds, and against its defaults for the settings that are not set.
     ///
     /// # Errors
-    /// [`InvalidSetting`] for a session timeout that the node does not allow, or a heartbeat interval that is not shorter
-    /// than the session timeout.
+    /// [`InvalidSetting`] for a session timeout that the node does not allow, or a heartbeat interval that is not
+    /// shorter than the session timeout.
     pub fn check_on(&self, node: &NodeGroupSettings) -> Result<(), InvalidSetting> {
         let range = &node.session_timeout_range;
         if let Some(timeout) = self.consumer_session_timeout
@@ -185,8 +185,8 @@ impl GroupSettings {
         }
     }
 
-    /// Returns `config` after setting the values in `set`, in their canonical spelling, and removing the keys in `unset`.
-    /// Use [`Self::parse`] to validate the result.
+    /// Returns `config` after setting the values in `set`, in their canonical spelling, and removing the keys in
+    /// `unset`. Use [`Self::parse`] to validate the result.
     ///
     /// # Errors
     /// [`InvalidSetting`] for a key in `unset` that is unknown or also in `set`, and for a value that is longer than
@@ -215,8 +215,8 @@ impl GroupSettings {
         Ok(config)
     }
 
-    /// Lists the effective settings of a group on a node. Each item is the setting, its value, and whether `config` sets
-    /// it explicitly.
+    /// Lists the effective settings of a group on a node. Each item is the setting, its value, and whether `config`
+    /// sets it explicitly.
     pub fn effective(
         config: &BTreeMap<String, String>,
         node: &NodeGroupSettings,

@@ -15,7 +15,7 @@ use quorate_types::{ErrorCode, NodeId, RequestError, TopicId, TopicName};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use crate::caller::Topics;
+use crate::caller::{Caller, Topics};
 use crate::calls::TopicKey;
 use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
@@ -27,7 +27,7 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 const OUTAGE_CHECK: Duration = Duration::from_secs(1);
 /// How long this node's image may take to show the change.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum number of settings in one topic change. Far fewer settings exist.
+/// The maximum number of settings in one change. Far fewer settings exist.
 const MAX_SETTINGS: usize = 256;
 /// The maximum length of a setting's name, in bytes. Real names are much shorter.
 const MAX_SETTING_NAME: usize = 256;
@@ -49,12 +49,13 @@ pub struct NewTopic {
 
 /// Rejects overlong lists of settings before they are proposed. Otherwise, every node would store such a list in its
 /// metadata log, because a command is validated only when it is applied (SEC-34).
-fn check_setting_names<'a>(
+pub(crate) fn check_setting_names<'a>(
     mut names: impl ExactSizeIterator<Item = &'a String>,
 ) -> Result<(), RequestError> {
     if names.len() > MAX_SETTINGS || names.any(|name| name.len() > MAX_SETTING_NAME) {
         let message = format!(
-            "a request can name at most {MAX_SETTINGS} settings of a topic, with up to {MAX_SETTING_NAME} bytes each"
+            "a request can name at most {MAX_SETTINGS} settings of a topic or group, with up to \
+             {MAX_SETTING_NAME} bytes each"
         );
         return Err(RequestError::new(ErrorCode::InvalidConfig, message));
     }
@@ -66,10 +67,11 @@ fn requested_settings(
     config: BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, RequestError> {
     check_setting_names(config.keys())?;
+    TopicSettings::normalize(config).map_err(invalid_config)
+}
 
-    let invalid =
-        |why: InvalidSetting| RequestError::new(ErrorCode::InvalidConfig, why.to_string());
-    TopicSettings::normalize(config).map_err(invalid)
+pub(crate) fn invalid_config(why: InvalidSetting) -> RequestError {
+    RequestError::new(ErrorCode::InvalidConfig, why.to_string())
 }
 
 impl Gateway {
@@ -86,7 +88,7 @@ impl Gateway {
     }
 
     /// Waits until this node's image satisfies `is_done`. Returns `false` if that takes longer than [`IMAGE_TIMEOUT`].
-    async fn wait_for(&self, mut is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
+    pub(crate) async fn wait_for(&self, mut is_done: impl FnMut(&MetadataImage) -> bool) -> bool {
         let mut images = self.quorum().images();
         let change = images.wait_for(|image| is_done(image));
         timeout(IMAGE_TIMEOUT, change)
@@ -126,35 +128,50 @@ impl Gateway {
     }
 }
 
+/// Proposes a change to a resource or, with `validate_only`, only checks that it would succeed.
+pub(crate) async fn propose_or_validate(
+    caller: &Caller,
+    operation: Operation,
+    resource: Resource<'_>,
+    command: Command,
+    validate_only: bool,
+) -> Result<(), RequestError> {
+    if !validate_only {
+        let proposal = caller.propose(operation, resource, command, DECISION_TIMEOUT);
+        return tokio::select! {
+            result = proposal => result.map(drop),
+            outage = caller.gateway.wait_for_outage() => Err(outage),
+        };
+    }
+
+    // Placing thousands of partitions takes too long for a thread that serves requests.
+    let image = caller.newest_metadata().await;
+    let previews = caller.gateway.previews();
+    match previews.run(move || image.preview(&command)).await {
+        Ok(Outcome::Refused(refusal)) => Err(RequestError::new(refusal.code, refusal.message)),
+        Ok(_) => Ok(()),
+        Err(error) => Err(RequestError::new(
+            ErrorCode::UnknownServerError,
+            format!("the change could not be validated: {error}"),
+        )),
+    }
+}
+
 impl<'a> Topics<'a> {
-    /// Proposes a change to a resource or, with `validate_only`, only checks that it would succeed.
     async fn change(
         self,
         resource: Resource<'_>,
         command: Command,
         validate_only: bool,
     ) -> Result<(), RequestError> {
-        if !validate_only {
-            let proposal = self
-                .caller
-                .propose(self.operation, resource, command, DECISION_TIMEOUT);
-            return tokio::select! {
-                result = proposal => result.map(drop),
-                outage = self.gateway.wait_for_outage() => Err(outage),
-            };
-        }
-
-        // Placing thousands of partitions takes too long for a thread that serves requests.
-        let image = self.caller.newest_metadata().await;
-        let previews = self.gateway.previews();
-        match previews.run(move || image.preview(&command)).await {
-            Ok(Outcome::Refused(refusal)) => Err(RequestError::new(refusal.code, refusal.message)),
-            Ok(_) => Ok(()),
-            Err(error) => Err(RequestError::new(
-                ErrorCode::UnknownServerError,
-                format!("the change could not be validated: {error}"),
-            )),
-        }
+        propose_or_validate(
+            self.caller,
+            self.operation,
+            resource,
+            command,
+            validate_only,
+        )
+        .await
     }
 
     /// Fills in this node's defaults as [`Self::create`] would. In the result, the number of partitions and the

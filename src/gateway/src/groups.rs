@@ -1,5 +1,7 @@
 //! Routes consumer group requests to the group's coordinator, which it finds in this node's image.
 
+mod settings;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -21,6 +21,7 @@ pub(crate) mod topic;
 pub(crate) mod transactions;
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
@@ -307,9 +308,10 @@ impl MetadataImage {
         config.map_or(&NO_VALUES, |config| &config.values)
     }
 
-    /// The IDs of the groups that have explicit settings, in order. Some of these groups may not exist.
-    pub fn configured_groups(&self) -> impl Iterator<Item = &GroupId> {
-        self.group_configs.by_group.keys()
+    /// The IDs of the groups that have explicit settings, in order, starting at `from`. They need not exist.
+    pub fn configured_groups(&self, from: Bound<GroupId>) -> impl Iterator<Item = &GroupId> {
+        let configs = self.group_configs.by_group.range((from, Bound::Unbounded));
+        configs.map(|(id, _)| id)
     }
 
     /// The committed offsets of a group. Empty if there are none, or no such group.

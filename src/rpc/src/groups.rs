@@ -4,6 +4,7 @@ mod describe;
 pub(crate) mod heartbeat;
 pub(crate) mod offsets;
 mod pages;
+mod settings;
 
 use std::pin::Pin;
 
@@ -120,6 +121,33 @@ impl Groups for GrpcServices {
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
         let caller = caller_of(&request)?;
         let result = self.delete_group(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn describe_settings(
+        &self,
+        request: Request<v1::DescribeGroupSettingsRequest>,
+    ) -> Result<Response<v1::GroupSettings>, Status> {
+        let caller = caller_of(&request)?;
+        let result = settings::describe(request.get_ref(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn alter_settings(
+        &self,
+        request: Request<v1::AlterGroupSettingsRequest>,
+    ) -> Result<Response<v1::GroupSettings>, Status> {
+        let caller = caller_of(&request)?;
+        let result = settings::alter(request.into_inner(), &caller).await;
+        result.map(Response::new).map_err(into_status)
+    }
+
+    async fn list_settings(
+        &self,
+        request: Request<v1::ListGroupSettingsRequest>,
+    ) -> Result<Response<v1::ListGroupSettingsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let result = settings::list(request.get_ref(), &caller).await;
         result.map(Response::new).map_err(into_status)
     }
 }

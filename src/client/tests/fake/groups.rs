@@ -351,6 +351,27 @@ impl Groups for GroupNode {
         unimplemented()
     }
 
+    async fn describe_settings(
+        &self,
+        _: Request<v1::DescribeGroupSettingsRequest>,
+    ) -> Result<Response<v1::GroupSettings>, Status> {
+        unimplemented()
+    }
+
+    async fn alter_settings(
+        &self,
+        _: Request<v1::AlterGroupSettingsRequest>,
+    ) -> Result<Response<v1::GroupSettings>, Status> {
+        unimplemented()
+    }
+
+    async fn list_settings(
+        &self,
+        _: Request<v1::ListGroupSettingsRequest>,
+    ) -> Result<Response<v1::ListGroupSettingsResponse>, Status> {
+        unimplemented()
+    }
+
     async fn delete(
         &self,
         request: Request<v1::DeleteGroupRequest>,

@@ -359,8 +359,13 @@ pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
         EventSubject::Topic(_, topic) => (None, Some(topic), None),
         EventSubject::Partition(id, topic) => (None, Some(topic), Some(id.partition)),
     };
+    let group = match &event.subject {
+        EventSubject::Group(group) => Some(group.to_string()),
+        _ => None,
+    };
 
     let mut message = v1::ClusterEvent {
+        group,
         index: event.index.to_signed(),
         time_ms: event.time.millis(),
         kind: event.kind.name().to_owned(),

@@ -20,6 +20,7 @@ use quorate_wire::ErrorInfo;
 
 use super::offsets::image_with_commits;
 use super::pages::{Page, parse_page_cursor};
+use super::settings;
 use crate::convert::describe::by_topic;
 use crate::services::GrpcServices;
 
@@ -207,7 +208,14 @@ impl GrpcServices {
         } else {
             group_lag(&image, &id, group, after_partition, &mut page, caller).await
         };
+        let settings = if is_first_page {
+            settings::to_proto(caller.groups().visible_settings(&image, &id))
+        } else {
+            Vec::new()
+        };
+
         Ok(v1::DescribeGroupResponse {
+            settings,
             group: Some(summary(&image, &id, group)),
             members,
             offsets,

@@ -1,5 +1,5 @@
-//! IncrementalAlterConfigs, which changes individual topic settings and broker throttles (OPS-30), and its predecessor
-//! AlterConfigs, which replaces all settings of a resource.
+//! IncrementalAlterConfigs, which changes individual settings of topics and groups (G10) and broker throttles (OPS-30),
+//! and its predecessor AlterConfigs, which replaces all settings of a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
 use quorate_auth::Operation;
-use quorate_config::{Throttle, TopicSetting, list_items};
+use quorate_config::{GroupSetting, Throttle, TopicSetting, list_items};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
-use crate::api::admin::describe_configs::{BROKER, TOPIC, resource_of};
+use crate::api::admin::describe_configs::{BROKER, GROUP, TOPIC, group_of, resource_of};
 use crate::api::{MessageBudget, duplicate_error, duplicates, outcome, text, unknown_topic_error};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -24,7 +24,7 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The changes to one topic or broker.
+/// The changes to one topic, group or broker.
 struct Alteration<'a> {
     kind: i8,
     name: &'a str,
@@ -41,6 +41,11 @@ struct Change<'a> {
 
 fn invalid_request(why: impl Into<String>) -> RequestError {
     RequestError::new(ErrorCode::InvalidRequest, why.into())
+}
+
+fn not_a_list() -> RequestError {
+    let why = "APPEND and SUBTRACT apply only to lists; set or delete the value instead";
+    RequestError::new(ErrorCode::InvalidConfig, why)
 }
 
 pub(crate) async fn handle_incremental(
@@ -172,6 +177,7 @@ async fn alter(
 
     match alteration.kind {
         TOPIC => alter_topic(session, alteration, validate_only).await,
+        GROUP => alter_group(session, alteration, validate_only).await,
         BROKER => alter_throttles(session, alteration, validate_only).await,
         other => Err(invalid_request(format!(
             "resources of type {other} have no settings in Quorate"
@@ -227,8 +233,7 @@ fn altered_list(
 ) -> Result<String, RequestError> {
     let setting = TopicSetting::find(change.key).filter(|setting| setting.kind.is_list());
     let Some(setting) = setting else {
-        let why = "APPEND and SUBTRACT apply only to lists; set or delete the value instead";
-        return Err(RequestError::new(ErrorCode::InvalidConfig, why));
+        return Err(not_a_list());
     };
     let current = config
         .get(setting.name)
@@ -243,6 +248,44 @@ fn altered_list(
     let mut remaining = list_items(current);
     remaining.retain(|item| !subtracted.contains(item));
     Ok(remaining.join(","))
+}
+
+async fn alter_group(
+    session: &Session,
+    alteration: &Alteration<'_>,
+    validate_only: bool,
+) -> Result<(), RequestError> {
+    let group = group_of(alteration.name)?;
+
+    let mut set = BTreeMap::new();
+    let mut unset = BTreeSet::new();
+    if alteration.replaces_all {
+        let image = session.caller.metadata();
+        unset.extend(image.group_config(&group).keys().cloned());
+    }
+    for change in &alteration.changes {
+        match change.operation {
+            SET => {
+                let value = change.value.unwrap_or_default();
+                unset.remove(change.key);
+                set.insert(change.key.to_owned(), value.to_owned());
+            }
+            // As in Kafka, deleting an unknown setting is not an error.
+            DELETE => {
+                unset.extend(GroupSetting::find(change.key).map(|setting| setting.name.to_owned()));
+            }
+            _ => return Err(not_a_list()),
+        }
+    }
+
+    if set.is_empty() && unset.is_empty() {
+        return Ok(());
+    }
+    let unset = unset.into_iter().collect();
+    let groups = session.caller.groups();
+    groups
+        .alter_settings(&group, set, unset, validate_only)
+        .await
 }
 
 /// Changes the throttles of a broker, or the cluster-wide defaults if the name is empty. Brokers have no other dynamic

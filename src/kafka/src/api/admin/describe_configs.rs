@@ -1,4 +1,4 @@
-//! DescribeConfigs: reports the effective settings of topics and of this node.
+//! DescribeConfigs: reports the effective settings of topics, of groups and of this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use kafka_protocol::messages::describe_configs_response::{
 use quorate_auth::{Operation, Resource};
 use quorate_config::{Throttle, TopicSetting, TopicSettings, TopicValue};
 use quorate_gateway::TopicKey;
-use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, GroupId, NodeId, PartitionId, RequestError, TopicPartition};
 
 use crate::api::{MessageBudget, text};
 use crate::errors::{self, ApiFamily};
@@ -22,15 +22,16 @@ pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
 const BROKER_LOGGER: i8 = 8;
 const CLIENT_METRICS: i8 = 16;
-const GROUP: i8 = 32;
+pub(crate) const GROUP: i8 = 32;
 
-/// Kafka's config sources: set on the topic, set dynamically for one broker or for all, set statically on the node, or
-/// the default.
+/// Kafka's config sources: set on the topic, set dynamically for one broker or for all, set statically on the node, the
+/// default, or set on the group.
 const FROM_TOPIC: i8 = 1;
 const FROM_BROKER: i8 = 2;
 const FROM_ALL_BROKERS: i8 = 3;
 const FROM_NODE: i8 = 4;
 const FROM_DEFAULTS: i8 = 5;
+const FROM_GROUP: i8 = 8;
 
 /// Returns the resource on which a caller needs permission to describe or alter these settings.
 pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
@@ -39,6 +40,14 @@ pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
         GROUP => Resource::group(name),
         _ => Resource::CLUSTER,
     }
+}
+
+/// Parses the name of a group resource.
+///
+/// # Errors
+/// `INVALID_REQUEST`, as in Kafka. In particular, the empty name does not stand for a default of all groups.
+pub(crate) fn group_of(name: &str) -> Result<GroupId, RequestError> {
+    GroupId::new(name).map_err(|why| RequestError::new(ErrorCode::InvalidRequest, why.to_string()))
 }
 
 /// Returns the settings of a topic with `replicas` replicas, each with its value and its source.
@@ -73,7 +82,9 @@ fn value_type(kind: &TopicValue) -> i8 {
         kind if kind.is_list() => LIST,
         TopicValue::Word(_) | TopicValue::Text | TopicValue::Replicas => STRING,
         TopicValue::Ratio => DOUBLE,
-        TopicValue::Count(range) if *range.end() <= i32::MAX as u64 => INT,
+        TopicValue::Count(range) | TopicValue::Millis(range) if *range.end() <= i32::MAX as u64 => {
+            INT
+        }
         TopicValue::Level(_) => INT,
         TopicValue::Count(_)
         | TopicValue::Signed(_)
@@ -211,8 +222,9 @@ async fn settings(
             );
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
         }
+        GROUP => settings_of_group(session, requested.name).await,
         // These resources have no settings in Quorate, but tools that show a whole cluster request them.
-        BROKER_LOGGER | CLIENT_METRICS | GROUP => Ok(Vec::new()),
+        BROKER_LOGGER | CLIENT_METRICS => Ok(Vec::new()),
         other => {
             let why = format!("there are no resources of type {other}");
             Err(RequestError::new(ErrorCode::InvalidRequest, why))
@@ -236,6 +248,22 @@ async fn settings_of_topic(
 
     let settings = topic_settings(&topic.config, replicas);
     let entries = settings.map(|(setting, value, source)| {
+        entry(setting.name, &value, source, setting.help)
+            .with_config_type(value_type(&setting.kind))
+    });
+    Ok(entries.collect())
+}
+
+/// As in Kafka, a group that does not exist is not an error.
+async fn settings_of_group(
+    session: &Session,
+    name: &str,
+) -> Result<Vec<DescribeConfigsResourceResult>, RequestError> {
+    let group = group_of(name)?;
+    let settings = session.caller.groups().settings(&group).await?;
+
+    let entries = settings.into_iter().map(|(setting, value, is_set)| {
+        let source = if is_set { FROM_GROUP } else { FROM_DEFAULTS };
         entry(setting.name, &value, source, setting.help)
             .with_config_type(value_type(&setting.kind))
     });

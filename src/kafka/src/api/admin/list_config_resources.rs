@@ -1,12 +1,13 @@
 //! ListConfigResources: lists the resources that have settings.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use kafka_protocol::messages::ListConfigResourcesResponse;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use quorate_auth::{Operation, Resource};
 
-use crate::api::admin::describe_configs::{BROKER, TOPIC};
+use crate::api::admin::describe_configs::{BROKER, GROUP, TOPIC};
 use crate::api::{outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -40,7 +41,8 @@ pub(crate) async fn handle(
             .as_ref()
             .is_some_and(|kinds| kinds.is_empty() || kinds.contains(&kind))
     };
-    let image = session.caller.metadata();
+    // `kafka-configs` looks here for a group whose settings it may just have changed through another node.
+    let image = session.caller.newest_metadata().await;
     let topics = image
         .topics()
         .values()
@@ -49,9 +51,14 @@ pub(crate) async fn handle(
         .brokers()
         .keys()
         .map(|node| (BROKER, node.to_string()));
+    // As in Kafka, these are the groups that have settings, whether or not they exist.
+    let groups = image
+        .configured_groups(Bound::Unbounded)
+        .map(|group| (GROUP, group.to_string()));
 
     let resources = topics
         .chain(brokers)
+        .chain(groups)
         .filter(|(kind, _)| is_requested(*kind))
         .map(|(kind, name)| {
             ConfigResource::default()

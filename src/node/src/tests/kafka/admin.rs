@@ -27,18 +27,22 @@ use crate::tests::{create_of, eventually, plan, reserve_port, start_with, stop};
 type ConfigResource = (i8, &'static str);
 
 const TOPIC_T: ConfigResource = (2, "t");
+const GROUP_G: ConfigResource = (32, "g");
 const BROKER_1: ConfigResource = (4, "1");
 const ALL_BROKERS: ConfigResource = (4, "");
 
 const SET: i8 = 0;
 const DELETE: i8 = 1;
+const APPEND: i8 = 2;
 
 /// The sources of values, by Kafka's numbers.
 const FROM_TOPIC: i8 = 1;
 const FROM_BROKER: i8 = 2;
 const FROM_ALL_BROKERS: i8 = 3;
 const FROM_DEFAULTS: i8 = 5;
+const FROM_GROUP: i8 = 8;
 
+const INVALID_CONFIG: i16 = ErrorCode::InvalidConfig.number();
 const INVALID_REQUEST: i16 = ErrorCode::InvalidRequest.number();
 const UNKNOWN_TOPIC: i16 = ErrorCode::UnknownTopicOrPartition.number();
 
@@ -377,5 +381,73 @@ async fn a_move_to_a_broker_that_is_down_waits_for_it() {
     let request = ListPartitionReassignmentsRequest::default().with_topics(None);
     let moves = client.call(0, &request).await.topics;
     assert_eq!(moves[0].partitions[0].adding_replicas, [BrokerId(3)]);
+    stop(running).await;
+}
+
+const SESSION: &str = "consumer.session.timeout.ms";
+const HEARTBEAT: &str = "consumer.heartbeat.interval.ms";
+
+async fn groups_with_settings(client: &mut KafkaClient) -> Vec<String> {
+    let request = ListConfigResourcesRequest::default().with_resource_types(vec![GROUP_G.0]);
+    let resources = client.call(1, &request).await.config_resources.into_iter();
+    resources
+        .map(|resource| resource.resource_name.to_string())
+        .collect()
+}
+
+/// G10.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn group_settings_read_back_and_invalid_ones_change_nothing() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, _) = start_kafka(root.path()).await;
+    let client = &mut KafkaClient::connect(&at).await;
+    assert_setting(client, GROUP_G, SESSION, Some(("45000", FROM_DEFAULTS))).await;
+    assert!(groups_with_settings(client).await.is_empty());
+
+    let both = [(SESSION, SET, Some("3000")), (HEARTBEAT, SET, Some("500"))];
+    assert_eq!(alter(client, GROUP_G, &both).await, 0);
+    assert_eq!(groups_with_settings(client).await, ["g"]);
+    let before = describe(client, GROUP_G).await;
+    assert_eq!(before[SESSION].config_type, 3, "Kafka's type INT");
+
+    for (resource, change, expected) in [
+        (GROUP_G, (SESSION, SET, Some("0")), INVALID_CONFIG),
+        (GROUP_G, (SESSION, SET, Some("1800001")), INVALID_CONFIG),
+        (GROUP_G, (HEARTBEAT, SET, Some("3000")), INVALID_CONFIG),
+        // The default interval is longer than this group's session.
+        (GROUP_G, (HEARTBEAT, DELETE, None), INVALID_CONFIG),
+        (GROUP_G, (SESSION, APPEND, Some("6000")), INVALID_CONFIG),
+        (GROUP_G, ("retention.ms", SET, Some("1")), INVALID_CONFIG),
+        (GROUP_G, ("retention.ms", DELETE, None), 0),
+        ((32, ""), (SESSION, SET, Some("6000")), INVALID_REQUEST),
+    ] {
+        let code = alter(client, resource, &[change]).await;
+        println!("{change:?} of group {:?}: error code {code}", resource.1);
+        assert_eq!(code, expected, "{change:?}");
+        assert_eq!(describe(client, GROUP_G).await, before, "{change:?}");
+    }
+
+    // The older API removes whatever it does not name.
+    for (validate_only, session, heartbeat) in [
+        (true, "3000", ("500", FROM_GROUP)),
+        (false, "6000", ("5000", FROM_DEFAULTS)),
+    ] {
+        let setting = alter_configs_request::AlterableConfig::default()
+            .with_name(text(SESSION))
+            .with_value(Some(text("6000")));
+        let resource = alter_configs_request::AlterConfigsResource::default()
+            .with_resource_type(GROUP_G.0)
+            .with_resource_name(text(GROUP_G.1))
+            .with_configs(vec![setting]);
+        let request = AlterConfigsRequest::default()
+            .with_resources(vec![resource])
+            .with_validate_only(validate_only);
+        assert_eq!(client.call(2, &request).await.responses[0].error_code, 0);
+        assert_setting(client, GROUP_G, SESSION, Some((session, FROM_GROUP))).await;
+        assert_setting(client, GROUP_G, HEARTBEAT, Some(heartbeat)).await;
+    }
+
+    assert_eq!(alter(client, GROUP_G, &[(SESSION, DELETE, None)]).await, 0);
+    assert!(groups_with_settings(client).await.is_empty());
     stop(running).await;
 }

@@ -1,0 +1,124 @@
+//! Reads and changes the settings of groups (G10). Any node can do that, and the group need not exist.
+
+use std::collections::BTreeMap;
+
+use quorate_auth::{Operation, Resource};
+use quorate_config::{GroupSetting, GroupSettings, InvalidSetting, NodeGroupSettings};
+use quorate_macros::boxed;
+use quorate_metadata::{AlterGroupSettings, Command, MetadataImage};
+use quorate_types::{ErrorCode, GroupId, RequestError};
+
+use crate::admin::{check_setting_names, invalid_config, propose_or_validate};
+use crate::caller::Groups;
+
+impl<'a> Groups<'a> {
+    /// This node's defaults and bounds for the settings of groups.
+    pub fn node_settings(self) -> NodeGroupSettings {
+        let timing = self.timing();
+        let (min, session_timeout, max) = timing.session;
+        NodeGroupSettings {
+            session_timeout,
+            session_timeout_range: min..=max,
+            heartbeat_interval: timing.heartbeat_interval,
+        }
+    }
+
+    /// The effective settings of a group in `image`, as [`GroupSettings::effective`] lists them. Empty if the caller
+    /// may not read them.
+    pub fn visible_settings(
+        self,
+        image: &MetadataImage,
+        group: &GroupId,
+    ) -> Vec<(&'static GroupSetting, String, bool)> {
+        let resource = Resource::group(group.as_str());
+        if !self.caller.may(Operation::DescribeConfigs, resource) {
+            return Vec::new();
+        }
+        GroupSettings::effective(image.group_config(group), &self.node_settings())
+    }
+
+    /// The effective settings of a group in this node's image, as [`GroupSettings::effective`] lists them.
+    ///
+    /// # Errors
+    /// `GROUP_AUTHORIZATION_FAILED` without the DescribeConfigs permission on the group.
+    #[boxed('a)]
+    pub async fn settings(
+        self,
+        group: &GroupId,
+    ) -> Result<Vec<(&'static GroupSetting, String, bool)>, RequestError> {
+        let resource = Resource::group(group.as_str());
+        self.caller
+            .authorize(Operation::DescribeConfigs, resource)
+            .await?;
+
+        let image = self.caller.metadata();
+        let config = image.group_config(group);
+        Ok(GroupSettings::effective(config, &self.node_settings()))
+    }
+
+    /// Sets some settings of a group and resets others to their defaults, then waits briefly for this node's image to
+    /// show that. With `validate_only`, it only checks that the change would succeed.
+    ///
+    /// # Errors
+    /// `GROUP_AUTHORIZATION_FAILED` without the AlterConfigs permission on the group; `INVALID_CONFIG`;
+    /// `INVALID_REQUEST` if there is nothing to alter; `POLICY_VIOLATION` if too many groups have settings;
+    /// `REQUEST_TIMED_OUT`, after which the change may still take effect.
+    #[boxed('a)]
+    pub async fn alter_settings(
+        self,
+        group: &GroupId,
+        set: BTreeMap<String, String>,
+        unset: Vec<String>,
+        validate_only: bool,
+    ) -> Result<(), RequestError> {
+        let caller = self.caller;
+        let operation = Operation::AlterConfigs;
+        let resource = Resource::group(group.as_str());
+        caller.authorize(operation, resource).await?;
+        if set.is_empty() && unset.is_empty() {
+            let message = "nothing to alter; specify settings to set or unset";
+            return Err(RequestError::new(ErrorCode::InvalidRequest, message));
+        }
+        check_setting_names(set.keys())?;
+        check_setting_names(unset.iter())?;
+
+        let alter = AlterGroupSettings {
+            group: group.clone(),
+            set,
+            unset,
+            claim: self.timing().claim_of(&caller.tenant()),
+        };
+        let image = caller.newest_metadata().await;
+        let config = self
+            .checked_config(&image, &alter)
+            .map_err(invalid_config)?;
+
+        let command = Command::AlterGroupSettings(alter.clone());
+        propose_or_validate(caller, operation, resource, command, validate_only).await?;
+        if validate_only {
+            return Ok(());
+        }
+
+        let is_applied = |image: &MetadataImage| {
+            let current = image.group_config(group);
+            let mut keys = alter.set.keys().chain(&alter.unset);
+            keys.all(|key| current.get(key) == config.get(key))
+        };
+        // The change has succeeded even if this node's image lags behind.
+        let _lag = self.gateway.wait_for(is_applied).await;
+        Ok(())
+    }
+
+    /// Returns the explicit settings of a group after a change. It includes the checks that depend on this node's
+    /// settings, which the quorum cannot make.
+    fn checked_config(
+        self,
+        image: &MetadataImage,
+        alter: &AlterGroupSettings,
+    ) -> Result<BTreeMap<String, String>, InvalidSetting> {
+        let old = image.group_config(&alter.group);
+        let config = GroupSettings::altered(old, &alter.set, &alter.unset)?;
+        GroupSettings::parse(&config)?.check_on(&self.node_settings())?;
+        Ok(config)
+    }
+}
