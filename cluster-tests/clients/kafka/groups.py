@@ -152,9 +152,31 @@ def check_tools(at):
     print("the tools of Apache Kafka work with groups", flush=True)
 
 
+def check_group_settings(at):
+    """`kafka-configs` for a group that does not exist yet."""
+    configs = ["kafka.admin.ConfigCommand", "--bootstrap-server", at, "--entity-type", "groups"]
+    of = [*configs, "--entity-name", "configured"]
+    session, heartbeat = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
+    java(*of, "--alter", "--add-config", f"{session}=6000,{heartbeat}=500")
+    try:
+        java(*of, "--alter", "--add-config", f"{session}=0")
+    except RuntimeError as error:
+        assert "InvalidConfigurationException" in str(error), error
+    else:
+        raise AssertionError("a session timeout of 0 was accepted")
+    java(*of, "--alter", "--delete-config", heartbeat)
+
+    listed = java(*configs, "--describe")
+    assert "configured" in listed and f"{session}=6000" in listed and heartbeat not in listed, listed
+    described = java(*of, "--describe", "--all")
+    assert f"{session}=6000" in described and f"{heartbeat}=5000" in described, described
+    print("kafka-configs sets, refuses, deletes and lists the settings of groups", flush=True)
+
+
 def main():
     with Cluster() as cluster:
         check_tools(cluster.kafka)
+        check_group_settings(cluster.kafka)
         for client in sys.argv[1:] or CLIENTS:
             share(cluster, client)
 

@@ -123,6 +123,45 @@ async fn a_refused_form_comes_back_as_it_was_sent() {
     assert!(is_kept, "{refused}");
 }
 
+/// G10 and console U5.
+#[tokio::test]
+async fn a_setting_of_a_group_is_previewed_changed_and_shown() {
+    const KEY: &str = "consumer.session.timeout.ms";
+    let cluster = DevCluster::start(BINARY, 1).await;
+    let node = &cluster.addresses[0];
+    let own = format!("Host: {node}\r\nOrigin: http://{node}");
+    let get = async |path: &str| answer_to(node, &format!("GET /groups/g{path}\n{own}")).await;
+    assert!(get("").await.starts_with("HTTP/1.1 404"));
+
+    let preview = get(&format!("/settings?change={KEY}&to=20s")).await;
+    assert!(preview.contains("value=\"20000\""), "{preview}");
+    let refused = get(&format!("/settings?change={KEY}&to=2s")).await;
+    assert!(refused.contains("must be greater than"), "{refused}");
+
+    // The second time, the form's old value is out of date.
+    let request = format!("POST /do/alter-group\n{own}");
+    let form = format!("group=g&setting={KEY}&from=45000&to=20000");
+    for status in ["HTTP/1.1 303", "HTTP/1.1 409"] {
+        let answer = answer_to_form(node, &request, &form).await;
+        assert!(answer.starts_with(status), "{answer}");
+    }
+
+    let page = get("").await;
+    let shows = |page: &str, text: &str| page.contains(text) && page.contains("title=\"20000\"");
+    assert!(shows(&page, "The group does not exist"), "{page}");
+    let start = [OffsetToCommit::new(TOPIC, PartitionId::ZERO, Offset::ZERO)];
+    cluster.client().alter_offsets("g", &start).await.unwrap();
+    eventually("the group's own page", || async {
+        let page = get("").await;
+        if shows(&page, "No members") {
+            Ok(())
+        } else {
+            Err(page)
+        }
+    })
+    .await;
+}
+
 /// Console M1.
 #[tokio::test]
 async fn what_a_search_has_found_can_be_downloaded() {
@@ -232,8 +271,9 @@ const PAGES: [(&str, &str); 13] = [
 ];
 
 /// Pages of the group and the topic that the test creates.
-const MORE_PAGES: [(&str, &str); 5] = [
+const MORE_PAGES: [(&str, &str); 6] = [
     ("group", "/groups/readers"),
+    ("group-settings", "/groups/readers/settings"),
     ("reset-form", "/groups/readers/reset?topic=demo"),
     ("reset", "/groups/readers/reset?topic=demo&to=latest"),
     ("records", "/topics/demo/records"),

@@ -29,6 +29,8 @@ use Operation::{Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Wr
 use ResourceType::{Cluster, Group, Topic, TransactionalId};
 
 const PASSWORD: &str = "marked-password-of-the-matrix";
+/// A setting that each actor's group has.
+const SESSION_TIMEOUT: &str = "consumer.session.timeout.ms";
 
 type Right = (ResourceType, Operation);
 
@@ -124,6 +126,7 @@ fn sets_of_rights() -> Vec<Vec<Right>> {
         .chain(both)
         .chain([&[(Topic, Write)][..], &[(Topic, Read), (Group, Read)]].map(transactional))
         .chain([DescribeConfigs, AlterConfigs].map(|it| vec![(Topic, Describe), (Topic, it)]))
+        .chain([vec![(Group, Describe), (Group, DescribeConfigs)]])
         .collect()
 }
 
@@ -158,6 +161,9 @@ async fn prepare(cluster: &DevCluster, admin: &Client, number: usize, rights: Ve
         Offset::new(0),
     )];
     admin.alter_offsets(&group, &start).await.unwrap();
+    let setting = BTreeMap::from([(SESSION_TIMEOUT.to_owned(), "60000".to_owned())]);
+    let altered = admin.alter_group_settings(&group, setting, Vec::new());
+    altered.await.unwrap();
     let topic_id = created.unwrap().topic_id.to_vec();
     Actor {
         user,

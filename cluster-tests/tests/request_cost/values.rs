@@ -104,11 +104,14 @@ impl<'a> ValidValues<'a> {
 
     fn text(&self, name: &str, parent: &str) -> Option<String> {
         let is_setting = matches!(parent, "configs" | "config" | "set");
+        let alters_group = self.call.ends_with("Groups/AlterSettings");
         let joins = self.call == "JoinGroup"
             || self.call.ends_with("/Heartbeat")
             || self.call.ends_with("/Subscribe");
 
         Some(match name.trim_start_matches("v3_and_below_") {
+            "key" | "unset" if alters_group => "consumer.session.timeout.ms".to_owned(),
+            "value" if alters_group => "60000".to_owned(),
             "name" | "key" if is_setting => "cleanup.policy".to_owned(),
             "value" if is_setting => "delete".to_owned(),
             "unset" | "configuration_keys" => "cleanup.policy".to_owned(),

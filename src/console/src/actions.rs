@@ -191,6 +191,29 @@ fn group(form: &PageUrl) -> Result<GroupId, FormError> {
     id.map_err(|error| (&*error.to_string()).into())
 }
 
+async fn alter_group(console: &Console, form: &PageUrl) -> Result<String, FormError> {
+    let id = group(form)?;
+    let groups = console.caller().groups();
+    let name = form.get("setting").unwrap_or_default();
+    let settings = groups.settings(&id).await?;
+    let current_value = settings
+        .iter()
+        .find(|(setting, ..)| setting.name == name)
+        .map(|(_, value, _)| value.as_str());
+    if current_value != form.get("from") {
+        return Err(CHANGED.into());
+    }
+
+    let value = form.get("to").unwrap_or_default().to_owned();
+    let changes = BTreeMap::from([(name.to_owned(), value)]);
+    let validate_only = false;
+    groups
+        .alter_settings(&id, changes, Vec::new(), validate_only)
+        .await
+        .map_err(|error| FormError::from(error).at_field("to"))?;
+    Ok(format!("/groups/{}/settings", segment(id.as_str())))
+}
+
 async fn delete_group(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let id = group(form)?;
     check_confirmation(form, id.as_str())?;
@@ -243,6 +266,10 @@ fn page_of(action: &str, form: &PageUrl, error: &FormError) -> String {
         "delete-topic" => topic + "/delete",
         "delete-records" => topic + "/records",
         "delete-group" => group + "/delete",
+        "alter-group" => {
+            let page = PageUrl::parse(&(group + "/settings"));
+            page.with("change", form.get("setting"))
+        }
         "reset-offsets" => {
             let page = PageUrl::parse(&(group + "/reset"));
             page.with("topic", form.get("topic"))
@@ -277,6 +304,7 @@ pub(crate) async fn act(
         "delete-topic" => delete_topic(&console, &form).await,
         "delete-records" => offsets::delete_records(&console, &form).await,
         "reset-offsets" => offsets::reset_offsets(&console, &form).await,
+        "alter-group" => alter_group(&console, &form).await,
         "delete-group" => delete_group(&console, &form).await,
         "abort-transaction" => match abort_transaction(&console, &form).await {
             Ok(()) => Ok("/".to_owned()),

@@ -82,6 +82,7 @@ pub(crate) async fn render(
 /// Checks the permission that a page needs in addition to Describe on the cluster and on its topic.
 fn check_permission(console: &Console, segments: &[&str]) -> Result<(), NotFound> {
     let (operation, resource) = match segments {
+        ["groups", group, "settings"] => (Operation::DescribeConfigs, Resource::group(group)),
         ["groups", group, ..] => (Operation::Describe, Resource::group(group)),
         ["topics", topic, "settings"] => (Operation::DescribeConfigs, Resource::topic(topic)),
         _ => return Ok(()),
@@ -104,7 +105,7 @@ async fn content(console: &Console, url: &PageUrl, visit: Visit) -> Result<Page,
         ["topics", topic] => topic::page(console, topic, url).await,
         ["topics", topic, "messages"] => messages::page(console, topic, url, visit).await,
         ["groups"] => Ok(groups::list(console, url).await),
-        ["groups", group] => groups::page(console, group).await,
+        ["groups", group] => groups::page(console, group, url).await,
         ["nodes"] => Ok(nodes::list(console).await),
         ["nodes", node] => nodes::page(console, node, url).await,
         ["events"] => Ok(events::page(console, url)),

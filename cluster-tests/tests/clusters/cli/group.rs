@@ -362,3 +362,47 @@ async fn wrong_commands_about_groups_say_why_and_change_nothing() {
     }
     assert_eq!(shell.json(&["group", "list"]).await, Value::Array(vec![]));
 }
+
+/// G10.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_are_set_before_a_group_exists_and_remain_after_it() {
+    const KEY: &str = "consumer.session.timeout.ms";
+    let shell = Shell::start().await;
+    let setting = json!({ "name": KEY, "value": "6000", "is_set": true });
+    let listed = json!([{ "group": GROUP, "settings": [setting] }]);
+    let alter = ["group", "alter", GROUP];
+
+    let change = format!("{KEY}=6000");
+    let set = [&alter[..], &["--config", change.as_str()]].concat();
+    assert_eq!(shell.json(&set).await["settings"][0], setting);
+    let zero = format!("{KEY}=0");
+    let set_zero = [&alter[..], &["--config", zero.as_str()]].concat();
+    shell.fails(&set_zero, 1, "INVALID_CONFIG").await;
+    shell.fails(&alter, 2, "no change was specified").await;
+
+    let shown = shell.json(&["group", "settings", GROUP]).await;
+    assert_eq!(shown["settings"][0], setting);
+    assert_eq!(shown["settings"][1]["is_set"], false);
+    assert_eq!(shell.json(&["group", "settings"]).await, listed);
+    assert_eq!(shell.json(&["group", "list"]).await, json!([]));
+    let events = shell.succeeds(&["cluster", "events"]).await;
+    assert!(
+        events.contains(&format!("group {GROUP}: {change}")),
+        "{events}"
+    );
+
+    shell.write(1).await;
+    assert_eq!(shell.read().await, 3);
+    let described = shell.succeeds(&["group", "describe", GROUP]).await;
+    let mut rows = described.lines().map(str::split_whitespace);
+    assert!(
+        rows.any(|row| row.eq([KEY, "6000", "group"])),
+        "{described}"
+    );
+
+    shell.succeeds(&["group", "delete", GROUP]).await;
+    assert_eq!(shell.json(&["group", "settings"]).await, listed);
+    let unset = [&alter[..], &["--unset", KEY]].concat();
+    shell.succeeds(&unset).await;
+    assert_eq!(shell.json(&["group", "settings"]).await, json!([]));
+}

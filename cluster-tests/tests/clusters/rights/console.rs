@@ -46,6 +46,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("GET /topics/{topic}/delete", topic(Describe)),
         ("GET /groups/{group}", group(Describe)),
         ("GET /groups/{group}/reset?topic={topic}", group(Describe) && topic(Describe)),
+        ("GET /groups/{group}/settings", group(DescribeConfigs)),
         ("GET /groups/{group}/delete", group(Describe)),
         ("POST /failover/resume node=1", actor.has(Cluster, Alter)),
         ("POST /failover/write topic={topic}", actor.has(Cluster, Alter)),
@@ -54,6 +55,7 @@ fn rows(actor: &Actor) -> Vec<(&'static str, bool)> {
         ("POST /do/create-topic name={topic}", enters && actor.may_create()),
         ("POST /do/produce value=a", topic_alone(Write)),
         ("POST /do/alter-topic setting=retention.bytes&from=-1&to=1000000000", topic(AlterConfigs)),
+        ("POST /do/alter-group group={group}&setting=consumer.session.timeout.ms&from=60000&to=70000", group(AlterConfigs)),
         ("POST /do/reset-offsets group=rights-{topic}&to=earliest", topic(Read) && group(Read)),
         ("POST /do/delete-records confirm={topic}&to=latest", topic(Delete)),
         ("POST /do/add-partitions from=1&to=2", topic(Alter)),
@@ -115,6 +117,12 @@ async fn try_all(node: &Endpoint, actor: &Actor) -> Vec<String> {
         let is_of_topic = row.contains("/topics/") || row.contains("alter-topic");
         assert!(
             !is_of_topic || actor.has(Topic, DescribeConfigs) || !answer.contains("segment.bytes"),
+            "{row}"
+        );
+        assert!(
+            !row.starts_with("GET /groups")
+                || actor.has(Group, DescribeConfigs)
+                || !answer.contains("consumer.heartbeat"),
             "{row}"
         );
         assert!(

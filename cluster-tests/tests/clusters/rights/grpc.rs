@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::{Request, Status};
 
-use super::{Actor, assert_none, client_of, grant, sets_of_rights, start};
+use super::{Actor, SESSION_TIMEOUT, assert_none, client_of, grant, sets_of_rights, start};
 use crate::grpc_calls::RawCodec;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -113,6 +113,10 @@ fn rows_of_groups(actor: &Actor) -> Vec<Row> {
         row!("Groups/List", ListGroupsRequest {}, lists).listing(group),
         row!("Groups/Describe", DescribeGroupRequest { group: group }, may(Describe)),
         row!("Groups/Delete", DeleteGroupRequest { group: MISSING }, may(Delete)),
+        row!("Groups/Describe", DescribeGroupRequest { group: group }, may(Describe) && may(DescribeConfigs)).listing(SESSION_TIMEOUT),
+        row!("Groups/DescribeSettings", DescribeGroupSettingsRequest { group: MISSING }, may(DescribeConfigs)),
+        row!("Groups/AlterSettings", AlterGroupSettingsRequest { group: MISSING, unset: [SESSION_TIMEOUT.to_owned()] }, may(AlterConfigs)),
+        row!("Groups/ListSettings", ListGroupSettingsRequest {}, may(DescribeConfigs)).listing(group),
     ]
 }
 

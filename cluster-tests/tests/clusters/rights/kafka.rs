@@ -265,7 +265,7 @@ impl Probe<'_> {
         let (may, name) = (|operation| actor.has(Topic, operation), || TopicName(text(&actor.topic)));
         let missing = || TopicName(text("rights-missing"));
         // A topic, then the broker.
-        let resources = [(2i8, text(&actor.topic), Topic), (4, text("1"), Cluster)];
+        let resources = [(2i8, text(&actor.topic), Topic), (4, text("1"), Cluster), (32, text("rights-missing"), Group)];
         match key {
             ApiKey::Metadata => {
                 let topics = vec![with!(m::metadata_request::MetadataRequestTopic { name: name() })];

@@ -1,5 +1,6 @@
 //! The pages with forms that change something, and the previews of those changes (console U5).
 
+pub(super) mod group_settings;
 mod offsets;
 mod settings;
 
@@ -36,6 +37,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl, form: &Form) -> Resul
         ["topics", topic, "records"] => offsets::delete_records(console, topic, form).await,
         ["topics", topic, "settings"] => settings::page(console, topic, url, form),
         ["groups", group, "reset"] => offsets::reset(console, group, form).await,
+        ["groups", group, "settings"] => group_settings::page(console, group, url, form),
         ["groups", group, "delete"] => delete_group(console, group, form),
         _ => Err(NotFound("There is no such page.".to_owned())),
     }

@@ -1,4 +1,4 @@
-//! The list of consumer groups, and the page of one group with its members and lag.
+//! The list of consumer groups, and the page of one group with its members, lag and settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,9 +16,11 @@ use quorate_types::{
 };
 
 use super::NotFound;
+use super::forms::group_settings;
 use crate::address::{PageUrl, segment};
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
+use crate::form::Form;
 use crate::format::{format_sample, short_number};
 use crate::layout::{Page, Regions, Severity, Tab, heading, node_link, state};
 
@@ -242,11 +244,18 @@ fn list_topics(name: &str, topics: &[(TopicName, Vec<Position>)], may_change: bo
     }
 }
 
-pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, NotFound> {
+pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result<Page, NotFound> {
     let image = console.caller().metadata();
     let not_found = || NotFound(format!("There is no group {name}."));
     let id = GroupId::new(name).map_err(|_| not_found())?;
-    let group = image.group(&id).ok_or_else(not_found)?;
+    let settings = console.caller().groups().visible_settings(&image, &id);
+    let Some(group) = image.group(&id) else {
+        // Events link to groups that have settings, even if they do not exist.
+        if settings.iter().any(|(_, _, is_set)| *is_set) {
+            return group_settings::page(console, name, url, &Form::new(url));
+        }
+        return Err(not_found());
+    };
     let positions = positions(console, &image, &id, group).await;
 
     let mut all_positions = positions.iter().flat_map(|(_, positions)| positions);
@@ -311,6 +320,12 @@ pub(crate) async fn page(console: &Console, name: &str) -> Result<Page, NotFound
             (regions.add("members", "panel", &list_members(group, &positions)))
         }
         (regions.add("partitions", "panel", &list_positions(group, &positions)))
+        @if !settings.is_empty() {
+            (regions.add("settings", "panel", &html! {
+                header { h2 { "Settings" } }
+                (group_settings::table(console, &id, &settings))
+            }))
+        }
     };
     Ok(Page::new(id.to_string(), Tab::Groups, regions, body))
 }

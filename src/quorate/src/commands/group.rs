@@ -1,7 +1,9 @@
-//! `quorate group`: lists, describes and deletes consumer groups. The `reset` module resets offsets.
+//! `quorate group`: lists, describes and deletes consumer groups. The `reset` module resets offsets, and
+//! the `settings` module changes and shows settings.
 
 pub(crate) mod args;
 mod reset;
+mod settings;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,6 +37,9 @@ pub(crate) async fn run(global: &Global, command: GroupCommand) -> Outcome {
                 OutputFormat::Text => print_description(&description),
             }
         }
+        GroupCommand::Alter(args) => settings::alter(global, args).await,
+        GroupCommand::Settings { group: Some(group) } => settings::show(global, &group).await,
+        GroupCommand::Settings { group: None } => settings::list(global).await,
         GroupCommand::ResetOffsets(args) => reset::run(global, args).await,
         GroupCommand::Delete { groups, yes } => {
             let names = groups.join(", ");
@@ -154,6 +159,10 @@ fn print_description(description: &v1::DescribeGroupResponse) -> Outcome {
         or_dash(group.coordinator),
     ))?;
     output::line("")?;
+    if description.settings.iter().any(|setting| setting.is_set) {
+        output::line(settings::table(&description.settings))?;
+        output::line("")?;
+    }
     output::line(member_table(&description.members))?;
     output::line("")?;
     if !description.offsets.is_empty() {
@@ -285,6 +294,7 @@ fn description_json(description: &v1::DescribeGroupResponse) -> Value {
     let mut object = summary_json(&description.group.clone().unwrap_or_default());
     object["members"] = members.collect();
     object["offsets"] = offsets.collect();
+    object["settings"] = settings::to_json(&description.settings);
     object
 }
 
@@ -323,6 +333,7 @@ mod tests {
                 ..v1::GroupOffset::default()
             }],
             more: false,
+            settings: Vec::new(),
         }
     }
 

@@ -72,8 +72,8 @@ fn deletes_records(setting: &str, from: &str, to: &str) -> bool {
     }
 }
 
-/// Converts user input such as `7d`, `1 GiB` or `no limit` to the value that the topic stores.
-fn to_stored(kind: &TopicValue, text: &str) -> String {
+/// Converts user input such as `7d`, `1 GiB` or `no limit` to the value that is stored.
+pub(super) fn to_stored(kind: &TopicValue, text: &str) -> String {
     let compact: String = text.split_whitespace().collect();
     let is_time = matches!(kind, TopicValue::Millis(_) | TopicValue::MaxMillis);
     let is_size = matches!(kind, TopicValue::Bytes(_) | TopicValue::MaxBytes);
@@ -113,8 +113,9 @@ fn change(
     url: &PageUrl,
     form: &Form,
 ) -> Markup {
+    let ask = |form: &Form| value_form(setting.name, &setting.kind, setting.help, value, form);
     let Some(text) = url.get("to") else {
-        return value_form(setting, value, form);
+        return ask(form);
     };
 
     let to = to_stored(&setting.kind, text);
@@ -123,24 +124,31 @@ fn change(
         Ok(_valid) => preview(topic, setting, value, &to, form),
         Err(invalid) => {
             let error = FormError::at("to", invalid.reason);
-            value_form(setting, value, &Form::refused(url.clone(), error))
+            ask(&Form::refused(url.clone(), error))
         }
     }
 }
 
-fn value_form(setting: &TopicSetting, value: &str, form: &Form) -> Markup {
-    let units = match setting.kind {
+/// Renders the form that asks for the new value of a topic or group setting.
+pub(super) fn value_form(
+    name: &str,
+    kind: &TopicValue,
+    help: &str,
+    value: &str,
+    form: &Form,
+) -> Markup {
+    let units = match kind {
         TopicValue::Millis(_) | TopicValue::MaxMillis => "New value, such as 90s, 12h or 7d",
         TopicValue::Bytes(_) | TopicValue::MaxBytes => "New value, such as 64KiB, 500MiB or 1GiB",
         _ => "New value",
     };
-    let text = to_input(&setting.kind, value);
+    let text = to_input(kind, value);
 
     html! { section.panel {
         form.change {
-            (hidden("change", setting.name))
-            h2.m { (setting.name) }
-            p.q { (with_code(&sentence(setting.help))) }
+            (hidden("change", name))
+            h2.m { (name) }
+            p.q { (with_code(&sentence(help))) }
             (form.field("to", units, &html! { input name="to" value=(form.value("to", &text)) required; }))
             (form.problem())
             button.go { "Preview" }
@@ -148,11 +156,10 @@ fn value_form(setting: &TopicSetting, value: &str, form: &Form) -> Markup {
     } }
 }
 
-/// Renders the preview of a changed setting, with the button that applies it.
-fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &Form) -> Markup {
-    let name = &topic.name;
+/// Renders the current and the new value of a topic or group setting, with the hidden fields that submit them.
+pub(super) fn comparison(name: &str, kind: &TopicValue, from: &str, to: &str) -> Markup {
     let with_unit = |value: &str| {
-        let text = setting_value(&setting.kind, value);
+        let text = setting_value(kind, value);
         if text == value {
             text
         } else {
@@ -160,16 +167,24 @@ fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &
         }
     };
 
-    let fields = html! {
-        (topic_fields(topic))
-        (hidden("setting", setting.name))
-        (hidden("from", value))
+    html! {
+        (hidden("setting", name))
+        (hidden("from", from))
         (hidden("to", to))
-        h2.m { (setting.name) }
+        h2.m { (name) }
         dl {
-            dt { "Current" } dd { (with_unit(value)) }
+            dt { "Current" } dd { (with_unit(from)) }
             dt { "New" } dd { b { (with_unit(to)) } }
         }
+    }
+}
+
+/// Renders the preview of a changed setting, with the button that applies it.
+fn preview(topic: &Topic, setting: &TopicSetting, value: &str, to: &str, form: &Form) -> Markup {
+    let name = &topic.name;
+    let fields = html! {
+        (topic_fields(topic))
+        (comparison(setting.name, &setting.kind, value, to))
         @if deletes_records(setting.name, value, to) {
             p.bad { "Records that the new value does not retain are permanently deleted within minutes." }
         }

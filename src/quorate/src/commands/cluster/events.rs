@@ -74,6 +74,7 @@ pub(crate) fn as_json(event: &v1::ClusterEvent) -> Value {
         "node_id": event.node_id,
         "topic": event.topic,
         "partition": event.partition,
+        "group": event.group,
         "leader": event.leader,
         "leader_epoch": event.leader_epoch,
         "isr": event.isr,

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_config::parse_duration;
+use quorate_config::{GROUP_SETTINGS, parse_duration};
 use quorate_types::{Offset, Timestamp};
 
 use crate::completion::{groups, topics};
-use crate::parse::{offset, time};
+use crate::parse::{config_pair, offset, time};
 
 /// `quorate group`.
 #[derive(Debug, Subcommand)]
@@ -15,12 +15,22 @@ pub enum GroupCommand {
     /// List all consumer groups
     #[command(after_help = "Example:\n  quorate group list --output json")]
     List,
-    /// Show a group's members, partition assignments, committed offsets and lag
+    /// Show a group's members, partition assignments, committed offsets and lag, and its settings
+    /// if any is set
     #[command(after_help = "Example:\n  quorate group describe billing")]
     Describe {
         /// Name of the group
         #[arg(add = groups())]
         group: String,
+    },
+    /// Change the settings of a group, which does not have to exist yet
+    Alter(AlterGroupArgs),
+    /// Show all settings of a group, or list the groups that have settings
+    #[command(after_help = "Examples:\n  quorate group settings billing\n  quorate group settings")]
+    Settings {
+        /// Name of the group, which does not have to exist
+        #[arg(add = groups())]
+        group: Option<String>,
     },
     /// Change the committed offsets of a group that has no members; use --dry-run to preview the
     /// change
@@ -35,6 +45,35 @@ pub enum GroupCommand {
         #[arg(short = 'y', long)]
         yes: bool,
     },
+}
+
+/// Returns the names of the settings that `--config` accepts, for the help text.
+fn group_settings() -> String {
+    let names: Vec<_> = GROUP_SETTINGS.iter().map(|setting| setting.name).collect();
+    names.join(", ")
+}
+
+/// `quorate group alter`.
+#[derive(Debug, Args)]
+#[command(after_help = format!(
+    "Examples:\n  \
+     quorate group alter billing --config consumer.session.timeout.ms=10000\n  \
+     quorate group alter billing --unset consumer.session.timeout.ms\n\n\
+     Specify durations in milliseconds, without a unit. The settings are: {}.",
+    group_settings()
+))]
+pub struct AlterGroupArgs {
+    /// Name of the group
+    #[arg(add = groups())]
+    pub group: String,
+
+    /// Change a setting, using Kafka's setting name; can be repeated
+    #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
+    pub config: Vec<(String, String)>,
+
+    /// Reset a setting to its default; can be repeated
+    #[arg(long, value_name = "KEY")]
+    pub unset: Vec<String>,
 }
 
 /// `quorate group reset-offsets`.
