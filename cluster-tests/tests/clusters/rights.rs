@@ -5,7 +5,7 @@
 mod console;
 mod grpc;
 mod identity;
-mod kafka;
+pub mod kafka;
 mod new_users;
 
 use std::collections::BTreeMap;

@@ -1,5 +1,7 @@
 //! Consumer groups on the command line: reading, committing, resetting offsets, and errors.
 
+mod protocols;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Output, Stdio};

@@ -31,7 +31,7 @@ macro_rules! with {
     }};
 }
 
-fn text(text: &str) -> StrBytes {
+pub fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
@@ -59,7 +59,7 @@ async fn exchange(stream: &mut TcpStream, request: &[u8]) -> Option<Bytes> {
     Some(response.into())
 }
 
-async fn call<R: Request>(
+pub async fn call<R: Request>(
     stream: &mut TcpStream,
     version: i16,
     request: &R,

@@ -57,7 +57,7 @@ impl Client {
         }
     }
 
-    /// Describes a group: its members, their partitions, and the committed offsets with their lag.
+    /// Describes a group: its members with their protocols and partitions, and the committed offsets with their lag.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if there is no such group, [`ClientError::Unreachable`] if no node

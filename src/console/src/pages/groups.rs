@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use quorate_config::ConsoleMode;
 use quorate_group::{GroupState, partition_owners};
 use quorate_insight::{HistoryQuery, HistorySpan, Quantity, current};
-use quorate_metadata::{CommittedPosition, Group, GroupMembers, MetadataImage};
+use quorate_metadata::{CommittedPosition, Group, GroupMembers, MemberProtocol, MetadataImage};
 use quorate_types::words::{counted, duration, with_commas};
 use quorate_types::{
     GroupId, MemberId, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition,
@@ -189,7 +189,7 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
         positions.truncate(MAX_ROWS);
     }
 
-    let clients = clients(group);
+    let members = member_rows(group);
     let or_dash = |number: Option<u64>| number.map_or_else(|| "–".to_owned(), with_commas);
     html! {
         header { h2 { "Partitions" } @if total > MAX_ROWS { span.q { "showing " (MAX_ROWS) " of " (with_commas(total as u64)) " with the highest lag" } } }
@@ -212,7 +212,7 @@ fn list_positions(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Marku
                     td.n.m { (or_dash(position.log.as_ref().map(|log| log.end.get()))) }
                     td.n { (or_dash(position.lag())) }
                     td { @match &position.member {
-                        Some(id) => span.cut title=(id) { (clients.get(id).map_or(id.as_str(), |(client, _)| client)) },
+                        Some(id) => span.cut title=(id) { (members.get(id).map_or(id.as_str(), |member| member.client)) },
                         None => span.q { "none" },
                     } }
                 }
@@ -330,8 +330,18 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
     Ok(Page::new(id.to_string(), Tab::Groups, regions, body))
 }
 
-/// Returns each member's client ID and host. The member ID stands in for an empty client ID.
-fn clients(group: &Group) -> BTreeMap<&MemberId, (&str, &str)> {
+/// What the page shows about a member of either type of group.
+struct MemberRow<'a> {
+    /// The client ID, or the member ID if the client ID is empty.
+    client: &'a str,
+    host: &'a str,
+    protocol: &'static str,
+    pattern: Option<&'a str>,
+    /// Whether this is a static member that has stopped (G5).
+    is_away: bool,
+}
+
+fn member_rows(group: &Group) -> BTreeMap<&MemberId, MemberRow<'_>> {
     fn display_name<'a>(id: &'a MemberId, client: &'a str) -> &'a str {
         if client.is_empty() {
             id.as_str()
@@ -342,30 +352,36 @@ fn clients(group: &Group) -> BTreeMap<&MemberId, (&str, &str)> {
 
     match &group.members {
         GroupMembers::Consumer(consumer) => {
-            let members = consumer.members.iter();
-            let clients = members.map(|(id, member)| {
+            let rows = consumer.members.iter().map(|(id, member)| {
                 let profile = &member.profile;
-                (
-                    id,
-                    (display_name(id, &profile.client_id), &*profile.client_host),
-                )
+                let row = MemberRow {
+                    client: display_name(id, &profile.client_id),
+                    host: &profile.client_host,
+                    protocol: profile.protocol.name(),
+                    pattern: profile.pattern.as_deref(),
+                    is_away: profile.is_away,
+                };
+                (id, row)
             });
-            clients.collect()
+            rows.collect()
         }
         GroupMembers::Classic(classic) => {
-            let members = classic.members.iter();
-            let clients = members.map(|(id, member)| {
-                (
-                    id,
-                    (display_name(id, &member.client_id), &*member.client_host),
-                )
+            let rows = classic.members.iter().map(|(id, member)| {
+                let row = MemberRow {
+                    client: display_name(id, &member.client_id),
+                    host: &member.client_host,
+                    protocol: MemberProtocol::CLASSIC_NAME,
+                    pattern: None,
+                    is_away: false,
+                };
+                (id, row)
             });
-            clients.collect()
+            rows.collect()
         }
     }
 }
 
-/// Renders the members, each with its number of partitions.
+/// Renders the members, each with its protocol and its number of partitions.
 fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup {
     let mut partitions: BTreeMap<&MemberId, usize> = BTreeMap::new();
     let positions = topics.iter().flat_map(|(_, positions)| positions);
@@ -373,15 +389,26 @@ fn list_members(group: &Group, topics: &[(TopicName, Vec<Position>)]) -> Markup 
         *partitions.entry(owner).or_default() += 1;
     }
 
-    let members = clients(group);
+    let members = member_rows(group);
+    let assigner = match group.members {
+        GroupMembers::Consumer(_) => "the coordinator",
+        GroupMembers::Classic(_) => "one of the members",
+    };
     html! {
-        header { h2 { "Members" } }
+        header { h2 { "Members" } @if !members.is_empty() { span.q { (assigner) " assigns the partitions" } } }
         @if members.is_empty() { p.more.q { "The group has no members." } }
         @else { div.scroll { table {
-            thead { tr { th { "Client" } th { "Host" } th.n { "Partitions" } } }
-            tbody { @for (id, (client, host)) in members.into_iter().take(MAX_ROWS) { tr {
-                td { span.cut title=(id) { (client) } }
-                td.m { (host) }
+            thead { tr { th { "Client" } th { "Host" } th { "Protocol" } th.n { "Partitions" } } }
+            tbody { @for (id, member) in members.into_iter().take(MAX_ROWS) { tr {
+                td {
+                    span.cut title=(id) { (member.client) }
+                    @if member.is_away { " " (state(Severity::Warning, "away")) }
+                    @if let Some(pattern) = member.pattern {
+                        div.q { "pattern " span.cut.m title=(pattern) { (pattern) } }
+                    }
+                }
+                td.m { (member.host) }
+                td { (member.protocol) }
                 td.n { (partitions.get(id).copied().unwrap_or_default()) }
             } } }
         } } }

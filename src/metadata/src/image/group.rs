@@ -90,12 +90,15 @@ pub enum MemberProtocol {
 }
 
 impl MemberProtocol {
+    /// The name of the classic protocol, which all members of a classic group use.
+    pub const CLASSIC_NAME: &str = "classic";
+
     /// The protocol's name. For Kafka clients, this is the value of their `group.protocol` setting.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Grpc => "grpc",
             Self::Consumer => "consumer",
-            Self::Classic { .. } => "classic",
+            Self::Classic { .. } => Self::CLASSIC_NAME,
         }
     }
 

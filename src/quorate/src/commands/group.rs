@@ -146,6 +146,7 @@ fn summary_json(group: &v1::GroupSummary) -> Value {
         "members": group.members,
         "coordinator": group.coordinator,
         "group_epoch": group.group_epoch,
+        "is_classic": group.is_classic,
     })
 }
 
@@ -158,6 +159,11 @@ fn print_description(description: &v1::DescribeGroupResponse) -> Outcome {
         group.group_epoch,
         or_dash(group.coordinator),
     ))?;
+    if group.is_classic {
+        output::line("partitions are assigned by one of the members (classic group)")?;
+    } else if group.members > 0 {
+        output::line("partitions are assigned by the coordinator")?;
+    }
     output::line("")?;
     if description.settings.iter().any(|setting| setting.is_set) {
         output::line(settings::table(&description.settings))?;
@@ -175,18 +181,48 @@ pub(crate) fn member_table(members: &[v1::MemberDescription]) -> String {
     if members.is_empty() {
         return "no members".to_owned();
     }
-    let columns: [Column<v1::MemberDescription>; 7] = [
+
+    let mut columns: Vec<Column<v1::MemberDescription>> = vec![
         Column::name("MEMBER", |member| {
             short_member_id(&member.member_id).to_owned()
         }),
-        Column::name("INSTANCE", |member| or_dash(member.instance_id.as_ref())),
+        Column::words("PROTOCOL", |member| member.protocol.clone()),
+        Column::name("INSTANCE", instance_text),
         Column::name("CLIENT", |member| member.client_id.clone()),
         Column::words("HOST", |member| member.client_host.clone()),
         Column::number("EPOCH", |member| member.member_epoch.to_string()),
         Column::words("PARTITIONS", |member| partition_list(&member.partitions)),
         Column::words("REVOKING", |member| partition_list(&member.revoking)),
     ];
+    if members.iter().any(|member| member.pattern.is_some()) {
+        columns.push(Column::name("PATTERN", |member| {
+            or_dash(member.pattern.as_deref().map(escape_control_characters))
+        }));
+    }
     output::table(&columns, members)
+}
+
+/// Formats a member's instance ID, and marks a static member that has stopped.
+fn instance_text(member: &v1::MemberDescription) -> String {
+    let instance = or_dash(member.instance_id.as_ref());
+    if member.is_away {
+        format!("{instance} (away)")
+    } else {
+        instance
+    }
+}
+
+/// Keeps a client's text from controlling the terminal. Backslashes, which are common in patterns, are left alone.
+fn escape_control_characters(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_control() {
+            escaped.extend(character.escape_debug());
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 /// Abbreviates a UUID member ID to its first part, which is enough to tell members apart. JSON output has the full ID.
@@ -259,18 +295,24 @@ fn description_json(description: &v1::DescribeGroupResponse) -> Value {
         objects.collect()
     };
 
+    let group = description.group.clone().unwrap_or_default();
     let members = description.members.iter().map(|member| {
+        let assignor = match member.assignor() {
+            _ if group.is_classic => None,
+            v1::Assignor::Uniform => Some("uniform"),
+            v1::Assignor::Range => Some("range"),
+        };
         json!({
             "member_id": member.member_id,
+            "protocol": member.protocol,
             "member_epoch": member.member_epoch,
             "instance_id": member.instance_id,
+            "is_away": member.is_away,
             "client_id": member.client_id,
             "client_host": member.client_host,
             "topics": member.topics,
-            "assignor": match member.assignor() {
-                v1::Assignor::Uniform => "uniform",
-                v1::Assignor::Range => "range",
-            },
+            "pattern": member.pattern,
+            "assignor": assignor,
             "session_timeout_ms": member.session_timeout_ms,
             "rebalance_timeout_ms": member.rebalance_timeout_ms,
             "partitions": partitions(&member.partitions),
@@ -291,7 +333,7 @@ fn description_json(description: &v1::DescribeGroupResponse) -> Value {
         })
     });
 
-    let mut object = summary_json(&description.group.clone().unwrap_or_default());
+    let mut object = summary_json(&group);
     object["members"] = members.collect();
     object["offsets"] = offsets.collect();
     object["settings"] = settings::to_json(&description.settings);
@@ -315,9 +357,11 @@ mod tests {
                 members: 1,
                 coordinator: Some(2),
                 group_epoch: 7,
+                is_classic: false,
             }),
             members: vec![v1::MemberDescription {
                 member_id: "m".into(),
+                protocol: "grpc".into(),
                 client_id: "c".into(),
                 client_host: "h".into(),
                 member_epoch: 6,
@@ -338,12 +382,21 @@ mod tests {
     }
 
     #[test]
+    fn a_pattern_cannot_control_the_terminal() {
+        let mut members = sample().members;
+        members[0].pattern = Some("a\\.b\u{1b}[2J\n".into());
+
+        let table = member_table(&members);
+        assert!(table.ends_with(r"  a\.b\u{1b}[2J\n"), "{table}");
+    }
+
+    #[test]
     fn a_group_is_described_with_members_and_offsets() {
         let sample = sample();
         assert_eq!(
             member_table(&sample.members),
-            "MEMBER  INSTANCE  CLIENT  HOST  EPOCH  PARTITIONS             REVOKING\n\
-             m       -         c       h         6  orders 0,2; returns 1  -"
+            "MEMBER  PROTOCOL  INSTANCE  CLIENT  HOST  EPOCH  PARTITIONS             REVOKING\n\
+             m       grpc      -         c       h         6  orders 0,2; returns 1  -"
         );
         assert_eq!(
             offset_table(&sample.offsets),

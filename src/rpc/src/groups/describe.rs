@@ -12,7 +12,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
 use quorate_group::{GroupState, classic_partitions, partition_owners};
 use quorate_metadata::{
-    ClassicMember, CommittedPosition, Group, GroupMembers, Member, MetadataImage,
+    ClassicMember, CommittedPosition, Group, GroupMembers, Member, MemberProtocol, MetadataImage,
 };
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, Offset, TopicId, TopicPartition};
@@ -44,6 +44,7 @@ fn summary(image: &MetadataImage, id: &GroupId, group: &Group) -> v1::GroupSumma
         members: u32::try_from(group.members.len()).unwrap_or(u32::MAX),
         coordinator: image.coordinator(id).coordinator.map(|node| node.get()),
         group_epoch: group.epoch.get(),
+        is_classic: group.members.classic().is_some() && !group.members.is_empty(),
     }
 }
 
@@ -87,6 +88,9 @@ fn describe_member(
         rebalance_timeout_ms: profile.rebalance_timeout_ms,
         partitions: shown_partitions(caller, image, member.assigned()),
         revoking: shown_partitions(caller, image, member.revoking()),
+        protocol: profile.protocol.name().to_owned(),
+        pattern: profile.pattern.clone(),
+        is_away: profile.is_away,
     }
 }
 
@@ -108,6 +112,7 @@ fn describe_classic_member(
         client_host: member.client_host.clone(),
         session_timeout_ms: member.session_timeout_ms,
         rebalance_timeout_ms: member.rebalance_timeout_ms,
+        protocol: MemberProtocol::CLASSIC_NAME.to_owned(),
         ..v1::MemberDescription::default()
     }
 }

@@ -15,8 +15,8 @@ pub enum GroupCommand {
     /// List all consumer groups
     #[command(after_help = "Example:\n  quorate group list --output json")]
     List,
-    /// Show a group's members, partition assignments, committed offsets and lag, and its settings
-    /// if any is set
+    /// Show a group's members with their protocols and partitions, its committed offsets and lag,
+    /// and its settings if any is set
     #[command(after_help = "Example:\n  quorate group describe billing")]
     Describe {
         /// Name of the group
