@@ -31,7 +31,7 @@ macro_rules! with {
     }};
 }
 
-fn text(text: &str) -> StrBytes {
+pub fn text(text: &str) -> StrBytes {
     StrBytes::from_string(text.to_owned())
 }
 
@@ -59,7 +59,7 @@ async fn exchange(stream: &mut TcpStream, request: &[u8]) -> Option<Bytes> {
     Some(response.into())
 }
 
-async fn call<R: Request>(
+pub async fn call<R: Request>(
     stream: &mut TcpStream,
     version: i16,
     request: &R,
@@ -265,7 +265,7 @@ impl Probe<'_> {
         let (may, name) = (|operation| actor.has(Topic, operation), || TopicName(text(&actor.topic)));
         let missing = || TopicName(text("rights-missing"));
         // A topic, then the broker.
-        let resources = [(2i8, text(&actor.topic), Topic), (4, text("1"), Cluster)];
+        let resources = [(2i8, text(&actor.topic), Topic), (4, text("1"), Cluster), (32, text("rights-missing"), Group)];
         match key {
             ApiKey::Metadata => {
                 let topics = vec![with!(m::metadata_request::MetadataRequestTopic { name: name() })];
