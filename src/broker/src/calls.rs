@@ -110,7 +110,7 @@ pub struct PartitionTransaction {
 /// The result of reading a fetch set.
 #[derive(Debug)]
 pub struct FetchedSet {
-    /// The result of every partition of the set.
+    /// The result of every partition that was due or has changed during the read. The others have nothing new.
     pub partitions: BTreeMap<TopicPartition, Result<Fetched, FetchError>>,
     /// The memory reserved for the records. Hold it for as long as their bytes. `None` for a stream's small reads.
     pub memory: Option<SharedPermit>,

@@ -20,6 +20,8 @@ use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
 use crate::redirects::RedirectHistory;
+use crate::session::fetches::{FetchState, SessionIds};
+use crate::session::layout::LayoutTracker;
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
 use crate::skipping::SkippingReader;
 
@@ -84,6 +86,8 @@ impl KafkaServer {
                 all_topics: AllTopicsCache::default(),
                 log_limit: LogLimit::default(),
                 conversions: Conversions::default(),
+                layout: LayoutTracker::default(),
+                fetch_session_ids: SessionIds::default(),
             }),
             config,
             listeners,
@@ -209,6 +213,7 @@ impl Connections {
         let may_forward = false;
         let caller = self.gateway.caller(logins.by_connection(), may_forward);
         let mut session = Session {
+            fetches: FetchState::default(),
             fetch_set: caller.logs().fetch_set(),
             redirects: RedirectHistory::default(),
             connection: caller.transactions().open_connection(),

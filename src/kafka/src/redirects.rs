@@ -17,6 +17,8 @@ const MEMORY: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_millis(500);
 /// How long the leader serves a client that got nothing from a follower, before it tries a follower again.
 const LEADER_READS: Duration = Duration::from_secs(5);
+/// The minimum time between two searches for old steps, which keeps their cost out of most fetches.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
 enum Step {
@@ -30,23 +32,29 @@ enum Step {
 
 /// The last step of each partition on one connection, and its time.
 #[derive(Default)]
-pub(crate) struct RedirectHistory(BTreeMap<TopicPartition, (Step, Instant)>);
+pub(crate) struct RedirectHistory {
+    steps: BTreeMap<TopicPartition, (Step, Instant)>,
+    swept_at: Option<Instant>,
+}
 
 impl RedirectHistory {
-    /// Drops the entries that are older than [`MEMORY`].
+    /// Drops the entries that are older than [`MEMORY`], at most once per [`SWEEP_INTERVAL`].
     pub(crate) fn forget_old(&mut self, now: Instant) {
-        self.0.retain(|_, (_, at)| now < *at + MEMORY);
+        if self.swept_at.is_none_or(|at| now >= at + SWEEP_INTERVAL) {
+            self.steps.retain(|_, (_, at)| now < *at + MEMORY);
+            self.swept_at = Some(now);
+        }
     }
 
     /// Drops the entry of a partition that this node has served as a follower.
     pub(crate) fn forget(&mut self, id: &TopicPartition) {
-        self.0.remove(id);
+        self.steps.remove(id);
     }
 
     /// Records that this leader has sent the client to a follower.
     pub(crate) fn on_redirected(&mut self, id: TopicPartition, offset: Offset, now: Instant) {
-        if !matches!(self.0.get(&id), Some((Step::Redirected(from), _)) if *from == offset) {
-            self.0.insert(id, (Step::Redirected(offset), now));
+        if !matches!(self.steps.get(&id), Some((Step::Redirected(from), _)) if *from == offset) {
+            self.steps.insert(id, (Step::Redirected(offset), now));
         }
     }
 
@@ -57,9 +65,9 @@ impl RedirectHistory {
         offset: Offset,
         now: Instant,
     ) -> bool {
-        match self.0.get(&id) {
+        match self.steps.get(&id) {
             Some((Step::Redirected(from), at)) if *from == offset && now >= *at + PATIENCE => {
-                self.0.insert(id, (Step::Returned, now));
+                self.steps.insert(id, (Step::Returned, now));
                 true
             }
             Some((Step::Returned, at)) => now < *at + LEADER_READS,
@@ -69,10 +77,10 @@ impl RedirectHistory {
 
     /// Records a refusal. Returns how long the client has been refused, or `None` if this is the first time.
     pub(crate) fn on_refused(&mut self, id: TopicPartition, now: Instant) -> Option<Duration> {
-        if let Some((Step::Refused, since)) = self.0.get(&id) {
+        if let Some((Step::Refused, since)) = self.steps.get(&id) {
             return Some(now.duration_since(*since));
         }
-        self.0.insert(id, (Step::Refused, now));
+        self.steps.insert(id, (Step::Refused, now));
         None
     }
 }

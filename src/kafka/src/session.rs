@@ -1,5 +1,8 @@
 //! The state that the requests of one connection share.
 
+pub(crate) mod fetches;
+pub(crate) mod layout;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,6 +19,8 @@ use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::redirects::RedirectHistory;
 use crate::refresh::RefreshPrompt;
+use crate::session::fetches::{FetchState, SessionIds};
+use crate::session::layout::LayoutTracker;
 use crate::skipping::SkippingReader;
 
 /// A setting of this node as `DescribeConfigs` reports it.
@@ -37,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) broker_settings: Vec<BrokerSetting>,
     pub(crate) all_topics: AllTopicsCache,
     pub(crate) conversions: Conversions,
+    pub(crate) layout: LayoutTracker,
+    pub(crate) fetch_session_ids: SessionIds,
     pub(crate) log_limit: LogLimit,
 }
 
@@ -88,7 +95,9 @@ pub(crate) struct Session {
     /// Tells which of a transactional client's connections is the newest, so that a delayed request on an older
     /// connection is kept out of the next transaction (TX-13).
     pub(crate) connection: ClientConnection,
-    /// The partitions that the client is fetching.
+    /// The partitions that the client is fetching, and its fetch session.
+    pub(crate) fetches: FetchState,
+    /// The partitions of `fetches` that are read on this node.
     pub(crate) fetch_set: FetchSet,
     /// The partitions that a client with a rack was recently told to read from another node.
     pub(crate) redirects: RedirectHistory,

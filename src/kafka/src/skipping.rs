@@ -78,6 +78,9 @@ impl SkippingReader {
             if !has_skipped {
                 return fetched_set;
             }
+            for id in fetched_set.partitions.keys() {
+                set.mark_due(*id);
+            }
             limits.max_wait = wait_deadline.saturating_duration_since(Instant::now());
         }
     }

@@ -1,9 +1,11 @@
 //! Reads from many partitions at once, and waits until any of them has records. A fetch from a single partition uses a
 //! set of one.
+//!
+//! A read visits only the partitions that are *due*, so its cost does not depend on the number of idle ones (G12).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Unbounded};
-use std::ops::Range;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
@@ -37,9 +39,11 @@ pub struct FetchSet {
     budget: FetchBudget,
     partitions: BTreeMap<TopicPartition, Reader>,
     changes: Arc<Changes>,
-    /// The partition at which the last response stopped. The next one starts after it, so that the first partitions do
-    /// not starve the others.
-    last: Option<TopicPartition>,
+    /// The partitions that the next read must visit, in addition to those in `changes`. Every other partition had
+    /// neither records nor an error at its position when it was last visited, and has not changed since.
+    due: BTreeSet<TopicPartition>,
+    /// Where the next read starts, so that the first partitions do not starve the others.
+    start: Bound<TopicPartition>,
     /// Whether in-sync followers serve the set too (OPS-44).
     allows_followers: bool,
 }
@@ -57,6 +61,9 @@ struct Response {
     partitions: BTreeMap<TopicPartition, Result<Read, FetchError>>,
     bytes: usize,
     memory: Option<SharedPermit>,
+    /// The first partition whose next batch did not fit. The next read starts there, because only the first partition
+    /// of a response may exceed the limits.
+    passed_over: Option<TopicPartition>,
     /// The response should be sent now rather than wait for more records: it has an error, a diverging log or aborted
     /// transactions to report, or the next batch does not fit.
     is_complete: bool,
@@ -86,7 +93,8 @@ impl Broker {
             budget: self.fetch_memory(Tenant::Privileged),
             partitions: BTreeMap::new(),
             changes: Arc::default(),
-            last: None,
+            due: BTreeSet::new(),
+            start: Unbounded,
             allows_followers: false,
         }
     }
@@ -119,7 +127,7 @@ impl Broker {
     ) -> Result<(Fetched, Option<SharedPermit>), FetchError> {
         let mut set = self.fetch_set(holder);
         set.charge_to(tenant);
-        set.replace(BTreeMap::from([(partition, position)]));
+        set.insert(partition, position);
         let mut response = set.read(limits).await;
         let fetched = response
             .partitions
@@ -136,38 +144,60 @@ impl FetchSet {
     }
 
     /// Sets whether the following reads are also served by this node's in-sync followers (OPS-44). A new set reads only
-    /// from leaders.
+    /// from leaders. Partitions that are not due are not checked again.
     pub fn allow_followers(&mut self, allows_followers: bool) {
         self.allows_followers = allows_followers;
     }
 
-    /// Replaces the set's partitions and their fetch positions.
-    pub fn replace(&mut self, positions: BTreeMap<TopicPartition, FetchPosition>) {
-        let changes = &self.changes;
-        self.partitions.retain(|id, reader| {
-            let stays = positions.contains_key(id);
-            if !stays && let Some(hosted) = &reader.hosted {
-                hosted.unwatch(changes);
+    /// Adds a partition, or replaces its position. The partition becomes due.
+    pub fn insert(&mut self, id: TopicPartition, position: FetchPosition) {
+        let hosted = self.broker.inner.hosted.get(&id);
+        let previous = self
+            .partitions
+            .get(&id)
+            .and_then(|partition| partition.hosted.as_ref());
+        if previous.map(Arc::as_ptr) != hosted.as_ref().map(Arc::as_ptr) {
+            if let Some(previous) = previous {
+                previous.unwatch(&self.changes);
             }
-            stays
-        });
-
-        for (id, position) in positions {
-            let hosted = self.broker.inner.hosted.get(&id);
-            let previous = self
-                .partitions
-                .get(&id)
-                .and_then(|partition| partition.hosted.as_ref());
-            if previous.map(Arc::as_ptr) != hosted.as_ref().map(Arc::as_ptr) {
-                if let Some(previous) = previous {
-                    previous.unwatch(changes);
-                }
-                if let Some(replica) = &hosted {
-                    replica.watch(changes);
-                }
+            if let Some(replica) = &hosted {
+                replica.watch(&self.changes);
             }
-            self.partitions.insert(id, Reader { position, hosted });
         }
+
+        self.partitions.insert(id, Reader { position, hosted });
+        self.due.insert(id);
+    }
+
+    /// Removes a partition, if it is in the set.
+    pub fn remove(&mut self, id: &TopicPartition) {
+        self.due.remove(id);
+        if let Some(hosted) = self.partitions.remove(id).and_then(|reader| reader.hosted) {
+            hosted.unwatch(&self.changes);
+        }
+    }
+
+    /// Makes the next read visit a partition, if it is in the set. Call this for the results of a read that are
+    /// discarded.
+    pub fn mark_due(&mut self, id: TopicPartition) {
+        if self.partitions.contains_key(&id) {
+            self.due.insert(id);
+        }
+    }
+
+    /// The partitions that the next read will visit: those that were inserted or have changed since their last visit,
+    /// and those that then had records, a divergence or an error at their position.
+    pub fn due(&mut self) -> &BTreeSet<TopicPartition> {
+        self.take_changes();
+        &self.due
+    }
+
+    /// Makes the partitions that have changed due, and returns them.
+    fn take_changes(&mut self) -> BTreeSet<TopicPartition> {
+        let mut changed = self.changes.take();
+        changed.retain(|id| self.partitions.contains_key(id));
+        self.due.extend(&changed);
+        changed
     }
 
     /// The position of a partition's next read; `None` if the partition is not in the set.
@@ -179,6 +209,7 @@ impl FetchSet {
     pub fn seek(&mut self, id: &TopicPartition, offset: Offset) {
         if let Some(reader) = self.partitions.get_mut(id) {
             reader.position.offset = offset;
+            self.due.insert(*id);
         }
     }
 
@@ -229,8 +260,9 @@ impl FetchSet {
         self.broker.search_log(search).await
     }
 
-    /// Reads from all partitions of the set, and waits for records within the limits. Does not wait if any partition has an
-    /// error. The response contains at least one batch if any is available, however small the limits are.
+    /// Reads from the partitions that are [due](Self::due), and waits for records in any partition within the limits.
+    /// Does not wait if any partition has an error. The response contains at least one batch if any is available,
+    /// however small the limits are. A read does not advance the positions.
     #[boxed]
     pub async fn read(&mut self, limits: FetchLimits) -> FetchedSet {
         let deadline = Instant::now() + limits.max_wait;
@@ -239,9 +271,7 @@ impl FetchSet {
             ..Response::default()
         };
 
-        // The positions are new, so any partition may have records to read.
-        let mut candidates: BTreeSet<TopicPartition> = self.partitions.keys().copied().collect();
-        self.changes.take();
+        let mut candidates = self.due().clone();
         loop {
             self.read_candidates(&candidates, &limits, &mut response)
                 .await;
@@ -252,26 +282,24 @@ impl FetchSet {
             if timeout_at(deadline, self.changes.wait()).await.is_err() {
                 break;
             }
-            candidates = self.changes.take();
+            candidates = self.take_changes();
+        }
+
+        if let Some(id) = response.passed_over {
+            self.start = Included(id);
         }
         self.finish(response)
     }
 
-    /// Reads from the partitions that may have new records, starting after the one at which the last response stopped.
+    /// Reads from the partitions that may have new records, starting where the last response stopped.
     async fn read_candidates(
         &mut self,
         candidates: &BTreeSet<TopicPartition>,
         limits: &FetchLimits,
         response: &mut Response,
     ) {
-        let start = self.last.map_or(Unbounded, Excluded);
-        let wraparound = self
-            .last
-            .map(|last| candidates.range(..=last))
-            .into_iter()
-            .flatten();
-
-        for id in candidates.range((start, Unbounded)).chain(wraparound) {
+        let wrapping = candidates.range((self.start, Unbounded)).chain(candidates);
+        for id in wrapping.take(candidates.len()) {
             let Some(reader) = self.partitions.get(id) else {
                 continue;
             };
@@ -283,8 +311,13 @@ impl FetchSet {
                 response.is_complete = true;
             }
 
+            if let Some(Ok(read)) = response.partitions.get(id)
+                && read.is_idle(&reader.position)
+            {
+                self.due.remove(id);
+            }
             if response.bytes > bytes_before {
-                self.last = Some(*id);
+                self.start = Excluded(*id);
             }
             response.is_full |= response.bytes > 0 && response.bytes >= limits.max_bytes;
             if response.is_full {
@@ -374,6 +407,9 @@ impl FetchSet {
             // If nothing was read although the partition's own limit is not the tighter one, the whole response is full.
             let has_read_nothing = slice.to == partition_read.next;
             response.is_full |= has_read_nothing && response_room <= partition_room;
+            if has_read_nothing && partition_read.pieces.is_empty() && response.bytes > 0 {
+                response.passed_over.get_or_insert(*id);
+            }
             if slice.to > partition_read.next {
                 partition_read.next = slice.to;
                 let last = Offset::new(slice.to.get() - 1);
@@ -479,11 +515,19 @@ impl FetchSet {
         Ok(slice)
     }
 
-    /// Collects the results of all partitions, including those without records.
+    /// Collects the results of the partitions that were visited or are due, including those without records.
     fn finish(&self, mut response: Response) -> FetchedSet {
         let is_controller_silent =
             || self.broker.controller_silence() > self.broker.inner.session_timeout;
         let is_cut_off = response.bytes == 0 && !response.is_complete && is_controller_silent();
+
+        let mut ids = self.due.clone();
+        if is_cut_off {
+            ids.extend(self.partitions.keys());
+        } else {
+            ids.extend(response.partitions.keys());
+        }
+
         let result = |id: &TopicPartition| {
             let fetched = match response.partitions.remove(id) {
                 Some(Err(error)) => Err(error),
@@ -495,7 +539,7 @@ impl FetchSet {
             (*id, fetched)
         };
 
-        let partitions = self.partitions.keys().map(result).collect();
+        let partitions = ids.iter().map(result).collect();
         let memory = response.memory;
         FetchedSet { partitions, memory }
     }
@@ -520,6 +564,11 @@ impl Read {
             last_epoch: None,
             diverging: None,
         }
+    }
+
+    /// Whether a read at `position` returns nothing until the replica's state changes.
+    fn is_idle(&self, position: &FetchPosition) -> bool {
+        self.diverging.is_none() && position.offset >= self.state.readable_end(position.isolation)
     }
 
     fn into_fetched(mut self) -> Fetched {

@@ -43,6 +43,11 @@ impl RackView<'_> {
         broker.is_some_and(|broker| self.contains(broker))
     }
 
+    /// The nodes whose pulses this node misses. Apart from these, the view depends only on the rack and the metadata.
+    pub fn silent_nodes(&self) -> &[NodeId] {
+        &self.silent_nodes
+    }
+
     fn contains(&self, broker: &Broker) -> bool {
         broker.rack.as_deref() == Some(self.rack)
     }

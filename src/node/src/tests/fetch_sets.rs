@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_broker::{Broker, FetchError, FetchLimits, FetchPosition, FetchedSet, Holder};
+use quorate_broker::{
+    Broker, FetchError, FetchLimits, FetchPosition, FetchSet, FetchedSet, Holder,
+};
 use quorate_client::{Client, ClientOptions};
 use quorate_record::Batch;
 use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
@@ -80,6 +82,12 @@ impl Topic {
     }
 }
 
+fn insert_all(set: &mut FetchSet, positions: BTreeMap<TopicPartition, FetchPosition>) {
+    for (id, position) in positions {
+        set.insert(id, position);
+    }
+}
+
 fn limits(min_bytes: usize, max_bytes: usize, max_wait: Duration) -> FetchLimits {
     FetchLimits {
         min_bytes,
@@ -101,7 +109,7 @@ fn batches(fetched: FetchedSet) -> Vec<usize> {
 async fn a_record_in_any_partition_ends_the_wait() {
     let topic = Topic::new().await;
     let mut set = topic.broker().fetch_set(Holder::Response);
-    set.replace(topic.positions([0, 0, 0]));
+    insert_all(&mut set, topic.positions([0, 0, 0]));
     for partition in [2, 0, 1] {
         let write = async {
             sleep(Duration::from_millis(20)).await;
@@ -119,7 +127,7 @@ async fn a_record_in_any_partition_ends_the_wait() {
             let end = topic.broker().high_watermark(&topic.partition(number));
             end.unwrap().get()
         });
-        set.replace(topic.positions(ends));
+        insert_all(&mut set, topic.positions(ends));
     }
     // Without new records the wait lasts as long as the client allows.
     let begun = Instant::now();
@@ -128,6 +136,33 @@ async fn a_record_in_any_partition_ends_the_wait() {
         .await;
     assert!(begun.elapsed() >= Duration::from_millis(50));
     assert_eq!(batches(fetched), [0, 0, 0]);
+    drop(set);
+    topic.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_visits_no_idle_partition() {
+    let topic = Topic::new().await;
+    let mut set = topic.broker().fetch_set(Holder::Response);
+    let at_once = limits(1, 1 << 20, Duration::ZERO);
+    insert_all(&mut set, topic.positions([0, 0, 0]));
+    assert_eq!(batches(set.read(at_once).await), [0, 0, 0]);
+    assert!(set.read(at_once).await.partitions.is_empty());
+
+    // A partition stays due for as long as it has records at its position.
+    topic.write(1).await;
+    let busy = topic.partition(1);
+    for _ in 0..2 {
+        assert_eq!(Vec::from_iter(set.due()), [&busy]);
+        assert_eq!(batches(set.read(at_once).await), [1]);
+    }
+    set.seek(&busy, Offset::new(1));
+    assert_eq!(batches(set.read(at_once).await), [0]);
+    assert!(set.due().is_empty());
+
+    set.remove(&busy);
+    topic.write(1).await;
+    assert!(set.read(at_once).await.partitions.is_empty());
     drop(set);
     topic.stop().await;
 }
@@ -143,7 +178,7 @@ async fn small_answers_take_turns_between_the_partitions() {
     let mut read = Vec::new();
     for _ in 0..4 {
         // The client starts again from the same offsets, and still gets to see every partition.
-        set.replace(topic.positions([0, 0, 0]));
+        insert_all(&mut set, topic.positions([0, 0, 0]));
         read.push(batches(set.read(limits(1, 1, DEADLINE)).await));
     }
     assert_eq!(read, [[1, 0, 0], [0, 1, 0], [0, 0, 1], [1, 0, 0]]);
@@ -158,7 +193,7 @@ async fn an_error_of_one_partition_is_answered_at_once() {
     let mut positions = topic.positions([0, 7, 0]);
     let missing = topic.partition(PARTITIONS);
     positions.insert(missing, FetchPosition::default());
-    set.replace(positions);
+    insert_all(&mut set, positions);
     let fetched = timeout(DEADLINE / 2, set.read(limits(1, 1 << 20, DEADLINE))).await;
     let mut partitions = fetched.unwrap().partitions;
     assert_eq!(
@@ -181,7 +216,7 @@ async fn an_idle_fetch_set_keeps_no_file_of_a_removed_replica_open() {
     let topic = Topic::new().await;
     topic.write(0).await;
     let mut set = topic.broker().fetch_set(Holder::Response);
-    set.replace(topic.positions([0, 0, 0]));
+    insert_all(&mut set, topic.positions([0, 0, 0]));
     let fetched = set.read(limits(1, 1 << 20, DEADLINE)).await;
     assert_eq!(batches(fetched), [1, 0, 0]);
 

@@ -1,6 +1,6 @@
 //! Tells a consumer that names its rack which node to read each partition from (OPS-44, KIP-392).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_broker::{FetchPosition, Fetched};
@@ -8,6 +8,7 @@ use quorate_gateway::{Caller, PartitionMetadata, RackView};
 use quorate_types::{ErrorCode, NodeId, RequestError, TopicPartition};
 use tokio::time::Instant;
 
+use crate::session::fetches::Watermarks;
 use crate::session::{Session, address_of};
 
 /// How long a follower that still seems to be in sync refuses a client, before it names the leader as the preferred
@@ -15,10 +16,11 @@ use crate::session::{Session, address_of};
 const FAILOVER_TIME: Duration = Duration::from_secs(1);
 
 /// The node from which the client should read a partition. The response has no records for that partition.
+#[derive(Clone, Copy)]
 pub(super) struct Redirect {
     pub(super) node: NodeId,
     /// `None` if this node is not the leader.
-    pub(super) watermarks: Option<Fetched>,
+    pub(super) watermarks: Option<Watermarks>,
 }
 
 /// The routing of one request. It does nothing if the request names no rack.
@@ -26,7 +28,8 @@ pub(super) struct Routes<'a> {
     view: Option<RackView<'a>>,
     /// The redirects to followers whose partitions have no result yet.
     pending: BTreeMap<TopicPartition, Redirect>,
-    redirects: BTreeMap<usize, Redirect>,
+    /// The partitions that this leader serves for a limited time, because a redirect has failed.
+    temporary: BTreeSet<TopicPartition>,
 }
 
 impl<'a> Routes<'a> {
@@ -42,8 +45,18 @@ impl<'a> Routes<'a> {
         Self {
             view,
             pending: BTreeMap::new(),
-            redirects: BTreeMap::new(),
+            temporary: BTreeSet::new(),
         }
+    }
+
+    /// The unreachable nodes that the routes take into account.
+    pub(super) fn silent_nodes(&self) -> &[NodeId] {
+        self.view.as_ref().map_or(&[], RackView::silent_nodes)
+    }
+
+    /// Whether the partition's route expires, so that the next request must choose it again.
+    pub(super) fn is_temporary(&self, id: &TopicPartition) -> bool {
+        self.temporary.contains(id)
     }
 
     /// Whether to try to read the partition on this node. If not, its result must be `NOT_LEADER_OR_FOLLOWER`, which
@@ -66,53 +79,46 @@ impl<'a> Routes<'a> {
             .redirects
             .stays_at_leader(partition.id, position.offset, now)
         {
+            self.temporary.insert(partition.id);
             return true;
         }
         let follower = view.preferred_follower(partition, position, |broker| {
             address_of(broker, &session.listener).is_some()
         });
-        let Some((node, watermarks)) = follower else {
+        let Some((node, fetched)) = follower else {
             return true;
         };
 
         session
             .redirects
             .on_redirected(partition.id, position.offset, now);
-        let watermarks = Some(watermarks);
+        let watermarks = Some(Watermarks::from(&fetched));
         self.pending
             .insert(partition.id, Redirect { node, watermarks });
         false
     }
 
-    /// Notes the result for the partition at `place` in the request, and decides whether a redirect replaces it.
+    /// Notes the result for a partition. Returns the redirect that replaces it, if any.
     pub(super) fn on_result(
         &mut self,
         session: &mut Session,
         partition: &PartitionMetadata,
-        place: usize,
         result: &Result<Fetched, RequestError>,
-    ) {
-        let Some(view) = &self.view else {
-            return;
-        };
+    ) -> Option<Redirect> {
+        let leads = self.view.as_ref()?.leads(partition);
         let is_refused = result
             .as_ref()
             .is_err_and(|error| error.code == ErrorCode::NotLeaderOrFollower);
 
-        if view.leads(partition) {
-            if is_refused && let Some(redirect) = self.pending.remove(&partition.id) {
-                self.redirects.insert(place, redirect);
+        match (leads, is_refused) {
+            (true, true) => self.pending.remove(&partition.id),
+            (true, false) => None,
+            (false, true) => redirect_to_leader(session, partition),
+            (false, false) => {
+                session.redirects.forget(&partition.id);
+                None
             }
-        } else if !is_refused {
-            session.redirects.forget(&partition.id);
-        } else if let Some(redirect) = redirect_to_leader(session, partition) {
-            self.redirects.insert(place, redirect);
         }
-    }
-
-    /// The redirects, by the places of their partitions in the request.
-    pub(super) fn into_redirects(self) -> BTreeMap<usize, Redirect> {
-        self.redirects
     }
 }
 

@@ -92,6 +92,17 @@ async fn create_topic(client: &mut KafkaClient, replicas: &[i32]) {
     assert_eq!(response.topics[0].error_code, 0, "{response:?}");
 }
 
+async fn move_replicas(client: &mut KafkaClient, replicas: &[i32]) {
+    let brokers = replicas.iter().copied().map(BrokerId).collect();
+    let target = ReassignablePartition::default().with_replicas(Some(brokers));
+    let topic = ReassignableTopic::default()
+        .with_name(name("t"))
+        .with_partitions(vec![target]);
+    let request = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
+    let response = client.call(1, &request).await;
+    assert_eq!(response.responses[0].partitions[0].error_code, 0);
+}
+
 fn check(holds: bool, response: &PartitionData) -> Result<(), String> {
     holds.then_some(()).ok_or_else(|| format!("{response:?}"))
 }
@@ -208,14 +219,7 @@ async fn a_follower_serves_its_rack_and_sends_every_other_fetch_to_the_leader() 
 
     // A move that removes the replica ends the fetches that wait there.
     follower.send(12, &long_poll(2)).await;
-    let target =
-        ReassignablePartition::default().with_replicas(Some(vec![BrokerId(1), BrokerId(2)]));
-    let topic = ReassignableTopic::default()
-        .with_name(name("t"))
-        .with_partitions(vec![target]);
-    let reassignment = AlterPartitionReassignmentsRequest::default().with_topics(vec![topic]);
-    let response = leader.call(1, &reassignment).await;
-    assert_eq!(response.responses[0].partitions[0].error_code, 0);
+    move_replicas(&mut leader, &[1, 2]).await;
     assert_eq!(receive(&mut follower).await.error_code, NOT_LEADER);
 
     eventually(
@@ -227,6 +231,52 @@ async fn a_follower_serves_its_rack_and_sends_every_other_fetch_to_the_leader() 
         },
     )
     .await;
+    stop(racks.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_is_redirected_and_learns_of_a_new_leader_without_listing_its_partition() {
+    let racks = Racks::start().await;
+    let open_session = async |node, rack| {
+        let mut client = racks.connect(node).await;
+        let full = request(rack, 1).with_session_epoch(0);
+        let session_id = client.call(12, &full).await.session_id;
+        let incremental = full
+            .with_session_id(session_id)
+            .with_session_epoch(1)
+            .with_max_wait_ms(FOREVER_MS)
+            .with_topics(Vec::new());
+        (client, incremental)
+    };
+
+    // The leader repeats its redirect. If the client has come back too late for that, it redirects it after 5 s
+    // (OPS-44).
+    let (mut client, incremental) = open_session(1, "rack-3").await;
+    let mut incremental = incremental.with_max_wait_ms(0);
+    eventually("the session is redirected", async || {
+        let response = client.call(12, &incremental).await;
+        incremental.session_epoch += 1;
+        let topic = response.responses.first().ok_or("there is no news")?;
+        let partition = &topic.partitions[0];
+        check(partition.preferred_read_replica == BrokerId(3), partition)
+    })
+    .await;
+
+    let mut leader = racks.connect(1).await;
+    let (mut follower, incremental) = open_session(3, "rack-3").await;
+    write(&mut leader, batch(&[b"v"])).await;
+    assert_eq!(offsets(&read(&mut follower, &incremental).await), [1]);
+
+    // The session at the leader is idle when the partition moves away.
+    let (mut client, incremental) = open_session(1, "").await;
+    let caught_up = incremental.clone().with_topics(request("", 2).topics);
+    let response = client.call(12, &caught_up.with_max_wait_ms(0)).await;
+    assert!(response.responses.is_empty(), "{response:?}");
+    client.send(12, &incremental.with_session_epoch(2)).await;
+    move_replicas(&mut leader, &[2, 3]).await;
+    let response = receive(&mut client).await;
+    assert_eq!(response.error_code, NOT_LEADER);
+    assert_ne!(response.current_leader.leader_id, BrokerId(1));
     stop(racks.running).await;
 }
 

@@ -1,5 +1,7 @@
 //! Reads of Kafka's consumers in logs with markers and compacted batches, their lag, and details of the responses.
 
+mod sessions;
+
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
