@@ -62,7 +62,7 @@ impl ConnectionMembers {
 
     fn insert(&mut self, member: ConnectionMember, memory: SharedPermit) {
         if self.0.len() == MAX_MEMBERS {
-            self.0.remove(0);
+            drop(self.0.remove(0));
         }
         self.0.push((member, memory));
     }
