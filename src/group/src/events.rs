@@ -120,6 +120,11 @@ pub enum GroupError {
         /// The member's current epoch.
         current: GroupEpoch,
     },
+    /// A member that uses Kafka's consumer protocol is about to be removed, and must rejoin under the same ID (G5).
+    #[error(
+        "the member has exceeded a timeout or has been removed; give up its partitions and join again"
+    )]
+    Expelled,
     /// Another member is using the same instance ID.
     #[error(
         "another member is using this instance id; wait until its session times out, or choose another instance id"
@@ -217,7 +222,7 @@ impl GroupError {
             Self::NotCoordinator { .. } => ErrorCode::NotCoordinator,
             Self::UnknownMember(_) | Self::UnknownInstance => ErrorCode::UnknownMemberId,
             Self::UnknownGroup(_) | Self::NotConvertible(_) => ErrorCode::GroupIdNotFound,
-            Self::FencedEpoch { .. } => ErrorCode::FencedMemberEpoch,
+            Self::FencedEpoch { .. } | Self::Expelled => ErrorCode::FencedMemberEpoch,
             Self::UnreleasedInstance => ErrorCode::UnreleasedInstanceId,
             Self::GroupFull(_) | Self::MetadataFull => ErrorCode::GroupMaxSizeReached,
             Self::TooManyGroups(_) => ErrorCode::PolicyViolation,

@@ -74,9 +74,12 @@ impl Coordinator {
             if is_being_replaced(state, member) {
                 return Err(GroupError::FencedInstance);
             }
-            let has_stopped_reading = heartbeat.epoch == GroupEpoch::ZERO || will_return;
-            if member.profile.protocol != MemberProtocol::Consumer || !has_stopped_reading {
+            if member.profile.protocol != MemberProtocol::Consumer {
                 return Err(GroupError::UnknownMember(heartbeat.member));
+            }
+            // After `UNKNOWN_MEMBER_ID`, franz-go would take a new ID, and its partitions would wait for the session's end.
+            if heartbeat.epoch != GroupEpoch::ZERO && !will_return {
+                return Err(GroupError::Expelled);
             }
 
             // Kafka's clients rejoin under their old ID, which would be refused until the session has expired (G5).

@@ -121,6 +121,10 @@ fn a_member_that_overstays_its_rebalance_timeout_can_rejoin_at_once() {
         world.pass(Duration::from_secs(1));
     }
 
+    assert_eq!(
+        world.kafka_beat("a", Some(&first)),
+        Err(GroupError::Expelled)
+    );
     assert_eq!(world.kafka_beat("a", None), Err(GroupError::Undecided));
     assert_eq!(world.members(), 1);
     world.kafka_beat("a", None).unwrap();

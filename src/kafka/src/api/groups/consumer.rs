@@ -31,7 +31,7 @@ const MAX_MEMBERS: usize = 64;
 /// The member epoch of a request to leave.
 const LEAVE_EPOCH: i32 = -1;
 /// The member epoch of a static member that stops and will return.
-const STATIC_LEAVE_EPOCH: i32 = -2;
+pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// The members of one connection, starting with the least recently used. A member that is forgotten because of a limit
 /// continues as after a reconnection (G2).

@@ -10,6 +10,7 @@ use quorate_metadata::{Member, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, MemberId};
 
 use crate::api::groups::classic::generation;
+use crate::api::groups::consumer::STATIC_LEAVE_EPOCH;
 use crate::api::groups::{OPERATIONS_OMITTED, state, visible_by_topic};
 use crate::api::{distinct, map_concurrently, text, topic_name, uuid};
 use crate::reader::{Decoded, Reader};
@@ -111,10 +112,15 @@ fn describe_member(
             .caller
             .may(Operation::Describe, Resource::topic(name))
     });
+    let epoch = if profile.is_away {
+        STATIC_LEAVE_EPOCH
+    } else {
+        generation(member.epoch)
+    };
     let mut description = DescribedMember::default()
         .with_member_id(text(id.as_str()))
         .with_instance_id(profile.instance.as_ref().map(|id| text(id.as_str())))
-        .with_member_epoch(generation(member.epoch))
+        .with_member_epoch(epoch)
         .with_client_id(text(&profile.client_id))
         .with_client_host(text(&format!("/{}", profile.client_host)))
         .with_subscribed_topic_names(names.map(topic_name).collect())
