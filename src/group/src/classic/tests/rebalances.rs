@@ -355,7 +355,7 @@ fn members_of_the_other_protocol_may_be_faster() {
     let a = world.joins(join("a", false));
     world.beat("k").unwrap();
     let refused = world.classic_answers.remove(&a).unwrap().unwrap_err();
-    assert_eq!(refused, GroupError::OtherProtocol);
+    assert_eq!(refused, GroupError::Rebalancing);
 }
 
 #[test]
