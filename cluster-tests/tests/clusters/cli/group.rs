@@ -389,7 +389,7 @@ async fn settings_are_set_before_a_group_exists_and_remain_after_it() {
     assert_eq!(shell.json(&["group", "list"]).await, json!([]));
     let events = shell.succeeds(&["cluster", "events"]).await;
     assert!(
-        events.contains(&format!("group {GROUP}: {change}")),
+        events.contains(&format!("group {GROUP} were changed. {change}")),
         "{events}"
     );
 
