@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::tests::kafka::logins::SecureNode;
 use crate::tests::kafka::produce::{Transactor, native_client};
+use crate::tests::kafka::reads::wait_for_high_watermark;
 use crate::tests::kafka::{KafkaClient, batch, name, produce, start_kafka};
 use crate::tests::{Running, eventually, stop};
 
@@ -395,8 +396,9 @@ async fn a_session_reports_transactions_and_divergence() {
     let abort = producer.end(&mut node.producer, false);
     let (response, ()) = join(consumer.call(long_poll), abort).await;
     let partition = &response.responses[0].partitions[0];
-    assert_eq!(partition.last_stable_offset, 2);
+    assert_eq!(with_records(&response), [0]);
     assert_eq!(partition.aborted_transactions.as_ref().unwrap().len(), 1);
+    wait_for_high_watermark(&node.running[0], 2).await;
 
     // The client claims to have read beyond the end of the log. It is told so until it moves back.
     let mut request = consumer.request(&[(0, 5)]);
