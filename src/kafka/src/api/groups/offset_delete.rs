@@ -6,7 +6,7 @@ use kafka_protocol::messages::OffsetDeleteResponse;
 use kafka_protocol::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
-use quorate_auth::Operation;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::{NamedOffset, TopicKey};
 use quorate_group::topics_of_all;
 use quorate_metadata::{Committer, Group, GroupMembers};
@@ -125,7 +125,13 @@ async fn delete(
     let mut partitions: BTreeMap<(&str, PartitionId), Vec<usize>> = BTreeMap::new();
     for (index, (topic, number)) in requested_partitions.iter().enumerate() {
         if subscribed_topics.contains(topic) {
-            rejections.insert(index, ErrorCode::GroupSubscribedToTopic);
+            // A topic that a member's pattern has matched exists, which the caller may not be allowed to know (SEC-26).
+            let code = if session.caller.may(Operation::Read, Resource::topic(topic)) {
+                ErrorCode::GroupSubscribedToTopic
+            } else {
+                ErrorCode::TopicAuthorizationFailed
+            };
+            rejections.insert(index, code);
             continue;
         }
         match (TopicName::new(topic), PartitionId::from_signed(**number)) {
