@@ -284,8 +284,10 @@ fn predecessor(
         return Ok(Some(holder_id.clone()));
     }
 
-    // The holder may have stopped while the group had no coordinator. The other error would end a Kafka client's program.
-    if !has_contact && profile.protocol == MemberProtocol::Consumer {
+    // The holder may have stopped while the group had no coordinator, or its removal may be certain. The other error would
+    // end a Kafka client's program.
+    let may_become_free = !has_contact || session.is_some_and(|session| session.being_removed);
+    if may_become_free && profile.protocol == MemberProtocol::Consumer {
         return Err(GroupError::Undecided);
     }
     Err(GroupError::UnreleasedInstance)
