@@ -11,7 +11,7 @@ use quorate_group::{Completion, HeartbeatSender, Leave, PartialHeartbeat};
 use quorate_metadata::{MetadataImage, Shard};
 use quorate_net::SharedPermit;
 use quorate_types::{
-    Assignor, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicId,
+    Assignor, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicId,
     TopicName, TopicPartition,
 };
 
@@ -41,19 +41,29 @@ pub(crate) struct ConnectionMembers(Vec<(ConnectionMember, SharedPermit)>);
 struct ConnectionMember {
     group: GroupId,
     id: MemberId,
+    /// The coordinator epoch in which the member's requests arrived.
+    coordinator_epoch: CoordinatorEpoch,
     completion: Completion,
     matches: PatternMatches,
 }
 
 impl ConnectionMembers {
-    /// Removes and returns a member's state, which is empty if the member is unknown.
-    fn take(&mut self, group: GroupId, id: MemberId) -> ConnectionMember {
+    /// Removes and returns a member's state. That is empty if the member is unknown, or if the group has had another
+    /// coordinator in between, whose responses this connection has not seen (G2).
+    fn take(
+        &mut self,
+        group: GroupId,
+        id: MemberId,
+        coordinator_epoch: CoordinatorEpoch,
+    ) -> ConnectionMember {
         let mut members = self.0.iter();
-        match members.position(|(member, _)| member.id == id && member.group == group) {
-            Some(index) => self.0.remove(index).0,
-            None => ConnectionMember {
+        let index = members.position(|(member, _)| member.id == id && member.group == group);
+        match index.map(|index| self.0.remove(index)) {
+            Some((member, _)) if member.coordinator_epoch == coordinator_epoch => member,
+            _ => ConnectionMember {
                 group,
                 id,
+                coordinator_epoch,
                 completion: Completion::default(),
                 matches: PatternMatches::default(),
             },
@@ -214,7 +224,7 @@ async fn respond(
     let response =
         ConsumerGroupHeartbeatResponse::default().with_member_id(Some(text(id.as_str())));
     let is_leaving = partial.leave != Leave::No;
-    let mut member = session.members.take(group, id);
+    let mut member = session.members.take(group, id, shard.epoch);
     let result = member
         .heartbeat(caller, shard, partial, response.clone())
         .await;
@@ -286,5 +296,53 @@ impl ConnectionMember {
             .with_member_epoch(generation(answer.epoch))
             .with_heartbeat_interval_ms(interval_ms)
             .with_assignment(assignment))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_auth::Tenant;
+    use quorate_group::GroupError;
+    use quorate_net::SharedLimit;
+
+    use super::*;
+
+    /// Passes a request to a member's state on a connection.
+    fn send(
+        members: &mut ConnectionMembers,
+        id: usize,
+        coordinator_epoch: CoordinatorEpoch,
+        request: PartialHeartbeat,
+    ) -> Result<(), GroupError> {
+        let id = MemberId::new(&id.to_string()).unwrap();
+        let mut member = members.take(GroupId::new("g").unwrap(), id, coordinator_epoch);
+        let result = member.completion.on_request(request);
+
+        let memory = SharedLimit::new(MEMBER_MEMORY_BYTES).try_acquire(&Tenant::Privileged, 1);
+        members.insert(member, memory.unwrap());
+        result
+    }
+
+    #[test]
+    fn a_connection_forgets_its_oldest_member_and_those_of_an_earlier_coordinator_epoch() {
+        let join = PartialHeartbeat {
+            rebalance_timeout: Some(Duration::ZERO),
+            topics: Some(BTreeSet::new()),
+            ..PartialHeartbeat::default()
+        };
+        let partial = || PartialHeartbeat {
+            epoch: GroupEpoch::new(1),
+            ..PartialHeartbeat::default()
+        };
+        let members = &mut ConnectionMembers::default();
+        let epoch = CoordinatorEpoch::new(1);
+        for id in 0..=MAX_MEMBERS {
+            send(members, id, epoch, join.clone()).unwrap();
+        }
+
+        let forgotten = Err(GroupError::Incomplete);
+        assert_eq!(send(members, 1, epoch, partial()), Ok(()));
+        assert_eq!(send(members, 0, epoch, partial()), forgotten);
+        assert_eq!(send(members, 1, epoch.next(), partial()), forgotten);
     }
 }
