@@ -79,6 +79,8 @@ impl Coordinator {
         let profile = member_profile(&join.profile, assignor, &subscription);
         let profile = profile.map_err(|_| GroupError::OtherProtocol)?;
         let owned = existing_partitions(&self.image, &subscription.owned);
+        // This must not depend on `owned`, or the response would reveal whether a topic exists (SEC-26).
+        let owns_nothing = subscription.owned.iter().all(|(_, numbers)| numbers.is_empty());
 
         let instance = join.profile.instance.as_ref();
         let (id, member) = match join.member {
@@ -90,7 +92,7 @@ impl Coordinator {
                 Ok(member) => (id, Some(member)),
                 // A new member is not remembered between its two requests. One that still reads partitions is not new,
                 // and must learn that it has lost them.
-                Err(GroupError::UnknownMember(_)) if instance.is_none() && owned.is_empty() => {
+                Err(GroupError::UnknownMember(_)) if instance.is_none() && owns_nothing => {
                     (id, None)
                 }
                 Err(error) => return Err(error),
