@@ -80,7 +80,10 @@ impl Coordinator {
         let profile = profile.map_err(|_| GroupError::OtherProtocol)?;
         let owned = existing_partitions(&self.image, &subscription.owned);
         // This must not depend on `owned`, or the response would reveal whether a topic exists (SEC-26).
-        let owns_nothing = subscription.owned.iter().all(|(_, numbers)| numbers.is_empty());
+        let owns_nothing = subscription
+            .owned
+            .iter()
+            .all(|(_, numbers)| numbers.is_empty());
 
         let instance = join.profile.instance.as_ref();
         let (id, member) = match join.member {

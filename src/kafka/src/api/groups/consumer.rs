@@ -11,8 +11,8 @@ use quorate_group::{Completion, HeartbeatSender, Leave, PartialHeartbeat};
 use quorate_metadata::{MetadataImage, Shard};
 use quorate_net::SharedPermit;
 use quorate_types::{
-    Assignor, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicId,
-    TopicName, TopicPartition,
+    Assignor, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId,
+    RequestError, TopicId, TopicName, TopicPartition,
 };
 
 use crate::api::groups::by_topic;
@@ -72,7 +72,7 @@ impl ConnectionMembers {
 
     fn insert(&mut self, member: ConnectionMember, memory: SharedPermit) {
         if self.0.len() == MAX_MEMBERS {
-            self.0.remove(0);
+            drop(self.0.remove(0));
         }
         self.0.push((member, memory));
     }
