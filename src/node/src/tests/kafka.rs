@@ -6,6 +6,7 @@ mod admin;
 mod bounds;
 mod commits;
 mod connections;
+mod consumer_protocol;
 mod exactly_once;
 pub(crate) mod groups;
 pub(crate) mod logins;
@@ -54,6 +55,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use crate::tests::kafka::consumer_protocol::consumer_protocol;
 use crate::tests::kafka::old_versions::OLD_VERSIONS;
 use crate::tests::kafka::security::{login_out_of_order, security};
 use crate::tests::kafka::tools::tools;
@@ -86,6 +88,13 @@ impl KafkaClient {
     }
 
     pub(crate) async fn send<R: Request>(&mut self, version: i16, request: &R) {
+        let mut body = BytesMut::new();
+        request.encode(&mut body, version).unwrap();
+        self.send_body::<R>(version, &body).await;
+    }
+
+    /// Sends a request that is already encoded, except for its header.
+    pub(crate) async fn send_body<R: Request>(&mut self, version: i16, body: &[u8]) {
         self.correlation += 1;
         let header = RequestHeader::default()
             .with_request_api_key(R::KEY)
@@ -96,7 +105,7 @@ impl KafkaClient {
         header
             .encode(&mut bytes, R::header_version(version))
             .unwrap();
-        request.encode(&mut bytes, version).unwrap();
+        bytes.extend_from_slice(body);
         let size = i32::try_from(bytes.len()).unwrap();
         self.stream.write_i32(size).await.unwrap();
         self.stream.write_all(&bytes).await.unwrap();
@@ -531,6 +540,7 @@ async fn every_listed_version_of_every_api_is_served() {
     records(&mut client, id).await;
     groups(&mut client).await;
     members(&mut client).await;
+    consumer_protocol(&mut client, id).await;
     settings(&mut client).await;
     topics(&mut client, id).await;
     changes(&mut client).await;
@@ -565,9 +575,14 @@ async fn every_listed_version_of_every_api_is_served() {
         let features: Vec<_> = finalized
             .map(|feature| (&*feature.name, feature.max_version_level))
             .collect();
-        // The first flexible version has room for them.
-        let expected = [("metadata.version", 30), ("transaction.version", 2)];
-        assert_eq!(features, expected[..(version.max(2) - 2) as usize]);
+        // Version 3 is the first with features, and version 4 the first that allows a lowest level of 0.
+        let expected = [
+            ("metadata.version", 30),
+            ("transaction.version", 2),
+            ("group.version", 1),
+        ];
+        let count = [0, 0, 0, 1, 3][version as usize];
+        assert_eq!(features, expected[..count]);
     }
     login_out_of_order(&mut client).await;
     for api in &listed.api_keys {

@@ -22,7 +22,7 @@ use crate::tests::{eventually, stop};
 
 const ANY: i8 = 1;
 
-fn grant(kind: ResourceType, name: &str, operation: Operation) -> AclCreation {
+pub(crate) fn grant(kind: ResourceType, name: &str, operation: Operation) -> AclCreation {
     AclCreation::default()
         .with_resource_type(kind as i8)
         .with_resource_name(text(name))
@@ -33,7 +33,7 @@ fn grant(kind: ResourceType, name: &str, operation: Operation) -> AclCreation {
         .with_permission_type(Permission::Allow as i8)
 }
 
-async fn create_acl(client: &mut KafkaClient, acl: &AclCreation) -> i16 {
+pub(crate) async fn create_acl(client: &mut KafkaClient, acl: &AclCreation) -> i16 {
     let request = CreateAclsRequest::default().with_creations(vec![acl.clone()]);
     client.call(3, &request).await.results[0].error_code
 }

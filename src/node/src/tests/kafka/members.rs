@@ -60,7 +60,7 @@ fn beat(joined: &JoinGroupResponse, generation: i32) -> HeartbeatRequest {
 }
 
 /// A member's metadata or assignment, with its version before it.
-fn versioned(version: i16, message: &impl Encodable) -> Bytes {
+pub(crate) fn versioned(version: i16, message: &impl Encodable) -> Bytes {
     let mut bytes = version.to_be_bytes().to_vec();
     message.encode(&mut bytes, version).unwrap();
     bytes.into()

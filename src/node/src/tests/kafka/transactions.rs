@@ -53,7 +53,8 @@ async fn write(client: &mut KafkaClient, version: i16, key: Key, acks: i16) -> i
         .error_code
 }
 
-async fn end(client: &mut KafkaClient, version: i16, key: Key) -> EndTxnResponse {
+/// Commits a transaction.
+pub(crate) async fn end(client: &mut KafkaClient, version: i16, key: Key) -> EndTxnResponse {
     let request = EndTxnRequest::default()
         .with_transactional_id(id())
         .with_committed(true);
