@@ -201,7 +201,7 @@ impl<'a> Generator<'a> {
                 self.message(fields, &field.name, path, variation)
             }
             // Each of these classes takes kilobytes when it is parsed.
-            (Kind::Text, Variation::Longest) if field.name.ends_with("pattern") => {
+            (Kind::Text, Variation::Longest) if is_pattern(field) => {
                 Value::text(r"\W".repeat(MAX_KAFKA_STRING / 2))
             }
             (Kind::Text, Variation::Longest) if self.is_kafka => {
@@ -257,6 +257,10 @@ impl<'a> Generator<'a> {
             }
         }
     }
+}
+
+fn is_pattern(field: &Field) -> bool {
+    field.name.ends_with("pattern") || field.name.ends_with("regex")
 }
 
 /// Whether a field is sent. Of a `oneof`, that is the target or else the first field.

@@ -83,7 +83,13 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         let layouts = versions.map(|version| Layout {
             version,
             is_stream: false,
-            fields: fields_of("Request", version),
+            // The crate has only the responses of this version.
+            fields: match (key, version) {
+                (ApiKey::OffsetCommit | ApiKey::OffsetFetch, 10) => {
+                    with_topic_ids(fields_of("Request", 9))
+                }
+                _ => fields_of("Request", version),
+            },
             response: fields_of("Response", version),
         });
         let layouts = layouts.collect();
@@ -94,6 +100,23 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         });
     }
     calls
+}
+
+/// Replaces the names of topics with their IDs, at any depth.
+fn with_topic_ids(fields: Vec<Field>) -> Vec<Field> {
+    let fields = fields.into_iter().map(|field| match field.kind {
+        Kind::Message(inner) => Field {
+            kind: Kind::Message(with_topic_ids(inner)),
+            ..field
+        },
+        Kind::Text if field.name == "name" => Field {
+            name: "topic_id".to_owned(),
+            kind: Kind::Uuid,
+            ..field
+        },
+        _ => field,
+    });
+    fields.collect()
 }
 
 /// Where cargo has unpacked the messages of the crate.

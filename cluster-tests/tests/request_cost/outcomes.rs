@@ -37,6 +37,8 @@ const LATE_ERRORS: &[(&str, &str)] = &[
     ("Heartbeat", "UnknownMemberId"),
     ("LeaveGroup", "UnknownMemberId"),
     ("SyncGroup", "UnknownMemberId"),
+    // The tenant's group has offsets, but no members.
+    ("ConsumerGroupDescribe", "GroupIdNotFound"),
     // This is the first step of joining.
     ("JoinGroup", "MemberIdRequired"),
     // Version 0 cannot only validate, so it asks for more replicas than there are nodes.

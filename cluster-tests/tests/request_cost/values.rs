@@ -90,6 +90,7 @@ impl<'a> ValidValues<'a> {
             _ if is_grpc => return None,
 
             "acks" | "rebalance_timeout_ms" | "broker_ids" | "endpoint_type" => 1,
+            "member_epoch" if self.call == "ConsumerGroupHeartbeat" => 0,
             "resource_type" => 2,
             // A new topic legitimately takes memory and files, so none is created. Version 0 cannot only validate.
             "validate_only" => self.call.starts_with("Create").into(),
@@ -105,7 +106,7 @@ impl<'a> ValidValues<'a> {
     fn text(&self, name: &str, parent: &str) -> Option<String> {
         let is_setting = matches!(parent, "configs" | "config" | "set");
         let alters_group = self.call.ends_with("Groups/AlterSettings");
-        let joins = self.call == "JoinGroup"
+        let joins = matches!(self.call, "JoinGroup" | "ConsumerGroupHeartbeat")
             || self.call.ends_with("/Heartbeat")
             || self.call.ends_with("/Subscribe");
 
@@ -119,6 +120,7 @@ impl<'a> ValidValues<'a> {
             "group" | "group_id" if joins => format!("{PREFIX}group-{}", self.serial),
             // A static member joins with its first request.
             "group_instance_id" if joins => "instance".to_owned(),
+            "member_id" if self.call == "ConsumerGroupHeartbeat" => "member".to_owned(),
             "member_id" if !self.call.contains('/') => String::new(),
             "transactional_id" | "transactional_ids" if self.call != "Produce" => {
                 self.data.transactional_id.clone()

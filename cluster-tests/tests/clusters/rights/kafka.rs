@@ -15,11 +15,15 @@ use quorate_record::Compression;
 use quorate_types::Endpoint;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use uuid::Uuid;
+use uuid::fmt::Hyphenated;
 
 use super::{Actor, PASSWORD, assert_none, sets_of_rights, start};
 
 /// The error codes for a topic, a group, the cluster and a transactional id.
 const REFUSALS: [i16; 4] = [29, 30, 31, 53];
+/// The beginning of a topic name that [`encode`] replaces with a topic ID.
+const BY_ID: &str = "by-id:";
 
 /// A message with some fields. Those that a version lacks must be left at their defaults.
 macro_rules! with {
@@ -43,6 +47,8 @@ fn since<T: Default>(is_there: bool, value: T) -> T {
 /// An actor's connection, and what it has found.
 struct Probe<'a> {
     actor: &'a Actor,
+    /// An actor that may read all topics and groups.
+    reader: &'a Actor,
     node: &'a Endpoint,
     stream: Option<TcpStream>,
     version: i16,
@@ -59,6 +65,24 @@ async fn exchange(stream: &mut TcpStream, request: &[u8]) -> Option<Bytes> {
     Some(response.into())
 }
 
+/// Encodes the body of a request. The library lacks version 10 of OffsetCommit and OffsetFetch, which is version 9 with topic
+/// IDs instead of names. Such a request has [`BY_ID`] and the ID's text as the name of its topic.
+fn encode<R: Request>(request: &R, version: i16) -> Vec<u8> {
+    let mut body = Vec::new();
+    request
+        .encode(&mut body, version.min(R::VERSIONS.max))
+        .unwrap_or_else(|why| panic!("API {} version {version}: {why}", R::KEY));
+
+    let mut windows = body.windows(BY_ID.len());
+    if let Some(start) = windows.position(|window| window == BY_ID.as_bytes()) {
+        let end = start + BY_ID.len() + Hyphenated::LENGTH;
+        let id = Uuid::try_parse_ascii(&body[start + BY_ID.len()..end]).unwrap();
+        // One byte with the length precedes the name.
+        body.splice(start - 1..end, id.into_bytes());
+    }
+    body
+}
+
 pub async fn call<R: Request>(
     stream: &mut TcpStream,
     version: i16,
@@ -72,12 +96,30 @@ pub async fn call<R: Request>(
     header
         .encode(&mut bytes, R::header_version(version))
         .unwrap();
-    request
-        .encode(&mut bytes, version)
-        .unwrap_or_else(|why| panic!("API {} version {version}: {why}", R::KEY));
+    bytes.extend(encode(request, version));
     let mut response = exchange(stream, &bytes).await?;
     m::ResponseHeader::decode(&mut response, R::Response::header_version(version)).unwrap();
     Some(R::Response::decode(&mut response, version).unwrap())
+}
+
+async fn connect(node: &Endpoint, actor: &Actor) -> TcpStream {
+    let mut stream = TcpStream::connect(node.to_string()).await.unwrap();
+    if let Some(user) = &actor.user {
+        call(
+            &mut stream,
+            1,
+            &with!(m::SaslHandshakeRequest {
+                mechanism: text("PLAIN")
+            }),
+        )
+        .await
+        .unwrap();
+        let login = with!(m::SaslAuthenticateRequest {
+            auth_bytes: format!("\0{user}\0{PASSWORD}")
+        });
+        assert_eq!(call(&mut stream, 2, &login).await.unwrap().error_code, 0);
+    }
+    stream
 }
 
 impl Probe<'_> {
@@ -88,23 +130,7 @@ impl Probe<'_> {
         {
             return open;
         }
-        let mut stream = TcpStream::connect(self.node.to_string()).await.unwrap();
-        if let Some(user) = &self.actor.user {
-            call(
-                &mut stream,
-                1,
-                &with!(m::SaslHandshakeRequest {
-                    mechanism: text("PLAIN")
-                }),
-            )
-            .await
-            .unwrap();
-            let login = with!(m::SaslAuthenticateRequest {
-                auth_bytes: format!("\0{user}\0{PASSWORD}")
-            });
-            assert_eq!(call(&mut stream, 2, &login).await.unwrap().error_code, 0);
-        }
-        stream
+        connect(self.node, self.actor).await
     }
 
     fn note(&mut self, key: i16, verdicts: (bool, bool), answer: &str) {
@@ -183,7 +209,7 @@ impl Probe<'_> {
     async fn records(&mut self, key: ApiKey) {
         let (actor, version) = (self.actor, self.version);
         let (may, name) = (|operation| actor.has(Topic, operation), || TopicName(text(&actor.topic)));
-        let id = since(version >= 13, uuid::Uuid::from_slice(&actor.topic_id).unwrap());
+        let id = since(version >= 13, Uuid::from_slice(&actor.topic_id).unwrap());
         match key {
             ApiKey::Produce => {
                 let data = with!(m::produce_request::PartitionProduceData { records: batch(Compression::None, 1, &[b"a"]).bytes().clone() });
@@ -312,6 +338,9 @@ impl Probe<'_> {
         let (may, reads) = (|operation| actor.has(Group, operation), actor.has(Topic, Read));
         let (name, group, member) = (TopicName(text(&actor.topic)), || GroupId(text(&actor.group)), text("unknown"));
         let missing = GroupId(text("rights-missing"));
+        let id = Uuid::from_slice(&actor.topic_id).unwrap().to_string();
+        // From version 10 on, offset requests and their responses identify a topic by its ID.
+        let (offsets_topic, shown_topic) = if version >= 10 { (TopicName(text(&format!("{BY_ID}{id}"))), &id) } else { (name.clone(), &actor.topic) };
         match key {
             ApiKey::FindCoordinator => {
                 let (one, several) = (since(version < 4, group().0), since(version >= 4, vec![group().0]));
@@ -330,18 +359,18 @@ impl Probe<'_> {
             }
             ApiKey::OffsetCommit => {
                 let partitions = [with!(m::offset_commit_request::OffsetCommitRequestPartition {})];
-                let topic = with!(m::offset_commit_request::OffsetCommitRequestTopic { name: name, partitions: partitions });
+                let topic = with!(m::offset_commit_request::OffsetCommitRequestTopic { name: offsets_topic, partitions: partitions });
                 self.ask(with!(m::OffsetCommitRequest { group_id: group(), topics: [topic] }), may(Read) && reads).await;
             }
             ApiKey::OffsetFetch => {
-                let old = vec![with!(fetch::OffsetFetchRequestTopic { name: name.clone(), partition_indexes: [0] })];
-                let new = vec![with!(fetch::OffsetFetchRequestTopics { name: name, partition_indexes: [0] })];
+                let old = vec![with!(fetch::OffsetFetchRequestTopic { name: name, partition_indexes: [0] })];
+                let new = vec![with!(fetch::OffsetFetchRequestTopics { name: offsets_topic, partition_indexes: [0] })];
                 for is_named in [true, version < 2] {
                     let request = match version {
                         ..8 => with!(m::OffsetFetchRequest { group_id: group(), topics: is_named.then(|| old.clone()) }),
                         _ => with!(m::OffsetFetchRequest { groups: [with!(fetch::OffsetFetchRequestGroup { group_id: group(), topics: is_named.then(|| new.clone()) })] }),
                     };
-                    self.list(request, &actor.topic, may(Describe) && actor.has(Topic, Describe)).await;
+                    self.list(request, shown_topic, may(Describe) && actor.has(Topic, Describe)).await;
                 }
             }
             ApiKey::OffsetDelete => {
@@ -349,9 +378,41 @@ impl Probe<'_> {
                 let topic = with!(m::offset_delete_request::OffsetDeleteRequestTopic { name: name, partitions: partitions });
                 self.ask(with!(m::OffsetDeleteRequest { group_id: group(), topics: [topic] }), may(Delete) && reads).await;
             }
-            ApiKey::DescribeGroups => self.ask(with!(m::DescribeGroupsRequest { groups: [group()] }), may(Describe)).await,
             ApiKey::ListGroups => self.list(with!(m::ListGroupsRequest {}), &actor.group, may(Describe) || actor.has(Cluster, Describe)).await,
             ApiKey::DeleteGroups => self.ask(with!(m::DeleteGroupsRequest { groups_names: [missing] }), may(Delete)).await,
+            _ => self.consumer_groups(key).await,
+        }
+    }
+
+    /// The APIs whose responses contain the topics of a group whose partitions the coordinator assigns.
+    #[rustfmt::skip]
+    async fn consumer_groups(&mut self, key: ApiKey) {
+        let (actor, version) = (self.actor, self.version);
+        let id = Uuid::from_slice(&actor.topic_id).unwrap().to_string();
+        let group = |purpose: &str| GroupId(text(&format!("{}-{purpose}-{key:?}-{version}", actor.group)));
+        let join = |purpose| with!(m::ConsumerGroupHeartbeatRequest { group_id: group(purpose), member_id: text("member"), rebalance_timeout_ms: 60_000 });
+        let join_by_name = join("named").with_subscribed_topic_names(Some(vec![TopicName(text(&actor.topic))]));
+        if matches!(key, ApiKey::DescribeGroups | ApiKey::ConsumerGroupDescribe) {
+            let mut stream = connect(self.node, self.reader).await;
+            assert_eq!(call(&mut stream, 1, &join_by_name).await.unwrap().error_code, 0);
+        }
+
+        let (joins, describes) = (actor.has(Group, Read), actor.has(Group, Describe));
+        let (reads, sees_topic) = (joins && actor.has(Topic, Read), describes && actor.has(Topic, Describe));
+        match key {
+            ApiKey::ConsumerGroupHeartbeat => {
+                self.ask(join("nothing").with_subscribed_topic_names(Some(Vec::new())), joins).await;
+                self.ask(join_by_name, reads).await;
+                if version >= 1 {
+                    self.list(join("pattern").with_subscribed_topic_regex(Some(text(&actor.topic))), &id, reads).await;
+                }
+            }
+            ApiKey::ConsumerGroupDescribe => for (item, is_allowed) in [("", describes), (actor.topic.as_str(), sees_topic), (id.as_str(), sees_topic)] {
+                self.list(with!(m::ConsumerGroupDescribeRequest { group_ids: [group("named")] }), item, is_allowed).await;
+            },
+            ApiKey::DescribeGroups => for (item, is_allowed) in [("", describes), (actor.topic.as_str(), sees_topic)] {
+                self.list(with!(m::DescribeGroupsRequest { groups: [group("named")] }), item, is_allowed).await;
+            },
             _ => self.cluster(key).await,
         }
     }
@@ -416,9 +477,12 @@ async fn every_version_of_every_kafka_api_needs_its_right() {
         .iter()
         .flat_map(|api| (api.min_version..=api.max_version).map(|version| (api.api_key, version)));
     let all: BTreeSet<(i16, i16)> = each.collect();
+    let may_consume = |actor: &&Actor| actor.has(Topic, Read) && actor.has(Group, Read);
+    let reader = actors.iter().find(may_consume).unwrap();
     let tried = actors.iter().map(async |actor| {
         let mut probe = Probe {
             actor,
+            reader,
             node,
             stream: None,
             version: 0,
