@@ -7,15 +7,16 @@ use std::time::Duration;
 use prost::Message;
 use quorate_log::{PartitionLog, RecoveryContext};
 use quorate_metadata::{
-    AlterPartition, Command, CreateTopic, Envelope, LogId, MetadataImage, Origin, RegisterBroker,
-    Tenant,
+    AlterGroup, AlterPartition, ClassicChange, ClassicMember, ClassicMembers, Command, CreateTopic,
+    Envelope, LogId, MemberChange, MemberProfile, MemberProtocol, MetadataImage, Origin, Outcome,
+    RegisterBroker, Tenant,
 };
 use quorate_proto::{internal, v1};
 use quorate_record::{BatchBuilder, Compression, ProducerTag, RecordHeader, to_message_set};
 use quorate_types::{
-    BrokerEpoch, ClusterId, DirectoryId, Endpoint, Incarnation, LeaderEpoch, NodeId, Offset,
-    PartitionEpoch, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence, Term, Timestamp,
-    TopicId, TopicName, TopicPartition,
+    Assignor, BrokerEpoch, ClusterId, CoordinatorEpoch, DirectoryId, Endpoint, GroupEpoch, GroupId,
+    Incarnation, LeaderEpoch, MemberId, NodeId, Offset, PartitionEpoch, PartitionId, ProducerEpoch,
+    ProducerId, RaftIndex, Sequence, Term, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
 use super::recovery::{FOLDER, OPTIONS, packed};
@@ -36,7 +37,8 @@ const INCARNATION: Incarnation = Incarnation {
     random: 7,
 };
 
-/// The fields of a Metadata 12, an OffsetFetch 5 and a Produce 7, each after the numbers that name them.
+/// The fields of a Metadata 12, an OffsetFetch 5, a Produce 7 and a ConsumerGroupHeartbeat 1, each after the numbers that
+/// name them.
 fn of_kafka() -> Vec<Vec<u8>> {
     let metadata = [
         &[1, 7, 10, 6, 5, 11, 0, 0, 7, 2][..],
@@ -56,7 +58,19 @@ fn of_kafka() -> Vec<Vec<u8>> {
         ],
         &[0, 0, 0, 4, 1, 2, 3, 4],
     ];
-    vec![metadata.concat(), offsets.concat(), produce.concat()]
+    let heartbeat = [
+        &[1, 13, 4, 4, 2, 5, 5, 2, 9, 5, 5, 10, 6, 8, 11][..],
+        &[2, b'g', 2, b'm', 0, 0, 0, 1, 0, 0, 0, 0, 0x75, 0x30],
+        &[2, 2, b't', 3, b'.', b'*', 0, 2],
+        &[9; 16],
+        &[2, 0, 0, 0, 0, 0, 0],
+    ];
+    vec![
+        metadata.concat(),
+        offsets.concat(),
+        produce.concat(),
+        heartbeat.concat(),
+    ]
 }
 
 /// The samples of a target with their names; none if the target is unknown.
@@ -221,7 +235,68 @@ fn of_messages() -> Vec<Vec<u8>> {
     ]
 }
 
-fn of_metadata() -> Vec<Vec<u8>> {
+/// The changes that start a classic group, convert it, and move a partition to a new member. They lack the coordinator
+/// epoch and the group's version.
+fn group_changes(partition: TopicPartition) -> Vec<AlterGroup> {
+    let member_id = |id| MemberId::new(id).expect("a valid ID");
+    let group = GroupId::new("g").expect("a valid ID");
+    let alter = || AlterGroup::of(group.clone(), CoordinatorEpoch::ZERO, None);
+    let classic = |change| AlterGroup {
+        classic: Some(change),
+        ..alter()
+    };
+
+    let member = ClassicMember {
+        instance: None,
+        client_id: "client".to_owned(),
+        client_host: "h".to_owned(),
+        session_timeout_ms: 45_000,
+        rebalance_timeout_ms: 60_000,
+        metadata: Arc::default(),
+        assignment: Arc::default(),
+    };
+    let mut generation = ClassicMembers::default();
+    generation
+        .members
+        .insert(member_id("old"), Arc::new(member));
+
+    let join = |id, protocol| MemberChange {
+        profile: Some(MemberProfile {
+            instance: None,
+            client_id: "client".to_owned(),
+            client_host: "h".to_owned(),
+            topics: TopicName::new("t").into_iter().collect(),
+            session_timeout_ms: 45_000,
+            rebalance_timeout_ms: 60_000,
+            assignor: Assignor::default(),
+            protocol,
+            pattern: Some("t.*".to_owned()),
+            is_away: false,
+        }),
+        assign: vec![partition],
+        ..MemberChange::of(member_id(id))
+    };
+    let assignor = "range".to_owned();
+    let converted = join("old", MemberProtocol::Classic { assignor });
+    let release = MemberChange {
+        release: vec![partition],
+        released_at: Some(GroupEpoch::new(1)),
+        ..MemberChange::of(member_id("old"))
+    };
+
+    vec![
+        classic(ClassicChange::Generation(generation.to_stored())),
+        classic(ClassicChange::Assignments(Vec::new())),
+        classic(ClassicChange::Conversion(vec![converted])),
+        AlterGroup {
+            members: vec![release, join("new", MemberProtocol::Consumer)],
+            ..alter()
+        },
+    ]
+}
+
+/// The commands of each entry of a short metadata log.
+fn metadata_entries() -> Vec<Vec<Command>> {
     let endpoint = Endpoint {
         host: "h".to_owned(),
         port: 1,
@@ -274,7 +349,7 @@ fn of_metadata() -> Vec<Vec<u8>> {
         epoch,
     };
     let cluster_id = ClusterId::from_bytes([4; 16]);
-    let groups = [
+    let mut entries = vec![
         vec![register(1), register(2)],
         vec![
             Command::BootstrapCluster {
@@ -285,6 +360,12 @@ fn of_metadata() -> Vec<Vec<u8>> {
             unfence(2),
         ],
         vec![create],
+    ];
+    entries.extend(group_changes(partition).into_iter().map(|change| {
+        let changes = vec![change];
+        vec![Command::AlterGroups { changes }]
+    }));
+    entries.extend([
         vec![Command::AllocateProducerIds { count: 10 }, alter],
         vec![fence],
         vec![Command::ElectPreferredLeaders {
@@ -293,10 +374,19 @@ fn of_metadata() -> Vec<Vec<u8>> {
         vec![stop],
         vec![Command::CountUptime],
         vec![Command::DeleteTopic { topic_id: TOPIC }],
-    ];
+    ]);
+    entries
+}
+
+fn of_metadata() -> Vec<Vec<u8>> {
     let mut image = MetadataImage::new();
     let (mut all, mut lines) = (Vec::new(), Vec::new());
-    for (number, commands) in (1..).zip(groups) {
+    for (number, mut commands) in (1..).zip(metadata_entries()) {
+        if let [Command::AlterGroups { changes }] = &mut commands[..] {
+            let change = &mut changes[0];
+            change.coordinator_epoch = image.coordinator(&change.group).epoch;
+            change.version = image.group(&change.group).map(|group| group.version());
+        }
         let envelope = Envelope {
             origin: Origin {
                 node: NodeId::new(1),
@@ -315,6 +405,9 @@ fn of_metadata() -> Vec<Vec<u8>> {
             index: RaftIndex::new(number),
         };
         let applied = image.apply(&envelope, at);
+        if let Some(Outcome::Judged { refused }) = applied.outcomes.last() {
+            assert!(refused.is_empty(), "a sample is not valid: {refused:?}");
+        }
         all.extend(applied.outcomes.last().map(|outcome| outcome.encode()));
         all.push(image.encode());
         all.push(lines.clone());
