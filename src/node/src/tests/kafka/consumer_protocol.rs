@@ -43,6 +43,7 @@ const STATIC_LEAVE: i32 = -2;
 
 const LOADING: i16 = ErrorCode::CoordinatorLoadInProgress.number();
 const UNKNOWN_MEMBER: i16 = ErrorCode::UnknownMemberId.number();
+const FENCED_EPOCH: i16 = ErrorCode::FencedMemberEpoch.number();
 const ILLEGAL_GENERATION: i16 = ErrorCode::IllegalGeneration.number();
 const GROUP_NOT_FOUND: i16 = ErrorCode::GroupIdNotFound.number();
 const UNSTABLE: i16 = ErrorCode::UnstableOffsetCommit.number();
@@ -488,6 +489,9 @@ async fn a_static_member_keeps_its_partitions_until_it_returns_or_a_tool_removes
     let [mut witness, mut old] = node.join_two(requests).await;
 
     old.leave(STATIC_LEAVE).await;
+    let members = describe(&mut old.client).await.members;
+    let epochs: Vec<_> = members.iter().map(|member| member.member_epoch).collect();
+    assert_eq!(epochs, [STATIC_LEAVE, witness.epoch]);
     witness.assert_undisturbed().await;
     let mut new = node.join(static_join_request("new", "one")).await;
     assert_eq!(new.partitions(), old.partitions());
@@ -525,13 +529,13 @@ async fn a_member_that_exceeds_its_rebalance_timeout_rejoins_without_a_fatal_err
     let mut other = node.join(join_request("other")).await;
     eventually("the member is expelled", async || {
         match slow.send(slow.partial_request()).await.error_code {
-            UNKNOWN_MEMBER => Ok(()),
+            FENCED_EPOCH => Ok(()),
             code => Err(format!("error {code}")),
         }
     })
     .await;
 
-    // Under a new member ID, as franz-go rejoins, it must wait for the end of its session.
+    // Under a new member ID, as after a restart, it must wait for the end of its session.
     let request = static_join_request("renamed", "one");
     assert_eq!(slow.client.call(1, &request).await.error_code, LOADING);
 
