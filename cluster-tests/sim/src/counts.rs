@@ -37,6 +37,18 @@ pub struct Counts {
     pub commits: u64,
     /// Partitions assigned to members of groups.
     pub taken: u64,
+    /// Those of them that members with Kafka's consumer protocol took.
+    pub taken_by_consumer_protocol: u64,
+    /// Those of them that the coordinator assigned to classic consumers (G8).
+    pub taken_in_mixed_groups: u64,
+    /// Classic groups converted (G9).
+    pub conversions: u64,
+    /// Those of them in which a cooperative member still had to revoke a partition.
+    pub conversions_between_rounds: u64,
+    /// Static members that took the place of one that was away, in groups with Kafka consumers (G5).
+    pub static_returns: u64,
+    /// Restarts of Kafka consumers after the faults, for which I48 was checked.
+    pub calm_restarts: u64,
     /// Answers that clients take as final, given after the quorum confirmed them (R18).
     pub final_answers: u64,
     /// Brokers fenced for silence (M28).
@@ -70,6 +82,12 @@ impl Counts {
         self.groups_deleted += other.groups_deleted;
         self.commits += other.commits;
         self.taken += other.taken;
+        self.taken_by_consumer_protocol += other.taken_by_consumer_protocol;
+        self.taken_in_mixed_groups += other.taken_in_mixed_groups;
+        self.conversions += other.conversions;
+        self.conversions_between_rounds += other.conversions_between_rounds;
+        self.static_returns += other.static_returns;
+        self.calm_restarts += other.calm_restarts;
         self.final_answers += other.final_answers;
         self.vanished += other.vanished;
         self.transactions += other.transactions;

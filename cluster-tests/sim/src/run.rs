@@ -39,6 +39,7 @@ impl World {
             self.resume_consumers();
             self.check_latest_values();
             self.read_all_transactions();
+            self.restart_consumers();
         }
         self.check_failover_time();
     }

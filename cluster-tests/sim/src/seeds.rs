@@ -114,6 +114,11 @@ pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
     seeds_with_fixed_policies().filter(|seed| GroupsPlan::has_groups(*seed))
 }
 
+/// The seeds in a range whose runs have Kafka consumers, which restart with other protocols.
+pub fn seeds_with_kafka_consumers(seeds: Range<u64>) -> impl Iterator<Item = u64> {
+    seeds.filter(|seed| GroupsPlan::has_kafka_consumers(*seed))
+}
+
 /// The seeds whose runs start second processes of nodes.
 pub fn seeds_with_duplicates() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| has_duplicates(*seed))
@@ -251,6 +256,12 @@ impl std::fmt::Display for Totals {
             deleted,
             commits,
             taken,
+            taken_by_consumer_protocol,
+            taken_in_mixed_groups,
+            conversions,
+            conversions_between_rounds,
+            static_returns,
+            calm_restarts,
             groups_deleted,
             final_answers,
             vanished,
@@ -264,7 +275,9 @@ impl std::fmt::Display for Totals {
              {:.1} acknowledged, {:.1} follower reads, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.2} duplicates, {:.3} takeovers, \
              {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members, {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
+             taken by members ({:.2} with the consumer protocol, {:.2} by classic members of mixed groups), \
+             {:.3} conversions ({:.3} between two rounds), {:.3} returns of static members, {:.2} calm restarts, \
+             {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
              {:.2} recoveries",
             self.seeds,
             each(faulty),
@@ -285,6 +298,12 @@ impl std::fmt::Display for Totals {
             each(groups_deleted),
             each(commits),
             each(taken),
+            each(taken_by_consumer_protocol),
+            each(taken_in_mixed_groups),
+            each(conversions),
+            each(conversions_between_rounds),
+            each(static_returns),
+            each(calm_restarts),
             each(final_answers),
             each(vanished),
             each(transactions),

@@ -5,13 +5,16 @@
 use std::time::Instant;
 
 use quorate_sim::{
-    first_failure, run, seeds_from_environment, seeds_with_moves, seeds_with_recoveries,
+    first_failure, run, seeds_from_environment, seeds_with_kafka_consumers, seeds_with_moves,
+    seeds_with_recoveries,
 };
 
 /// Seeds in a normal run.
 const SEEDS: u64 = 1_000;
 /// Seeds with recoveries in a normal run.
 const RECOVERIES: usize = 300;
+/// Seeds with Kafka consumers in a normal run.
+const KAFKA_CONSUMERS: usize = 200;
 
 #[test]
 fn seeds_hold() {
@@ -46,6 +49,24 @@ fn seeds_with_recoveries_hold() {
         }
         Err(failure) => panic!("{failure}"),
     }
+}
+
+/// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
+#[test]
+fn seeds_with_kafka_consumers_hold() {
+    let count = std::env::var("KAFKA_CONSUMERS");
+    let count = count.map_or(KAFKA_CONSUMERS, |count| count.parse().unwrap());
+    let seeds = seeds_with_kafka_consumers(seeds_from_environment(0..u64::MAX)).take(count);
+    let totals = first_failure(None, seeds).unwrap_or_else(|failure| panic!("{failure}"));
+    println!("{totals}");
+
+    let counts = totals.counts;
+    assert!(counts.taken_by_consumer_protocol > totals.seeds);
+    assert!(counts.taken_in_mixed_groups > totals.seeds);
+    assert!(counts.conversions > totals.seeds / 4);
+    assert!(counts.conversions_between_rounds > 0);
+    assert!(counts.static_returns > totals.seeds / 10);
+    assert!(counts.calm_restarts > totals.seeds * 2);
 }
 
 #[test]

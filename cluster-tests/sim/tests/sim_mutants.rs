@@ -6,8 +6,8 @@ compile_error!("injected bugs exist only with debug assertions: run sim_mutants 
 use quorate_sim::{
     first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
     seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_groups, seeds_with_moves, seeds_with_pulses, seeds_with_recoveries,
-    seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
     seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_transactions,
 };
 use quorate_types::Bug;
@@ -171,5 +171,12 @@ mutants! {
         a_member_that_is_ended_before_its_session: ExpireOverdueAtOnce,
         a_member_that_reads_after_its_session: OutliveSession,
         a_revoked_partition_that_heartbeats_leave_out: HideRevoked,
+    }
+    seeds_with_kafka_consumers(0..u64::MAX) => {
+        a_report_that_forgets_the_last_response: OwnedWithoutLastAnswer,
+        a_heartbeat_without_a_report_that_releases_nothing: NullReleasesNothing,
+        a_stopped_static_member_that_a_new_coordinator_waits_for: AwayIsLocal,
+        a_conversion_that_forgets_what_a_member_still_reads: ConversionForgetsOwned,
+        a_conversion_that_invalidates_commits: ConversionRenewsSince,
     }
 }

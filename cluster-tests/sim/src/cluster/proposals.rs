@@ -15,6 +15,7 @@ use crate::environment::clock::{ms, us};
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::invariants::AppliedEntry;
+use crate::invariants::groups::g06_running_members as running_members;
 use crate::outcomes::refused_items;
 use crate::trace::note;
 use crate::world::World;
@@ -235,6 +236,7 @@ impl World {
         if let Some(groups) = &mut self.groups {
             let deleted = groups.deletions.check_entry(&entry);
             let offsets = groups.offsets.check_entry(&entry);
+            let offsets = offsets.and_then(|()| running_members::check_commits(groups, &entry));
             match deleted.and_then(|topic| offsets.map(|()| topic)) {
                 Ok(count) => self.counts.groups_deleted += count,
                 Err(found) => {
@@ -280,6 +282,12 @@ impl World {
             self.after(lag, SimEvent::ImageArrives { node, life, index });
         }
         self.check_numbers(&before, &image);
+        if let Some(groups) = &mut self.groups
+            && let Err(why) =
+                running_members::check_image(groups, &before, &image, self.now, &mut self.counts)
+        {
+            self.report_violation(None, why);
+        }
         self.on_committed(&before, &image, &Delta::between(&before, &image));
     }
 

@@ -38,6 +38,9 @@ impl World {
         if !self.is_awake(seat, life, again) {
             return;
         }
+        if call.connection.is_some() {
+            return self.kafka_reply(seat, id, *reply);
+        }
         if let Some(groups) = &mut self.groups {
             groups.seats[seat].unanswered = 0;
         }
@@ -66,6 +69,7 @@ impl World {
             rng, seats, plan, ..
         } = &mut **groups;
         let member = &mut seats[seat];
+        member.confirmed_at = member.confirmed_at.max(call.sent);
         let revoked = member.core.on_answer(call.incarnation, call.sent, answer);
         let taken = member.core.take_assigned().into_iter();
         let assigned: Vec<TopicPartition> = taken.map(|(partition, _)| partition).collect();
@@ -109,6 +113,8 @@ impl World {
         match error {
             GroupError::NotCoordinator { coordinator } => self.use_node(seat, coordinator),
             GroupError::CutOff => self.use_node(seat, None),
+            // The group is a classic one. The next program may use another protocol.
+            GroupError::OtherProtocol => self.end_member(seat),
             error if is_membership_lost(error.code()) => {
                 let Some(groups) = &mut self.groups else {
                     return;

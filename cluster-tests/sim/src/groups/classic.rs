@@ -112,6 +112,7 @@ impl World {
             }
             // The next heartbeat has time.
             Ok(ClassicAnswer::Done) => return,
+            Ok(ClassicAnswer::Assigned { .. }) => unreachable!("this group is never converted"),
             Err(GroupError::NotCoordinator { coordinator }) => self.use_node(seat, coordinator),
             Err(GroupError::CutOff) => self.use_node(seat, None),
             Err(error) => self.classic_refused(seat, error),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_group::{
-    Action, ClassicRequest, Context, Coordinator, GroupError, ProposalResult, RequestId,
+    Action, ClassicRequest, Context, Coordinator, GroupError, Heartbeat, ProposalResult, RequestId,
 };
 use quorate_metadata::{Command, MetadataImage, OffsetCommit, Outcome};
 use quorate_replication::Tenure;
@@ -54,6 +54,7 @@ impl World {
                 life,
                 partition,
             } => self.revocation_done(seat, life, partition),
+            GroupEvent::Reconciled { seat, life } => self.reconciled(seat, life),
             GroupEvent::CallArrives { call } => self.call_arrives(call),
             GroupEvent::ReplyArrives { call, reply } => self.reply_arrives(call, reply),
             GroupEvent::Tick { node, life } => {
@@ -121,16 +122,18 @@ impl World {
             return;
         };
         let request = groups.name_request();
+        let group = groups.ids[call.group].clone();
+        groups.record_arrival(&call);
+        if self.is_connection_reset(&call) {
+            return self.reply(id, Reply::Elsewhere(None));
+        }
         let node = call.to;
         match call.body {
-            CallBody::Beat(beat) => {
-                let Some(host) = self.host(node) else {
-                    return;
-                };
-                host.requests.insert(request, id);
-                self.with_coordinator(node, |coordinator, cx, out| {
-                    coordinator.heartbeat(cx, request, beat, out)
-                });
+            CallBody::Beat(beat) => self.member_heartbeat_arrives(node, request, id, beat),
+            CallBody::Consumer(member, partial) => {
+                if let Some(beat) = self.complete_heartbeat(id, member, partial) {
+                    self.member_heartbeat_arrives(node, request, id, beat);
+                }
             }
             CallBody::Classic(mut event) => {
                 if let ClassicRequest::Join(join) = &mut event {
@@ -148,7 +151,6 @@ impl World {
             CallBody::Commit(by, offsets) => self.commit_arrives(node, id, call.group, by, offsets),
             CallBody::Fetch(_) => self.fetch_arrives(node, id, call.group),
             CallBody::Delete => {
-                let group = groups.ids[call.group].clone();
                 let Some(host) = self.host(node) else {
                     return;
                 };
@@ -158,6 +160,22 @@ impl World {
                 });
             }
         }
+    }
+
+    fn member_heartbeat_arrives(
+        &mut self,
+        node: NodeId,
+        request: RequestId,
+        call: CallId,
+        beat: Heartbeat,
+    ) {
+        let Some(host) = self.host(node) else {
+            return;
+        };
+        host.requests.insert(request, call);
+        self.with_coordinator(node, |coordinator, cx, out| {
+            coordinator.heartbeat(cx, request, beat, out)
+        });
     }
 
     /// The coordinator epoch if the node may act as the group's coordinator, else the reply that refers to
@@ -185,7 +203,11 @@ impl World {
             Action::AnswerClassic { request, result } => {
                 if let Some(call) = self.answered(node, request) {
                     note!(self, None, "node {node} answers {call:?}: {result:?}");
-                    self.reply(call, Reply::Classic(result));
+                    if !self.is_on_connection(call) {
+                        self.reply(call, Reply::Classic(result));
+                    } else if let Some(reply) = self.classic_response(node, call, result) {
+                        self.reply(call, reply);
+                    }
                 }
             }
             Action::Propose { id, change } => {
@@ -215,7 +237,11 @@ impl World {
                         note!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
                     }
                 }
-                self.reply(call, Reply::Beat(result));
+                if !self.is_on_connection(call) {
+                    self.reply(call, Reply::Beat(result));
+                } else if let Some(reply) = self.consumer_response(node, call, result) {
+                    self.reply(call, reply);
+                }
             }
         }
     }
@@ -293,6 +319,15 @@ impl World {
         proposed: GroupProposal,
         outcome: Option<&Outcome>,
     ) {
+        if let Some(groups) = &mut self.groups {
+            let has_failed = match (&proposed, outcome) {
+                (_, None) => true,
+                (GroupProposal::Changes(ids), Some(outcome)) => (0..ids.len() as u32)
+                    .any(|number| refused_items(outcome, number).next().is_some()),
+                (GroupProposal::Commits(_), Some(_)) => false,
+            };
+            groups.failed_proposals += u64::from(has_failed);
+        }
         match proposed {
             GroupProposal::Changes(ids) => {
                 for (number, id) in (0..).zip(ids) {

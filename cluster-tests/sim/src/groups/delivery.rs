@@ -2,8 +2,8 @@
 
 use quorate_types::NodeId;
 
-use super::GroupEvent;
 use super::calls::{Call, CallBody, CallId, Reply, Route};
+use super::{Connection, GroupEvent};
 use crate::environment::clock::us;
 use crate::events::SimEvent;
 use crate::world::World;
@@ -30,10 +30,21 @@ impl World {
     }
 
     pub(super) fn call_node(&mut self, seat: usize, to: NodeId, body: CallBody) -> Option<CallId> {
+        self.send_call(seat, to, None, body)
+    }
+
+    pub(super) fn send_call(
+        &mut self,
+        seat: usize,
+        to: NodeId,
+        connection: Option<Connection>,
+        body: CallBody,
+    ) -> Option<CallId> {
         let (now, settling) = (self.now, self.settling);
         let route = match body {
+            _ if connection.is_some() => Route::Connection,
             CallBody::Commit(..) | CallBody::Delete => Route::Forwarded,
-            CallBody::Beat(_) | CallBody::Classic(_) | CallBody::Fetch(_) => Route::Direct,
+            _ => Route::Direct,
         };
         let groups = self.groups.as_mut()?;
         groups.next_call += 1;
@@ -44,6 +55,7 @@ impl World {
             life: member.life,
             group: member.group,
             to,
+            connection,
             incarnation: member.core.incarnation(),
             sent: member.clock.now(now),
             body,
@@ -69,18 +81,25 @@ impl World {
         Some(id)
     }
 
+    /// Whether a Kafka consumer has sent the call.
+    pub(super) fn is_on_connection(&self, call: CallId) -> bool {
+        let call = self.groups.as_ref().and_then(|it| it.calls.get(&call));
+        call.is_some_and(|call| call.connection.is_some())
+    }
+
     pub(super) fn reply(&mut self, call: CallId, reply: Reply) {
         let (now, settling) = (self.now, self.settling);
         let Some(groups) = self.groups.as_mut() else {
             return;
         };
-        let Some((seat, to)) = groups.calls.get(&call).map(|sent| (sent.seat, sent.to)) else {
+        let Some(sent) = groups.calls.get(&call) else {
             return;
         };
-        let ways = if groups.is_cut(seat, to, now) {
+        let route = sent.connection.map_or(Route::Direct, |_| Route::Connection);
+        let ways = if groups.is_cut(sent.seat, sent.to, now) {
             Vec::new()
         } else {
-            groups.arrival_delays(Route::Direct, settling)
+            groups.arrival_delays(route, settling)
         };
         for wait in ways {
             let answered = GroupEvent::ReplyArrives {

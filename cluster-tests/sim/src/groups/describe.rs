@@ -1,8 +1,10 @@
-//! Short descriptions of group proposals for the trace.
+//! Short descriptions of group proposals and requests for the trace.
 
-use quorate_metadata::{AlterGroup, OffsetCommit};
+use quorate_group::{ClassicRequest, Leave};
+use quorate_metadata::{AlterGroup, ClassicChange, OffsetCommit};
 use quorate_types::TopicPartition;
 
+use super::calls::CallBody;
 use crate::invariants::committed_offset;
 use crate::trace::short_name;
 
@@ -11,10 +13,40 @@ pub(crate) fn partition_names<'a>(ids: impl IntoIterator<Item = &'a TopicPartiti
     names.join(" ")
 }
 
+/// Describes the request of a Kafka consumer.
+pub(crate) fn describe_request(body: &CallBody) -> String {
+    match body {
+        CallBody::Consumer(_, request) if request.leave == Leave::No => {
+            let is_full = request.rebalance_timeout.is_some();
+            let kind = if is_full { "full" } else { "partial" };
+            let owned = request.owned.as_ref().map(partition_names);
+            format!("{kind} heartbeat at {}, owns {owned:?}", request.epoch)
+        }
+        CallBody::Consumer(..) | CallBody::Classic(ClassicRequest::Leave { .. }) => {
+            "leave".to_owned()
+        }
+        CallBody::Classic(ClassicRequest::Join(_)) => "join".to_owned(),
+        CallBody::Classic(ClassicRequest::Sync { caller, .. }) => {
+            format!("sync at {}", caller.generation)
+        }
+        CallBody::Classic(ClassicRequest::Heartbeat(caller)) => {
+            format!("heartbeat at {}", caller.generation)
+        }
+        _ => "commit".to_owned(),
+    }
+}
+
 pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
     let described = changes.iter().map(|alter| {
         let gone = alter.gone.iter().map(|id| format!(", {id} goes"));
-        let members = alter.members.iter().map(|change| {
+        let (kind, members) = match &alter.classic {
+            Some(ClassicChange::Conversion(members)) => (", conversion", members),
+            Some(ClassicChange::Generation(_)) => (", generation", &alter.members),
+            Some(ClassicChange::Assignments(_)) => (", assignments", &alter.members),
+            Some(ClassicChange::Replacement { .. }) => (", replacement", &alter.members),
+            None => ("", &alter.members),
+        };
+        let members = members.iter().map(|change| {
             let new = change.profile.as_ref().map_or("", |_| " says what it is");
             let parts = [
                 ("releases", &change.release),
@@ -32,7 +64,7 @@ pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
         let (version, coordinator) = (alter.version, alter.coordinator_epoch);
         let epoch = version.map_or_else(|| "new".to_owned(), |known| format!("at {}", known.epoch));
         format!(
-            "{} {epoch} by coordinator epoch {coordinator}{words}",
+            "{} {epoch} by coordinator epoch {coordinator}{kind}{words}",
             alter.group
         )
     });

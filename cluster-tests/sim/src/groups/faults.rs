@@ -41,7 +41,7 @@ impl World {
         let kinds = if has_more { 14 } else { 10 };
         let kind = rng.random_range(0..kinds);
         let member = &mut groups.seats[seat];
-        let (id, to) = (member.core.id().clone(), member.to);
+        let (id, to) = (member.id().clone(), member.to);
         match kind {
             0 if member.up => {
                 note!(self, None, "member {id} is killed");

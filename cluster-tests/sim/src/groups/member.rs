@@ -1,4 +1,4 @@
-//! A member's program, which runs the shipped [`Member`].
+//! A member's program, which runs the shipped [`Member`] unless it is a Kafka consumer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use rand::rngs::StdRng;
 
 use super::classic_program::ClassicProgram;
 use super::plan::{GroupPlan, GroupsPlan};
+use super::{Consumer, KafkaPlan, ProtocolKind};
 use crate::environment::clock::{NodeClock, ms};
 
 /// A place in a group that one program after another takes, like the slot of a worker process.
@@ -40,6 +41,16 @@ pub(crate) struct Seat {
     pub(super) fetching: Option<super::CallId>,
     /// Set if the group is a classic one.
     pub(super) classic: Option<ClassicProgram>,
+    /// When the gRPC member sent the last heartbeat that succeeded, by its own clock.
+    pub(super) confirmed_at: Duration,
+    /// Set if the program is a Kafka consumer. `core` is then unused.
+    pub(crate) kafka: Option<Box<Consumer>>,
+    /// The member ID of the previous program, if that was a Kafka consumer.
+    pub(crate) previous_consumer: Option<MemberId>,
+    /// The numbers of the newest program and connection from which a request has arrived.
+    pub(super) newest_sender: (u64, u64),
+    /// Whether a request has ever arrived after one from a newer program or connection.
+    pub(crate) has_late_request: bool,
 }
 
 impl Seat {
@@ -94,6 +105,11 @@ impl Seat {
             unanswered: 0,
             fetching: None,
             classic: plan.is_classic.then(ClassicProgram::default),
+            confirmed_at: Duration::ZERO,
+            kafka: None,
+            previous_consumer: None,
+            newest_sender: (0, 0),
+            has_late_request: false,
         }
     }
 
@@ -105,6 +121,18 @@ impl Seat {
         self.profile.topics = topics;
         self.core = Member::new(self.core.id().clone(), true, Duration::ZERO);
         self.join_anew();
+    }
+
+    /// Chooses the protocol of a program that has just started in a group with Kafka consumers.
+    pub(super) fn use_protocol(&mut self, kind: ProtocolKind, plan: &KafkaPlan, rng: &mut StdRng) {
+        self.previous_consumer = self.kafka.take().and_then(|it| it.membership.id);
+        self.kafka = Consumer::new(kind, self.core.id().clone(), plan, rng).map(Box::new);
+    }
+
+    /// The member ID. Until the coordinator has named a classic member, this is an ID that no member has.
+    pub(crate) fn id(&self) -> &MemberId {
+        let id = self.kafka.as_ref().and_then(|it| it.membership.id.as_ref());
+        id.unwrap_or(self.core.id())
     }
 
     /// Joins under a new member id, without partitions.
@@ -151,11 +179,28 @@ impl Seat {
     /// The partitions that the member owns at the simulated time `world`.
     pub(crate) fn owned_partitions(&self, world: Duration) -> impl Iterator<Item = TopicPartition> {
         let holds = self.in_session(world);
-        self.core.owned().copied().filter(move |_| holds)
+        let consumers = self.kafka.iter().filter(|_| self.up);
+        let reading = consumers.flat_map(|consumer| &consumer.membership.reading);
+        self.core
+            .owned()
+            .filter(move |_| holds)
+            .chain(reading)
+            .copied()
+    }
+
+    /// The partitions that no other member may own at the simulated time `world` (I47).
+    pub(crate) fn exclusive_partitions(&self, world: Duration) -> Vec<TopicPartition> {
+        match &self.kafka {
+            Some(consumer) if self.up => consumer.membership.exclusive_partitions().collect(),
+            _ => self.owned_partitions(world).collect(),
+        }
     }
 
     /// Whether a member of a classic group knows what it got in this generation.
     pub(crate) fn is_assigned_in(&self, generation: GroupEpoch) -> bool {
+        if let Some(consumer) = &self.kafka {
+            return consumer.membership.epoch == generation && consumer.is_idle();
+        }
         let program = self.classic.as_ref();
         self.core.epoch() == generation && program.is_some_and(|running| running.has_assignment)
     }
@@ -174,6 +219,9 @@ impl Seat {
 
     /// Whether a revocation or a fetch of committed offsets is pending.
     pub(crate) fn is_busy(&self) -> bool {
+        if let Some(consumer) = &self.kafka {
+            return !consumer.is_idle();
+        }
         let mut owned = self.core.owned();
         owned.any(|partition| !self.core.may_read(partition))
     }

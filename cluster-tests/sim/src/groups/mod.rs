@@ -1,6 +1,6 @@
 //! Simulated consumer groups: the shipped coordinator in every broker's process, and programs with the shipped
 //! member and their own clocks. Messages are late, lost, repeated and reordered. Members crash, sleep, leave,
-//! come back, and give up revoked partitions slowly.
+//! come back, and give up revoked partitions slowly. In some runs, the first group has the Kafka consumers of `kafka/`.
 //!
 //! Only some runs have groups, and members draw from a random generator of their own. So this module
 //! changes no run without groups.
@@ -13,6 +13,7 @@ mod coordinator;
 mod delivery;
 mod describe;
 mod faults;
+mod kafka;
 pub(crate) mod member;
 mod offsets;
 mod plan;
@@ -22,18 +23,24 @@ mod turns;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_group::RequestId;
-use quorate_types::{GroupId, NodeId, TopicPartition};
+use quorate_group::{Completion, RequestId};
+use quorate_types::{GroupEpoch, GroupId, MemberId, NodeId, TopicPartition};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 pub(super) use calls::{Call, CallId, Reply};
-pub(super) use describe::{describe_changes, describe_commits, partition_names};
+pub(super) use describe::{describe_changes, describe_commits, describe_request, partition_names};
+pub(super) use kafka::{
+    Connection, Consumer, HeartbeatResponse, KafkaPlan, ProtocolKind, Subscriptions,
+};
 pub(super) use member::Seat;
 pub(super) use plan::GroupsPlan;
 pub(super) use shell::{GroupHost, GroupProposal};
 
 use super::invariants::{CommittedOffsets, Deletions, Generations};
+
+/// The number of the only group that may have Kafka consumers.
+pub(super) const KAFKA_GROUP: usize = 0;
 
 /// Events of groups. They do not count as steps, so that other faults strike as often as without groups.
 pub(super) enum GroupEvent {
@@ -50,6 +57,11 @@ pub(super) enum GroupEvent {
         seat: usize,
         life: u64,
         partition: TopicPartition,
+    },
+    /// A Kafka consumer has changed to its new assignment.
+    Reconciled {
+        seat: usize,
+        life: u64,
     },
     CallArrives {
         call: CallId,
@@ -82,6 +94,15 @@ pub(super) enum GroupEvent {
     Fault,
 }
 
+/// What the checker of I48 remembers about the group with Kafka consumers.
+#[derive(Default)]
+pub(super) struct RunningMembers {
+    /// The group's last classic generation.
+    pub(super) last_generation: GroupEpoch,
+    /// The last member that was removed or got a fatal error while its program was running.
+    pub(super) last_expelled: Option<MemberId>,
+}
+
 /// The state of a run's groups, apart from what their coordinators keep.
 pub(super) struct Groups {
     pub(super) rng: StdRng,
@@ -99,6 +120,15 @@ pub(super) struct Groups {
     pub(super) generations: Generations,
     /// What leaders of classic groups have assigned, with a part for each member.
     assignments: Vec<Vec<Vec<TopicPartition>>>,
+    subscriptions: Subscriptions,
+    last_connection: u64,
+    /// The nodes' state of each connection of a Kafka consumer.
+    completions: BTreeMap<u64, Completion>,
+    pub(super) running: RunningMembers,
+    /// The number of changes that were refused, and of proposals whose outcome is unknown.
+    failed_proposals: u64,
+    /// Whether `kafka/restarts.rs` decides when programs start.
+    is_restarting: bool,
 }
 
 impl Groups {
@@ -113,7 +143,9 @@ impl Groups {
             // Other runs have other names, which hash to other coordinators.
             GroupId::new(&format!("group-{number}-{}", seed / 4 % 17)).expect("a good name")
         });
-        let ids = each.collect();
+        let ids: Vec<GroupId> = each.collect();
+        let has_kafka = plan.groups[KAFKA_GROUP].kafka.is_some();
+        let offsets = CommittedOffsets::except(has_kafka.then(|| ids[KAFKA_GROUP].clone()));
         let seats = Seat::all(&plan, &mut rng);
         Some(Box::new(Self {
             rng,
@@ -124,11 +156,23 @@ impl Groups {
             next_call: 0,
             next_request: 0,
             cuts: Vec::new(),
-            offsets: CommittedOffsets::default(),
+            offsets,
             deletions: Deletions::default(),
             generations: Generations::default(),
             assignments: Vec::new(),
+            subscriptions: Subscriptions::default(),
+            last_connection: 0,
+            completions: BTreeMap::new(),
+            running: RunningMembers::default(),
+            failed_proposals: 0,
+            is_restarting: false,
         }))
+    }
+
+    /// The seats of a group whose programs run or will start again.
+    pub(super) fn running_seats(&self, group: usize) -> impl Iterator<Item = &Seat> {
+        let seats = self.seats.iter();
+        seats.filter(move |seat| seat.group == group && !seat.has_ended())
     }
 
     pub(super) fn name_request(&mut self) -> RequestId {

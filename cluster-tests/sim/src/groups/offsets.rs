@@ -62,8 +62,11 @@ impl World {
         commit: &OffsetCommit,
         decided: Option<&Outcome>,
     ) {
-        // The member will commit again.
+        // The member will commit again. A Kafka consumer is told that the request has timed out.
         let Some(outcome) = decided else {
+            if self.is_on_connection(call) {
+                self.reply(call, Reply::Commit);
+            }
             return;
         };
         let whole = matches!(outcome, Outcome::Refused(_));

@@ -7,6 +7,7 @@ use quorate_types::Assignor;
 use rand::Rng;
 use rand::rngs::StdRng;
 
+use super::{KAFKA_GROUP, KafkaPlan};
 use crate::environment::clock::ms;
 use crate::plan::SESSION;
 
@@ -24,11 +25,13 @@ pub(crate) struct GroupPlan {
     pub(super) session: Duration,
     pub(super) rebalance: Duration,
     pub(super) is_classic: bool,
+    /// Set if the group has Kafka consumers.
+    pub(crate) kafka: Option<KafkaPlan>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct GroupsPlan {
-    pub(super) groups: Vec<GroupPlan>,
+    pub(crate) groups: Vec<GroupPlan>,
     /// Groups without members, in which programs commit once. Together there are more than
     /// [`GroupTiming::max_groups`].
     pub(super) short_lived: usize,
@@ -56,6 +59,12 @@ impl GroupsPlan {
         seed % ONE_IN == 2
     }
 
+    /// Whether the run of a seed has Kafka consumers: the fourth kind of runs with groups, and some that delete groups.
+    pub(crate) fn has_kafka_consumers(seed: u64) -> bool {
+        let number = seed / ONE_IN;
+        Self::has_groups(seed) && (number % ONE_IN == 3 || number.is_multiple_of(ONE_IN * ONE_IN))
+    }
+
     pub(super) fn draw(seed: u64, rng: &mut StdRng) -> Self {
         let count = if rng.random_bool(0.7) { 1 } else { 2 };
         let each = (0..count).map(|_| GroupPlan {
@@ -65,6 +74,7 @@ impl GroupsPlan {
             session: ms(rng.random_range(60..200)),
             rebalance: ms(rng.random_range(20..200)),
             is_classic: false,
+            kafka: None,
         });
         let mut groups: Vec<GroupPlan> = each.collect();
         if seed / ONE_IN % ONE_IN == 1 {
@@ -75,7 +85,24 @@ impl GroupsPlan {
                 session: ms(rng.random_range(150..300)),
                 rebalance: ms(rng.random_range(100..400)),
                 is_classic: true,
+                kafka: None,
             });
+        }
+        if Self::has_kafka_consumers(seed) {
+            let assignor = if rng.random_bool(0.3) {
+                Assignor::Range
+            } else {
+                Assignor::Uniform
+            };
+            groups[KAFKA_GROUP] = GroupPlan {
+                members: rng.random_range(2..=5),
+                assignor,
+                statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+                session: ms(rng.random_range(150..300)),
+                rebalance: ms(rng.random_range(100..400)),
+                is_classic: false,
+                kafka: Some(KafkaPlan::draw(assignor, rng)),
+            };
         }
         let pick = |rng: &mut StdRng, choices: [f64; 3]| choices[rng.random_range(0..3)];
         let short_lived = if seed / ONE_IN % ONE_IN == 2 { 4 } else { 0 };

@@ -9,7 +9,7 @@ use quorate_types::{NodeId, TopicName, TopicPartition};
 use rand::Rng;
 
 use super::calls::CallBody;
-use super::{GroupEvent, Groups};
+use super::{GroupEvent, Groups, ProtocolKind};
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::trace::note;
@@ -58,18 +58,38 @@ impl World {
     pub(crate) fn member_starts(&mut self, seat: usize) {
         let topics = self.draw_topics();
         let nodes = self.plan.nodes;
-        let Some(groups) = &mut self.groups else {
+        let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
         let to = NodeId::new(groups.rng.random_range(1..=nodes));
         let member = &mut groups.seats[seat];
-        if member.up || member.ended {
+        if member.up || member.ended || groups.is_restarting {
             return;
         }
-        member.start(topics);
         member.to = to;
+        let kind = match &groups.plan.groups[member.group].kafka {
+            Some(plan) => plan.draw_protocol(member.life == 0, self.settling, &mut groups.rng),
+            None => ProtocolKind::Grpc,
+        };
+        self.start_program(seat, topics, kind);
+    }
+
+    pub(super) fn start_program(
+        &mut self,
+        seat: usize,
+        topics: BTreeSet<TopicName>,
+        kind: ProtocolKind,
+    ) {
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let member = &mut groups.seats[seat];
+        member.start(topics);
+        if let Some(plan) = &groups.plan.groups[member.group].kafka {
+            member.use_protocol(kind, plan, &mut groups.rng);
+        }
         let life = member.life;
-        note!(self, None, "member {} starts", member.core.id());
+        note!(self, None, "member {} starts: {kind:?}", member.id());
         self.member_turn(seat, life);
     }
 
@@ -121,10 +141,13 @@ impl World {
         let for_now = member.is_static() && rng.random_bool(0.7);
         let other_topics = !settling && rng.random_bool(plan.changes_topics);
         let commits = rng.random_bool(0.35) || must_commit;
-        if commits {
-            self.commit(seat);
+        let is_kafka = member.kafka.is_some();
+        if !is_kafka {
+            if commits {
+                self.commit(seat);
+            }
+            self.fetch(seat);
         }
-        self.fetch(seat);
         if leaves {
             let leave = if for_now {
                 Leave::ForNow
@@ -139,7 +162,11 @@ impl World {
                 groups.seats[seat].profile.topics = topics;
             }
         }
-        self.send_member_heartbeat(seat, Leave::No);
+        if is_kafka {
+            self.kafka_turn(seat, commits);
+        } else {
+            self.send_member_heartbeat(seat, Leave::No);
+        }
         self.after(wait, SimEvent::Group(GroupEvent::MemberTurn { seat, life }));
     }
 
@@ -192,9 +219,13 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
-        let id = groups.seats[seat].core.id();
-        note!(self, None, "member {id} leaves: {leave:?}");
-        self.send_member_heartbeat(seat, leave);
+        let member = &groups.seats[seat];
+        note!(self, None, "member {} leaves: {leave:?}", member.id());
+        if member.kafka.is_some() {
+            self.kafka_leave(seat, leave);
+        } else {
+            self.send_member_heartbeat(seat, leave);
+        }
     }
 
     /// Ends a program and schedules the next one in its seat.

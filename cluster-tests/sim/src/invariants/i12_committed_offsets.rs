@@ -2,7 +2,8 @@
 //! acknowledged commits stay, and a fetch from the coordinator returns at least the offsets acknowledged
 //! before it was sent. A reset is accepted only while the group has no members.
 //!
-//! Not verified: the leader epochs, times and metadata of commits, members that seek back, and expiry.
+//! Not verified: the leader epochs, times and metadata of commits, members that seek back, expiry, and the group with
+//! Kafka consumers, which may commit for partitions that they do not own (G6).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,9 +29,18 @@ pub(crate) struct CommittedOffsets {
     acknowledged: BTreeMap<(GroupId, TopicPartition), u64>,
     /// Offsets that were reset: acknowledgements from before may arrive late, so these are not checked.
     reset: BTreeSet<(GroupId, TopicPartition)>,
+    unchecked: Option<GroupId>,
 }
 
 impl CommittedOffsets {
+    /// Creates a checker for all groups except `unchecked`.
+    pub(crate) fn except(unchecked: Option<GroupId>) -> Self {
+        Self {
+            unchecked,
+            ..Self::default()
+        }
+    }
+
     /// The highest acknowledged offset; 0 if there is none.
     pub(crate) fn acknowledged(&self, group: &GroupId, id: &TopicPartition) -> u64 {
         let known = self.acknowledged.get(&(group.clone(), *id));
@@ -52,6 +62,9 @@ impl CommittedOffsets {
         item: &OffsetToCommit,
         image: &MetadataImage,
     ) -> Result<(), Violation> {
+        if self.unchecked.as_ref() == Some(&commit.group) {
+            return Ok(());
+        }
         let place = (commit.group.clone(), item.partition);
         let gone =
             image.partition(&item.partition).is_none() || image.group(&commit.group).is_none();
@@ -103,6 +116,7 @@ impl CommittedOffsets {
         // A new group may have replaced an idle one, which the command does not name.
         let groups = entry.before.groups().keys();
         concerned.extend(groups.filter(|id| is_deleted(entry, id)));
+        concerned.retain(|id| self.unchecked.as_ref() != Some(*id));
         for id in concerned {
             let (before, after) = (entry.before.offsets(id), entry.after.offsets(id));
             self.check_offsets(entry, id, &before, &after)?;

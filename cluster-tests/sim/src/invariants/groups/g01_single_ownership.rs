@@ -1,9 +1,12 @@
-//! Single ownership: two members of a group never own the same partition at the same simulated time. A
+//! I47, single ownership: two members of a group never own the same partition at the same simulated time. A
 //! member owns a partition from the answer that assigned it until it has given the partition up or its
 //! session ends. The session is counted by the member's own clock from when it sent the last answered
 //! heartbeat, also while the program sleeps. In the image, only a partition's owner lists it.
 //!
-//! Not verified: clocks that drift apart by more than the members' margin.
+//! A Kafka consumer does not count its session. It owns the partitions that it reads until the group continues without it,
+//! which `g06_running_members.rs` records.
+//!
+//! Not verified: clocks that drift apart by more than the members' margin, and the exceptions that I47 lists.
 
 use std::sync::Arc;
 
@@ -12,7 +15,7 @@ use quorate_types::TopicPartition;
 use crate::groups::member::Seat;
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
-const NAME: &str = "single ownership";
+const NAME: &str = "I47 single ownership";
 
 /// Checks the partitions that a member has just been assigned.
 ///
@@ -25,17 +28,17 @@ pub(crate) fn check(
     now: std::time::Duration,
 ) -> Result<(), (TopicPartition, String)> {
     let me = &seats[taker];
-    for partition in me.owned_partitions(now).filter(|id| new.contains(id)) {
+    for partition in me
+        .exclusive_partitions(now)
+        .into_iter()
+        .filter(|id| new.contains(id))
+    {
         let all = seats.iter().enumerate();
         let mut others = all.filter(|(seat, member)| *seat != taker && member.group == me.group);
         if let Some((_, other)) =
-            others.find(|(_, member)| member.owned_partitions(now).any(|owned| owned == partition))
+            others.find(|(_, member)| member.exclusive_partitions(now).contains(&partition))
         {
-            let why = format!(
-                "{NAME}: {} takes what {} owns",
-                me.core.id(),
-                other.core.id()
-            );
+            let why = format!("{NAME}: {} takes what {} owns", me.id(), other.id());
             return Err((partition, why));
         }
     }

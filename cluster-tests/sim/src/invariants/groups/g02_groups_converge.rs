@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_metadata::{ConsumerMembers, GroupMembers, MetadataImage};
 use quorate_types::{Assignor, MemberId, TopicId, TopicPartition};
 
+use super::g06_running_members::unread_partitions;
 use crate::groups::{Groups, Seat};
 use crate::world::World;
 
@@ -23,16 +24,15 @@ pub(crate) fn unsettled(world: &World) -> Option<String> {
 
 fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<String> {
     let image = world.quorum.latest();
-    let live: Vec<&Seat> = groups
-        .seats
-        .iter()
-        .filter(|seat| seat.group == number && !seat.has_ended())
-        .collect();
+    let live: Vec<&Seat> = groups.running_seats(number).collect();
     if live.is_empty() {
         return None;
     }
     if let Some(seat) = live.iter().find(|seat| !seat.up || seat.is_busy()) {
-        return Some(format!("a member is not done: {:?}", seat.core));
+        return Some(format!(
+            "a member is not done: {:?} {:?}",
+            seat.core, seat.kafka
+        ));
     }
     let id = &groups.ids[number];
     let Some(stored) = image.group(id) else {
@@ -42,24 +42,29 @@ fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<Stri
         GroupMembers::Classic(classic) => classic.members.keys().collect(),
         GroupMembers::Consumer(consumer) => consumer.members.keys().collect(),
     };
-    let programs: BTreeSet<&MemberId> = live.iter().map(|seat| seat.core.id()).collect();
+    let programs: BTreeSet<&MemberId> = live.iter().map(|seat| seat.id()).collect();
     if members != programs {
         return Some(format!("members {members:?}, programs {programs:?}"));
     }
     let Some(group) = stored.members.consumer() else {
+        if groups.plan.groups[number].kafka.is_some()
+            && let Some(partition) = unread_partitions(world, number).first()
+        {
+            return Some(format!("nobody reads {partition}"));
+        }
         let mut seats = live.iter();
         let late = seats.find(|seat| !seat.is_assigned_in(stored.epoch));
-        return late.map(|seat| format!("{} has no part in {}", seat.core.id(), stored.epoch));
+        return late.map(|seat| format!("{} has no part in {}", seat.id(), stored.epoch));
     };
     for seat in &live {
         let registered: BTreeSet<TopicPartition> = group
             .members
-            .get(seat.core.id())
+            .get(seat.id())
             .map(|member| member.assigned().collect())
             .unwrap_or_default();
         let owned: BTreeSet<TopicPartition> = seat.owned_partitions(world.now).collect();
         if owned != registered {
-            let name = seat.core.id();
+            let name = seat.id();
             return Some(format!("{name} owns {owned:?}, registered {registered:?}"));
         }
     }
@@ -75,7 +80,7 @@ fn unbalanced(image: &MetadataImage, live: &[&Seat], group: &ConsumerMembers) ->
             entry
                 .or_insert((topic.partitions, Vec::new()))
                 .1
-                .push(seat.core.id());
+                .push(seat.id());
         }
     }
     let total: u32 = readers.values().map(|(partitions, _)| partitions).sum();

@@ -1,0 +1,80 @@
+//! The state that a Kafka consumer has with either protocol: its identity and the partitions that it reads.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_types::{GroupEpoch, MemberId, TopicPartition};
+
+pub(crate) type Partitions = BTreeSet<TopicPartition>;
+
+/// The change to a new assignment. It takes time, because the consumer commits and runs the application's callbacks.
+/// Until it ends, the consumer reads its old partitions.
+#[derive(Debug)]
+pub(super) struct Reconciliation {
+    pub(super) target: Partitions,
+    /// When it ends. `None` until that is scheduled.
+    pub(super) until: Option<Duration>,
+}
+
+/// What the checkers of I47 and I48 know about a consumer's session. The consumer never acts on it.
+#[derive(Debug, Default)]
+pub(crate) struct Standing {
+    /// The epoch at which the consumer last joined without partitions; 0 after it has lost them.
+    pub(crate) joined_at: GroupEpoch,
+    /// The highest epoch at which the group is known to have continued without the consumer.
+    pub(crate) lost_at: GroupEpoch,
+    /// Whether one of its JoinGroup requests arrived after a newer request, and so reported outdated partitions (G8).
+    pub(crate) has_late_join: bool,
+    /// The partitions that it was about to read when it had to send a full heartbeat, which omits them (G2).
+    pub(crate) unreported: Partitions,
+    /// The simulated time before which the coordinator must not remove it.
+    pub(crate) safe_until: Duration,
+}
+
+impl Standing {
+    pub(crate) fn keeps_session(&self) -> bool {
+        self.joined_at > self.lost_at && !self.has_late_join
+    }
+
+    pub(crate) fn lose_at(&mut self, epoch: GroupEpoch) {
+        self.lost_at = self.lost_at.max(epoch);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    /// `None` until the coordinator has named a classic member.
+    pub(crate) id: Option<MemberId>,
+    /// The member epoch or the generation; 0 while the consumer is not a member.
+    pub(crate) epoch: GroupEpoch,
+    pub(crate) reading: Partitions,
+    pub(super) reconciliation: Option<Reconciliation>,
+    pub(crate) standing: Standing,
+}
+
+impl Membership {
+    pub(super) fn reconcile(&mut self, target: Partitions) {
+        let until = None;
+        self.reconciliation = Some(Reconciliation { target, until });
+    }
+
+    /// Stops reading at once, because the coordinator has rejected the consumer's ID or epoch.
+    pub(super) fn lose_partitions(&mut self) {
+        self.epoch = GroupEpoch::ZERO;
+        self.reading.clear();
+        self.reconciliation = None;
+        self.standing.joined_at = GroupEpoch::ZERO;
+        self.standing.safe_until = Duration::ZERO;
+    }
+
+    /// The partitions that no other member may read (I47).
+    pub(crate) fn exclusive_partitions(&self) -> impl Iterator<Item = TopicPartition> {
+        let reported = self.reading.difference(&self.standing.unreported);
+        let count = if self.standing.keeps_session() {
+            usize::MAX
+        } else {
+            0
+        };
+        reported.copied().take(count)
+    }
+}

@@ -1,0 +1,401 @@
+//! The actions of Kafka consumers: they send requests, handle responses, reconcile their partitions and leave.
+
+use quorate_group::{ClassicAnswer, ClassicRequest, GroupError, Leave, PartialHeartbeat};
+use quorate_metadata::{Committer, OffsetToCommit};
+use quorate_types::{ErrorCode, NodeId, Offset, TopicPartition};
+use rand::Rng;
+
+use super::consumer::{ClientProtocol, Connection, Consumer, PendingRequest};
+use crate::environment::clock::{ms, us};
+use crate::events::SimEvent;
+use crate::groups::calls::CallBody;
+use crate::groups::{CallId, GroupEvent, Groups, Reply, partition_names};
+use crate::invariants::groups::g01_single_ownership as single_ownership;
+use crate::invariants::groups::g06_running_members as running_members;
+use crate::trace::note;
+use crate::world::World;
+
+impl World {
+    pub(super) fn consumer_in(&mut self, seat: usize) -> Option<&mut Consumer> {
+        self.groups.as_mut()?.seats[seat].kafka.as_deref_mut()
+    }
+
+    /// The part of a member's turn that is specific to Kafka consumers.
+    pub(crate) fn kafka_turn(&mut self, seat: usize, commits: bool) {
+        let must_reassign = self.settling && self.has_outdated_assignment(seat);
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let breaks = !self.settling && groups.rng.random_bool(groups.plan.lost / 4.0);
+        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+            return;
+        };
+
+        match consumer.pending {
+            Some(pending) if pending.timeout_at <= self.now => {
+                consumer.connection = None;
+                consumer.on_failure();
+            }
+            // The client library reconnects, and the group protocol does not notice.
+            None if breaks => consumer.connection = None,
+            _ => {}
+        }
+        if must_reassign && let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
+            protocol.reassign();
+        }
+        consumer.is_backing_off = false;
+        consumer.is_heartbeat_due = true;
+        consumer.is_commit_due |= commits;
+        self.advance_consumer(seat);
+    }
+
+    /// Whether a classic group is at rest although nobody reads one of its partitions. As in Kafka, that happens if a
+    /// static member restarts with other topics or between two rounds of a rebalance, or if a topic is recreated.
+    fn has_outdated_assignment(&self, seat: usize) -> bool {
+        let Some(groups) = self.groups.as_deref() else {
+            return false;
+        };
+        let group = groups.seats[seat].group;
+        let image = self.quorum.latest();
+        let mut seats = groups.running_seats(group);
+        image.consumer_members(&groups.ids[group]).is_none()
+            && seats.all(|seat| seat.up && !seat.is_busy())
+            && !running_members::unread_partitions(self, group).is_empty()
+    }
+
+    /// Sends the consumer's next request if one is due, and schedules the end of a new reconciliation.
+    fn advance_consumer(&mut self, seat: usize) {
+        if let Some(body) = self.next_request_of(seat) {
+            self.send_on_connection(seat, body);
+        }
+
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let life = groups.seats[seat].life;
+        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+            return;
+        };
+        if let Some(reconciliation) = &mut consumer.membership.reconciliation
+            && reconciliation.until.is_none()
+        {
+            let is_slow = !self.settling && groups.rng.random_bool(groups.plan.slow_to_give_up);
+            let longest = if is_slow {
+                [40_000, 100_000, 400_000][groups.rng.random_range(0..3)]
+            } else {
+                2_000
+            };
+            let wait = us(groups.rng.random_range(0..longest));
+            reconciliation.until = Some(self.now + wait);
+            consumer.is_commit_due = true;
+            self.after(wait, SimEvent::Group(GroupEvent::Reconciled { seat, life }));
+        }
+    }
+
+    fn next_request_of(&mut self, seat: usize) -> Option<CallBody> {
+        let image = self.quorum.latest();
+        let Groups {
+            seats,
+            ids,
+            subscriptions,
+            ..
+        } = self.groups.as_deref_mut()?;
+        let seat = &mut seats[seat];
+        let consumer = seat.kafka.as_deref_mut()?;
+        if consumer.pending.is_some() || consumer.is_backing_off {
+            return None;
+        }
+        if let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
+            protocol.advance(&mut consumer.membership, &seat.profile, image);
+        }
+
+        if !std::mem::take(&mut consumer.is_heartbeat_due) && !consumer.has_urgent_request() {
+            // The checkers do not look at the offsets (I12), so any increasing number will do.
+            return commit_request(consumer, Offset::new(self.now.as_millis() as u64));
+        }
+        let membership = &mut consumer.membership;
+        Some(match &mut consumer.protocol {
+            ClientProtocol::Consumer(protocol) => {
+                let request = protocol.next_request(membership, &seat.profile);
+                CallBody::Consumer(membership.id.clone()?, request)
+            }
+            ClientProtocol::Classic(protocol) => {
+                let group = ids[seat.group].clone();
+                let profile = &seat.profile;
+                let request =
+                    protocol.next_request(group, membership, profile, image, subscriptions);
+                CallBody::Classic(request)
+            }
+        })
+    }
+
+    /// Connects to the coordinator, or to a node that was the coordinator according to another node's old image.
+    fn connect_to_coordinator(&mut self, seat: usize) -> Option<Connection> {
+        let groups = self.groups.as_deref_mut()?;
+        let id = groups.ids[groups.seats[seat].group].clone();
+        let asked = NodeId::new(groups.rng.random_range(1..=self.plan.nodes));
+        groups.last_connection += 1;
+        let number = groups.last_connection;
+
+        let image = match self.image_of(asked) {
+            Some(image) if !self.settling => image,
+            _ => self.quorum.latest().clone(),
+        };
+        let node = image.coordinator(&id).coordinator.unwrap_or(asked);
+        Some(Connection {
+            number,
+            node,
+            node_life: self.life(node),
+        })
+    }
+
+    fn send_on_connection(&mut self, seat: usize, body: CallBody) -> Option<()> {
+        let connection = self.consumer_in(seat)?.connection;
+        let connection = connection.or_else(|| self.connect_to_coordinator(seat))?;
+        let groups = self.groups.as_deref_mut()?;
+        let member = &groups.seats[seat];
+        let mut timeout = ms(groups.rng.random_range(30..150));
+        if matches!(body, CallBody::Classic(ClassicRequest::Join(_))) && groups.rng.random_bool(0.8)
+        {
+            timeout += ms(member.profile.rebalance_timeout_ms.into());
+        }
+        note!(
+            self,
+            None,
+            "member {} sends CallId({}) on connection {} to node {}: {}",
+            member.id(),
+            groups.next_call + 1,
+            connection.number,
+            connection.node,
+            crate::groups::describe_request(&body)
+        );
+
+        let call = self.send_call(seat, connection.node, Some(connection), body)?;
+        let sent_at = self.now;
+        let consumer = self.consumer_in(seat)?;
+        consumer.connection = Some(connection);
+        consumer.pending = Some(PendingRequest {
+            call,
+            sent_at,
+            timeout_at: sent_at + timeout,
+        });
+        Some(())
+    }
+
+    /// Sends the last request of a consumer that has stopped reading. It does not wait for a pending response.
+    pub(crate) fn kafka_leave(&mut self, seat: usize, leave: Leave) {
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let member = &mut groups.seats[seat];
+        let Some(consumer) = member.kafka.as_deref_mut() else {
+            return;
+        };
+        let Some(id) = consumer.membership.id.clone() else {
+            return;
+        };
+        if consumer.pending.is_some() {
+            consumer.connection = None;
+        }
+
+        let body = if !consumer.is_classic() {
+            let request = PartialHeartbeat {
+                leave,
+                ..PartialHeartbeat::default()
+            };
+            CallBody::Consumer(id, request)
+        } else if leave == Leave::ForGood {
+            CallBody::Classic(ClassicRequest::Leave {
+                group: groups.ids[member.group].clone(),
+                member: Some(id),
+                instance: member.profile.instance.clone(),
+            })
+        } else {
+            // A static member says nothing when it stops.
+            return;
+        };
+        self.send_on_connection(seat, body);
+    }
+
+    pub(crate) fn kafka_reply(&mut self, seat: usize, call: CallId, reply: Reply) {
+        let image = self.quorum.latest();
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let member = &mut groups.seats[seat];
+        let id = &groups.ids[member.group];
+        let Some(consumer) = member.kafka.as_deref_mut() else {
+            return;
+        };
+        let Some(pending) = consumer.pending.take_if(|pending| pending.call == call) else {
+            return;
+        };
+
+        let membership = &mut consumer.membership;
+        match (reply, &mut consumer.protocol) {
+            (Reply::Consumer(Ok(response)), ClientProtocol::Consumer(protocol)) => {
+                consumer.confirmed_at = pending.sent_at;
+                protocol.on_response(membership, response);
+            }
+            (Reply::Classic(Ok(answer)), ClientProtocol::Classic(protocol)) => {
+                consumer.confirmed_at = pending.sent_at;
+                match answer {
+                    ClassicAnswer::Joined(joined) => {
+                        let group = image.group(id);
+                        if group.is_none_or(|group| !group.members.contains(&joined.member))
+                            || joined.generation < groups.running.last_generation
+                        {
+                            membership.standing.lose_at(joined.generation);
+                        }
+                        protocol.on_joined(membership, joined, image, &groups.subscriptions);
+                    }
+                    ClassicAnswer::Assigned { partitions, .. } => {
+                        protocol.on_assigned(membership, partitions.into_iter().collect());
+                    }
+                    ClassicAnswer::Synced { .. } | ClassicAnswer::Done => {}
+                }
+            }
+            (Reply::Consumer(Err(error)) | Reply::Classic(Err(error)), _) => {
+                return self.kafka_error(seat, &error);
+            }
+            (Reply::Commit, _) => {}
+            _ => {
+                consumer.connection = None;
+                consumer.on_failure();
+            }
+        }
+        self.advance_consumer(seat);
+    }
+
+    fn kafka_error(&mut self, seat: usize, error: &GroupError) {
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+            return;
+        };
+        let membership = &mut consumer.membership;
+        let rejoins = match &mut consumer.protocol {
+            ClientProtocol::Classic(protocol) => protocol.on_error(membership, error),
+            ClientProtocol::Consumer(protocol) => {
+                let code = error.code();
+                let is_fenced =
+                    [ErrorCode::UnknownMemberId, ErrorCode::FencedMemberEpoch].contains(&code);
+                if is_fenced {
+                    protocol.on_fenced(membership);
+                }
+                is_fenced
+            }
+        };
+        if rejoins {
+            return self.advance_consumer(seat);
+        }
+
+        match error.code() {
+            ErrorCode::RequestTimedOut => consumer.on_failure(),
+            ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => {
+                // The client looks for the coordinator, and may keep its connection if it finds the same one.
+                if *error != GroupError::Incomplete
+                    && (self.settling || groups.rng.random_bool(0.7))
+                {
+                    consumer.connection = None;
+                }
+                consumer.on_failure();
+            }
+            // The program ends, and its supervisor starts another one.
+            ErrorCode::UnreleasedInstanceId | ErrorCode::FencedInstanceId => {
+                let id = groups.seats[seat].id();
+                note!(self, None, "member {id} ends: {error}");
+                groups.running.last_expelled = Some(id.clone());
+                self.end_member(seat);
+            }
+            code => {
+                let id = groups.seats[seat].id();
+                let why = format!("G4 error codes: {id} gets {code}: {error}");
+                self.report_violation(None, why);
+            }
+        }
+    }
+
+    /// Ends a consumer's reconciliation, unless it has lost its partitions since that was scheduled.
+    pub(crate) fn reconciled(&mut self, seat: usize, life: u64) {
+        if !self.is_awake(seat, life, || GroupEvent::Reconciled { seat, life }) {
+            return;
+        }
+        let now = self.now;
+        let Some(groups) = self.groups.as_deref_mut() else {
+            return;
+        };
+        let image = self.quorum.latest();
+        let member = &mut groups.seats[seat];
+        let is_server_assigned = image.consumer_members(&groups.ids[member.group]).is_some();
+        let Some(consumer) = member.kafka.as_deref_mut() else {
+            return;
+        };
+        let membership = &mut consumer.membership;
+        let reconciliation = &mut membership.reconciliation;
+        let Some(done) = reconciliation.take_if(|it| it.until.is_some_and(|until| until <= now))
+        else {
+            return;
+        };
+
+        let added = done.target.difference(&membership.reading);
+        let added: Vec<TopicPartition> = added.copied().collect();
+        membership.reading = done.target;
+        let count = added.len() as u64;
+        self.counts.taken += count;
+        match &mut consumer.protocol {
+            ClientProtocol::Consumer(protocol) => {
+                protocol.on_reconciled();
+                self.counts.taken_by_consumer_protocol += count;
+            }
+            ClientProtocol::Classic(_) if is_server_assigned => {
+                self.counts.taken_in_mixed_groups += count;
+            }
+            ClientProtocol::Classic(_) => {}
+        }
+        note!(
+            self,
+            None,
+            "member {} reads {}",
+            member.id(),
+            partition_names(&member.owned_partitions(now).collect::<Vec<_>>())
+        );
+
+        if let Err((partition, why)) = single_ownership::check(&groups.seats, seat, &added, now) {
+            self.report_violation(Some(partition), why);
+        }
+        self.advance_consumer(seat);
+    }
+}
+
+/// The consumer's commit, if one is due.
+fn commit_request(consumer: &mut Consumer, offset: Offset) -> Option<CallBody> {
+    if !std::mem::take(&mut consumer.is_commit_due) {
+        return None;
+    }
+    let membership = &consumer.membership;
+    let partitions = match &mut consumer.offset_map {
+        Some(map) => {
+            map.extend(&membership.reading);
+            map
+        }
+        None => &membership.reading,
+    };
+    if partitions.is_empty() {
+        return None;
+    }
+
+    let items = partitions.iter().map(|partition| OffsetToCommit {
+        partition: *partition,
+        offset: Some(offset.into()),
+        leader_epoch: None,
+        metadata: String::new(),
+    });
+    let committer = Committer {
+        member: membership.id.clone()?,
+        epoch: membership.epoch,
+        seq: None,
+    };
+    Some(CallBody::Commit(Some(committer), items.collect()))
+}

@@ -1,0 +1,204 @@
+//! I48: a group serves its running members. `groups/kafka/restarts.rs` checks how long partitions stay unread once faults
+//! have stopped. The checks here also hold during faults, for the Kafka consumers that those have not affected:
+//!
+//! - A consumer whose partitions the coordinator assigns is not removed within its session.
+//! - A consumer that keeps its session has no commit refused, unless it has to join a newer classic generation.
+//! - A static consumer takes the place of a predecessor that has said that it stops, whichever coordinator it told (G5).
+//!
+//! This checker also records which consumers have lost their session, for I47.
+//!
+//! Not verified: seats in which a request has arrived after a newer one, and commits that the coordinator rejects itself.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_group::GroupError;
+use quorate_metadata::{Command, MetadataImage, Outcome};
+use quorate_types::{ErrorCode, MemberId, NodeId, PartitionId, TopicPartition};
+
+use crate::counts::Counts;
+use crate::groups::{CallId, Groups, KAFKA_GROUP};
+use crate::invariants::checker::{AppliedEntry, Violation};
+use crate::world::World;
+
+pub(crate) const NAME: &str = "I48 running members are served";
+
+/// The partitions that a running member of a group subscribes to, and that no member reads.
+pub(crate) fn unread_partitions(world: &World, group: usize) -> BTreeSet<TopicPartition> {
+    let image = world.quorum.latest();
+    let seats = || {
+        let seats = world.groups.iter().flat_map(|it| it.running_seats(group));
+        seats.filter(|seat| seat.up)
+    };
+
+    let mut unread = BTreeSet::new();
+    for name in seats().flat_map(|seat| seat.topics()) {
+        if let Some(topic) = image.topic_by_name(name) {
+            let ids = (0..topic.partitions).map(PartitionId::new);
+            unread.extend(ids.map(|id| TopicPartition::new(topic.id, id)));
+        }
+    }
+    for partition in seats().flat_map(|seat| seat.owned_partitions(world.now)) {
+        unread.remove(&partition);
+    }
+    unread
+}
+
+/// Records the members that a new image has removed or left behind.
+///
+/// # Errors
+/// A consumer is removed within its session.
+pub(crate) fn check_image(
+    groups: &mut Groups,
+    before: &MetadataImage,
+    after: &MetadataImage,
+    now: Duration,
+    counts: &mut Counts,
+) -> Result<(), String> {
+    let id = &groups.ids[KAFKA_GROUP];
+    if groups.plan.groups[KAFKA_GROUP].kafka.is_none() || before.groups().ptr_eq(after.groups()) {
+        return Ok(());
+    }
+    let new = after.group(id);
+    let classic = new.and_then(|group| Some((group.epoch, group.members.classic()?)));
+    let generation = classic.filter(|(epoch, _)| *epoch > groups.running.last_generation);
+    if let Some((epoch, _)) = generation {
+        groups.running.last_generation = epoch;
+    }
+    let Some(old) = before.group(id) else {
+        return Ok(());
+    };
+    count_changes(groups, before, after, counts);
+
+    let seats = groups.seats.iter_mut();
+    for seat in seats.filter(|seat| seat.group == KAFKA_GROUP && seat.up) {
+        let member = seat.id().clone();
+        let is_removed = old.members.contains(&member)
+            && new.is_none_or(|group| !group.members.contains(&member));
+        if is_removed {
+            groups.running.last_expelled = Some(member.clone());
+        }
+        let Some(consumer) = &mut seat.kafka else {
+            continue;
+        };
+
+        // A static member stays in a generation that it has not joined, but its partitions may move.
+        if let Some((epoch, classic)) = generation
+            && let Some(stored) = classic.members.get(&member)
+            && !consumer.is_joining_with(&stored.metadata)
+        {
+            consumer.membership.standing.lose_at(epoch);
+        }
+        if is_removed {
+            let standing = &mut consumer.membership.standing;
+            standing.lose_at(old.epoch);
+            if now < standing.safe_until && !seat.has_late_request {
+                return Err(format!("{NAME}: {member} is removed within its session"));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Counts conversions, and static members whose place is taken while they are away.
+fn count_changes(
+    groups: &Groups,
+    before: &MetadataImage,
+    after: &MetadataImage,
+    counts: &mut Counts,
+) {
+    let id = &groups.ids[KAFKA_GROUP];
+    let (Some(old), Some(new)) = (before.group(id), after.consumer_members(id)) else {
+        return;
+    };
+    let Some(old) = old.members.consumer() else {
+        if new.members.keys().any(|id| old.members.contains(id)) {
+            let mut members = new.members.values();
+            let is_between_rounds = members.any(|member| member.revoking().next().is_some());
+            counts.conversions += 1;
+            counts.conversions_between_rounds += u64::from(is_between_rounds);
+        }
+        return;
+    };
+
+    for (id, member) in old.members.iter().filter(|(_, it)| it.profile.is_away) {
+        let instance = member.profile.instance.as_ref();
+        let holder = instance.and_then(|instance| new.with_instance(instance));
+        counts.static_returns += u64::from(holder.is_some_and(|(holder, _)| holder != id));
+    }
+}
+
+/// # Errors
+/// The entry refuses a valid commit of a Kafka consumer.
+pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
+    let ([Command::CommitOffsets { commits }], Outcome::Judged { refused }, false) =
+        (&entry.envelope.commands[..], entry.outcome, entry.repeat)
+    else {
+        return Ok(());
+    };
+
+    for item in refused {
+        let commit = &commits[item.group as usize];
+        let (Some(committer), Some(arrival)) = (&commit.by, commit.arrival) else {
+            continue;
+        };
+        // A consumer that no longer waits for its commit may have released the partitions since.
+        let mut consumers = groups.seats.iter().filter_map(|seat| seat.kafka.as_ref());
+        let is_valid = committer.epoch >= groups.running.last_generation
+            && consumers.any(|consumer| {
+                consumer.waits_for(CallId(arrival)) && consumer.membership.standing.keeps_session()
+            })
+            && groups
+                .seats
+                .iter()
+                .any(|seat| seat.up && *seat.id() == committer.member);
+        let is_unrelated = [
+            ErrorCode::NotCoordinator,
+            ErrorCode::UnknownTopicOrPartition,
+        ];
+        if is_valid && !is_unrelated.contains(&item.code) {
+            let partition = commit.offsets[item.item as usize].partition;
+            let member = &committer.member;
+            let why = format!("{NAME}: a commit of {member} gets {}", item.code);
+            return Err((Some(partition), why));
+        }
+    }
+    Ok(())
+}
+
+/// Checks the error with which a node answers a ConsumerGroupHeartbeat request.
+///
+/// # Errors
+/// A static consumer cannot take the place of its predecessor, although the node's image shows that one as away.
+pub(crate) fn check_refusal(
+    world: &World,
+    node: NodeId,
+    call: CallId,
+    error: &GroupError,
+) -> Result<(), String> {
+    let is_refused = matches!(
+        error,
+        GroupError::Undecided | GroupError::UnreleasedInstance
+    );
+    match absent_predecessor(world, node, call) {
+        Some(predecessor) if is_refused => Err(format!(
+            "{NAME}: node {node} does not give the place of {predecessor} to its successor: {error}"
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The previous consumer in the seat that waits for this call, if the node's image shows it as away.
+fn absent_predecessor(world: &World, node: NodeId, call: CallId) -> Option<&MemberId> {
+    let groups = world.groups.as_deref()?;
+    let seat = &groups.seats[groups.calls.get(&call)?.seat];
+    if !seat.kafka.as_ref()?.waits_for(call) || seat.has_late_request {
+        return None;
+    }
+
+    let predecessor = seat.previous_consumer.as_ref()?;
+    let image = &world.quorum.images[world.process(node)?.image];
+    let members = image.consumer_members(&groups.ids[seat.group])?;
+    let is_away = members.members.get(predecessor)?.profile.is_away;
+    is_away.then_some(predecessor)
+}
