@@ -20,6 +20,10 @@ pub(crate) enum Responder {
 }
 
 impl Responder {
+    pub(crate) fn is_join_group(&self) -> bool {
+        matches!(self, Self::JoinGroup { .. })
+    }
+
     pub(crate) fn send(self, result: Result<Answer, GroupError>, out: &mut Vec<Action>) {
         out.push(match self {
             Self::Heartbeat(request) => Action::Answer { request, result },

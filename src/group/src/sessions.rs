@@ -90,12 +90,14 @@ impl GroupSessions {
     /// Drops the pending members and subscriptions after the quorum has rejected them because of a limit.
     pub(crate) fn refuse_growth(&mut self, error: &GroupError, out: &mut Vec<Action>) {
         self.must_not_grow = true;
-        self.pending.profiles.clear();
+        let profiles = std::mem::take(&mut self.pending.profiles);
 
-        self.sessions.retain(|_, session| {
-            if session.joining
-                && let Some(waiting) = session.waiting.take()
-            {
+        self.sessions.retain(|id, session| {
+            // A classic member would not send its new subscription again (G8).
+            let is_refused = |waiting: &mut WaitingHeartbeat| {
+                session.joining || (waiting.responder.is_join_group() && profiles.contains_key(id))
+            };
+            if let Some(waiting) = session.waiting.take_if(is_refused) {
                 waiting.responder.send(Err(error.clone()), out);
             }
             !session.joining
@@ -321,12 +323,20 @@ impl GroupSessions {
                 waiting.responder.send(Err(error), out);
             }
 
+            // A classic member sends its subscription only once, so JoinGroup must not succeed before that is stored (G8).
+            let profile = self.pending.profiles.get(id);
+            let awaits_subscription = member.profile.protocol.is_classic()
+                && profile.is_some_and(|profile| profile.topics != member.profile.topics);
             let is_due = |waiting: &mut WaitingHeartbeat| {
-                waiting.epoch != member.epoch || waiting.until <= now
+                (waiting.epoch != member.epoch && !awaits_subscription) || waiting.until <= now
             };
             if let Some(waiting) = session.waiting.take_if(is_due) {
-                let answer = timing.answer(member, settings, is_reconciling);
-                waiting.responder.send(Ok(answer), out);
+                let result = if awaits_subscription {
+                    Err(GroupError::Rebalancing)
+                } else {
+                    Ok(timing.answer(member, settings, is_reconciling))
+                };
+                waiting.responder.send(result, out);
             }
         }
 

@@ -92,8 +92,13 @@ impl Coordinator {
         if let Some(waiting) = session.waiting.take() {
             let settings = self.image.group_settings(&heartbeat.group);
             let is_reconciling = true;
-            let answer = self.timing.answer(member, &settings, is_reconciling);
-            waiting.responder.send(Ok(answer), out);
+            let result = if waiting.responder.is_join_group() {
+                // Its subscription is replaced as well, perhaps by that of a delayed request.
+                Err(GroupError::Rebalancing)
+            } else {
+                Ok(self.timing.answer(member, &settings, is_reconciling))
+            };
+            waiting.responder.send(result, out);
         }
 
         let responder = responder.clone();

@@ -221,6 +221,33 @@ fn groups_that_only_their_members_can_assign_are_left_alone() {
 }
 
 #[test]
+fn a_join_does_not_succeed_before_its_subscription_is_stored() {
+    let mut world = World::new(3, GroupTiming::default());
+    world.kafka_beat("new", None).unwrap();
+    world.join_and_sync(join("a", false, &[]));
+    let mut resubscribe = join("a", true, &[]);
+    let other_topic = [0, 0, 0, 0, 0, 1, 0, 1, b'u', 0xff, 0xff, 0xff, 0xff];
+    resubscribe.protocols[0].1 = other_topic.into();
+
+    world.held_proposals = Some(Vec::new());
+    let replaced = world.joins(resubscribe.clone());
+    let timed_out = world.joins(resubscribe.clone());
+    assert_eq!(world.response(replaced), Err(GroupError::Rebalancing));
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.response(timed_out), Err(GroupError::Rebalancing));
+
+    let stored = world.joins(resubscribe);
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    let response = world.response(stored);
+    assert!(
+        matches!(response, Ok(ClassicAnswer::Joined(_))),
+        "{response:?}"
+    );
+}
+
+#[test]
 fn a_grpc_member_converts_nothing() {
     let mut world = two_members();
     assert_eq!(world.beat("grpc"), Err(GroupError::OtherProtocol));
