@@ -69,7 +69,7 @@ impl ClassicState {
 
         let change = convert(image, members).map_err(GroupError::NotConvertible);
         self.conversion_error = change.as_ref().err().cloned();
-        change.map(Some)
+        change
     }
 
     /// The members of the converted group that left or expired while the conversion was being decided.
@@ -84,8 +84,12 @@ impl ClassicState {
     }
 }
 
-/// Builds the conversion of a generation that has its assignments, or says why there is none.
-fn convert(image: &MetadataImage, classic: &ClassicMembers) -> Result<ClassicChange, &'static str> {
+/// Builds the conversion of a generation that has its assignments, or says why there is none. Returns `None` if that has to
+/// wait for the next generation.
+fn convert(
+    image: &MetadataImage,
+    classic: &ClassicMembers,
+) -> Result<Option<ClassicChange>, &'static str> {
     let mut partitions_with_owner = BTreeSet::new();
     let mut members = Vec::new();
     for (id, member) in &classic.members {
@@ -109,11 +113,20 @@ fn convert(image: &MetadataImage, classic: &ClassicMembers) -> Result<ClassicCha
     // Between the two rounds of a cooperative rebalance, a partition that is moving is assigned to nobody, but its
     // previous owner may still be reading it.
     let mut changes = Vec::new();
+    let mut moving = BTreeSet::new();
     for (mut change, subscription) in members {
         if !is_injected(Bug::ConversionForgetsOwned) {
-            let owned = existing_partitions(image, &subscription.owned).into_iter();
-            let unassigned = owned.filter(|partition| partitions_with_owner.insert(*partition));
-            change.revoke = unassigned.collect();
+            let owned = existing_partitions(image, &subscription.owned);
+            change.revoke = owned.difference(&partitions_with_owner).copied().collect();
+        }
+        // A member that has missed a generation may list another member's partition. Only one of them could own it, so
+        // wait until both have given it up and rejoined.
+        if !change
+            .revoke
+            .iter()
+            .all(|partition| moving.insert(*partition))
+        {
+            return Ok(None);
         }
         changes.push(change);
     }
@@ -122,7 +135,7 @@ fn convert(image: &MetadataImage, classic: &ClassicMembers) -> Result<ClassicCha
     if change.size() > MAX_CONVERSION_BYTES {
         return Err("its subscriptions and assignments are too large");
     }
-    Ok(change)
+    Ok(Some(change))
 }
 
 /// Builds the profile of a classic member that prefers `assignor`, or says why the coordinator cannot assign its partitions.

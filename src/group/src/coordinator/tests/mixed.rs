@@ -160,6 +160,15 @@ fn a_partition_between_two_cooperative_rounds_stays_with_its_reader() {
 }
 
 #[test]
+fn a_group_is_not_converted_while_two_members_may_read_a_moving_partition() {
+    let joins = vec![join("a", false, &[0, 1]), join("b", false, &[1, 2])];
+    let assignments = vec![assignment("a", &[0], b""), assignment("b", &[2], b"")];
+    let mut world = classic_group(joins, assignments);
+    assert_eq!(world.kafka_beat("new", None), Err(GroupError::Undecided));
+    assert!(world.is_classic());
+}
+
+#[test]
 fn a_group_is_not_converted_while_it_rebalances() {
     let mut world = two_members();
     world.joins(join("c", false, &[]));
