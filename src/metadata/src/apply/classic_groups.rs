@@ -65,9 +65,9 @@ impl PendingImage<'_> {
             let revoked = change.revoke.iter().map(|partition| (*partition, true));
             let mut owned = OrdMap::new();
             for (partition, revoking) in assigned.chain(revoked) {
-                // The topic may have been deleted since the proposal.
+                // The topic has been deleted since the proposal. The member may be reading a new one with the same name.
                 if self.image.partition(&partition).is_none() {
-                    continue;
+                    return Err(ErrorCode::StaleGroupEpoch);
                 }
                 let former_owner = members.owners.insert(partition, change.member.clone());
                 if former_owner.is_some() {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::Assignment;
-use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicPartition};
+use quorate_metadata::{Assignment, Command};
+use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicId, TopicPartition};
 
 use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
@@ -194,6 +194,26 @@ fn requests_during_a_conversion_are_not_lost() {
     }
     assert_eq!(world.response(waiting), Err(GroupError::Rebalancing));
     assert_eq!((world.is_classic(), world.members()), (false, 1));
+}
+
+#[test]
+fn a_conversion_is_planned_again_if_a_topic_was_recreated() {
+    let mut world = two_members();
+    world.held_proposals = Some(Vec::new());
+    world.kafka_beat("new", None).unwrap_err();
+    let topic_id = TopicId::from_bytes([2; 16]);
+    world.apply(Command::DeleteTopic { topic_id: TOPIC });
+    world.create("t", topic_id, 3);
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(world.is_classic());
+
+    world.pass(Duration::from_millis(100));
+    world.kafka_beat("new", None).unwrap_err();
+    let members = world.image.consumer_members(&group()).unwrap();
+    let partition = TopicPartition::new(topic_id, PartitionId::new(2));
+    assert_eq!(members.owners.get(&partition), Some(&member("b")));
 }
 
 #[test]
