@@ -14,7 +14,7 @@ const SEEDS: u64 = 1_000;
 /// Seeds with recoveries in a normal run.
 const RECOVERIES: usize = 300;
 /// Seeds with Kafka consumers in a normal run.
-const KAFKA_CONSUMERS: usize = 200;
+const KAFKA_CONSUMERS: usize = 150;
 
 #[test]
 fn seeds_hold() {

@@ -283,10 +283,10 @@ impl World {
         }
         self.check_numbers(&before, &image);
         if let Some(groups) = &mut self.groups
-            && let Err(why) =
+            && let Err((partition, why)) =
                 running_members::check_image(groups, &before, &image, self.now, &mut self.counts)
         {
-            self.report_violation(None, why);
+            self.report_violation(partition, why);
         }
         self.on_committed(&before, &image, &Delta::between(&before, &image));
     }

@@ -95,7 +95,7 @@ impl GroupsPlan {
                 Assignor::Uniform
             };
             groups[KAFKA_GROUP] = GroupPlan {
-                members: rng.random_range(2..=5),
+                members: rng.random_range(3..=5),
                 assignor,
                 statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
                 session: ms(rng.random_range(150..300)),

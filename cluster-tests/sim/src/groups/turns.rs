@@ -25,8 +25,11 @@ impl World {
             return;
         };
         let mut begin = Vec::new();
-        for seat in 0..groups.seats.len() {
-            begin.push((seat, us(groups.rng.random_range(0..60_000))));
+        for (seat, member) in groups.seats.iter().enumerate() {
+            // Some Kafka consumers should find a running group, which they rebalance or convert.
+            let has_kafka = groups.plan.groups[member.group].kafka.is_some();
+            let latest = if has_kafka { 150_000 } else { 60_000 };
+            begin.push((seat, us(groups.rng.random_range(0..latest))));
         }
         let first_fault = groups.plan.fault_gap;
         for (seat, wait) in begin {
@@ -68,7 +71,7 @@ impl World {
         }
         member.to = to;
         let kind = match &groups.plan.groups[member.group].kafka {
-            Some(plan) => plan.draw_protocol(member.life == 0, self.settling, &mut groups.rng),
+            Some(plan) => plan.draw_protocol(self.now, self.settling, &mut groups.rng),
             None => ProtocolKind::Grpc,
         };
         self.start_program(seat, topics, kind);

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 use super::classic_protocol::ClassicProtocol;
 use super::consumer_protocol::ConsumerProtocol;
 use super::membership::{Membership, Partitions};
+use crate::environment::clock::ms;
 use crate::groups::CallId;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,9 +23,9 @@ pub(crate) enum ProtocolKind {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KafkaPlan {
     is_cooperative: bool,
-    /// Whether the first program in every seat uses the classic protocol.
-    starts_classic: bool,
-    /// The probability that any other program does.
+    /// Programs that start before this time use the classic protocol.
+    classic_until: Duration,
+    /// The probability that a later program does.
     classic: f64,
     /// The probability that a program which does not use the classic protocol uses gRPC.
     grpc: f64,
@@ -34,7 +35,7 @@ impl KafkaPlan {
     pub(crate) fn draw(assignor: Assignor, rng: &mut StdRng) -> Self {
         Self {
             is_cooperative: assignor == Assignor::Uniform && rng.random_bool(0.8),
-            starts_classic: rng.random_bool(0.7),
+            classic_until: ms([0, 50, 80, 200][rng.random_range(0..4)]),
             classic: [0.1, 0.5, 0.7, 1.0][rng.random_range(0..4)],
             grpc: [0.0, 0.4][rng.random_range(0..2)],
         }
@@ -44,11 +45,11 @@ impl KafkaPlan {
     /// cannot join while the group is a classic one.
     pub(crate) fn draw_protocol(
         &self,
-        is_first: bool,
+        now: Duration,
         settling: bool,
         rng: &mut StdRng,
     ) -> ProtocolKind {
-        if (is_first && self.starts_classic) || rng.random_bool(self.classic) {
+        if now < self.classic_until || rng.random_bool(self.classic) {
             ProtocolKind::Classic
         } else if !settling && rng.random_bool(self.grpc) {
             ProtocolKind::Grpc

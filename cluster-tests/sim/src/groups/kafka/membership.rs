@@ -36,6 +36,10 @@ impl Standing {
         self.joined_at > self.lost_at && !self.has_late_join
     }
 
+    fn protects(&self, partition: &TopicPartition) -> bool {
+        self.keeps_session() && !self.unreported.contains(partition)
+    }
+
     pub(crate) fn lose_at(&mut self, epoch: GroupEpoch) {
         self.lost_at = self.lost_at.max(epoch);
     }
@@ -67,14 +71,16 @@ impl Membership {
         self.standing.safe_until = Duration::ZERO;
     }
 
+    /// The partitions that the group must not take from the consumer, because it reads them or is starting to (I47).
+    pub(crate) fn needed_partitions(&self) -> impl Iterator<Item = &TopicPartition> {
+        let coming = self.reconciliation.iter().flat_map(|it| &it.target);
+        let partitions = self.reading.iter().chain(coming);
+        partitions.filter(|partition| self.standing.protects(partition))
+    }
+
     /// The partitions that no other member may read (I47).
     pub(crate) fn exclusive_partitions(&self) -> impl Iterator<Item = TopicPartition> {
-        let reported = self.reading.difference(&self.standing.unreported);
-        let count = if self.standing.keeps_session() {
-            usize::MAX
-        } else {
-            0
-        };
-        reported.copied().take(count)
+        let reading = self.reading.iter().copied();
+        reading.filter(|partition| self.standing.protects(partition))
     }
 }

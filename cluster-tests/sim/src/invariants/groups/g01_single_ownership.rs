@@ -10,9 +10,11 @@
 
 use std::sync::Arc;
 
+use quorate_metadata::MetadataImage;
 use quorate_types::TopicPartition;
 
 use crate::groups::member::Seat;
+use crate::groups::{Groups, KAFKA_GROUP};
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
 const NAME: &str = "I47 single ownership";
@@ -40,6 +42,28 @@ pub(crate) fn check(
         {
             let why = format!("{NAME}: {} takes what {} owns", me.id(), other.id());
             return Err((partition, why));
+        }
+    }
+    Ok(())
+}
+
+/// Checks a new image of a group whose partitions the coordinator assigns. This finds a wrong release even if the
+/// partition's next owner is slow to start.
+///
+/// # Errors
+/// A Kafka consumer that keeps its session does not own a partition that it reads or is starting to read.
+pub(crate) fn check_consumers(groups: &Groups, image: &MetadataImage) -> Result<(), Violation> {
+    let Some(members) = image.consumer_members(&groups.ids[KAFKA_GROUP]) else {
+        return Ok(());
+    };
+    for seat in groups.running_seats(KAFKA_GROUP).filter(|seat| seat.up) {
+        let consumers = seat.kafka.iter();
+        for partition in consumers.flat_map(|it| it.membership.needed_partitions()) {
+            let owner = members.owners.get(partition);
+            if owner != Some(seat.id()) && image.partition(partition).is_some() {
+                let why = format!("{NAME}: {} needs what {owner:?} owns", seat.id());
+                return Err((Some(*partition), why));
+            }
         }
     }
     Ok(())

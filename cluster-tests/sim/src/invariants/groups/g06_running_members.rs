@@ -16,6 +16,7 @@ use quorate_group::GroupError;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_types::{ErrorCode, MemberId, NodeId, PartitionId, TopicPartition};
 
+use super::g01_single_ownership as single_ownership;
 use crate::counts::Counts;
 use crate::groups::{CallId, Groups, KAFKA_GROUP};
 use crate::invariants::checker::{AppliedEntry, Violation};
@@ -47,14 +48,14 @@ pub(crate) fn unread_partitions(world: &World, group: usize) -> BTreeSet<TopicPa
 /// Records the members that a new image has removed or left behind.
 ///
 /// # Errors
-/// A consumer is removed within its session.
+/// A consumer is removed within its session, or loses a partition that it needs (I47).
 pub(crate) fn check_image(
     groups: &mut Groups,
     before: &MetadataImage,
     after: &MetadataImage,
     now: Duration,
     counts: &mut Counts,
-) -> Result<(), String> {
+) -> Result<(), Violation> {
     let id = &groups.ids[KAFKA_GROUP];
     if groups.plan.groups[KAFKA_GROUP].kafka.is_none() || before.groups().ptr_eq(after.groups()) {
         return Ok(());
@@ -93,11 +94,12 @@ pub(crate) fn check_image(
             let standing = &mut consumer.membership.standing;
             standing.lose_at(old.epoch);
             if now < standing.safe_until && !seat.has_late_request {
-                return Err(format!("{NAME}: {member} is removed within its session"));
+                let why = format!("{NAME}: {member} is removed within its session");
+                return Err((None, why));
             }
         }
     }
-    Ok(())
+    single_ownership::check_consumers(groups, after)
 }
 
 /// Counts conversions, and static members whose place is taken while they are away.
