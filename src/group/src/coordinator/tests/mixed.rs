@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::Assignment;
-use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicPartition};
+use quorate_metadata::{Assignment, Command};
+use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicId, TopicPartition};
 
 use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
@@ -160,6 +160,15 @@ fn a_partition_between_two_cooperative_rounds_stays_with_its_reader() {
 }
 
 #[test]
+fn a_group_is_not_converted_while_two_members_may_read_a_moving_partition() {
+    let joins = vec![join("a", false, &[0, 1]), join("b", false, &[1, 2])];
+    let assignments = vec![assignment("a", &[0], b""), assignment("b", &[2], b"")];
+    let mut world = classic_group(joins, assignments);
+    assert_eq!(world.kafka_beat("new", None), Err(GroupError::Undecided));
+    assert!(world.is_classic());
+}
+
+#[test]
 fn a_group_is_not_converted_while_it_rebalances() {
     let mut world = two_members();
     world.joins(join("c", false, &[]));
@@ -185,6 +194,26 @@ fn requests_during_a_conversion_are_not_lost() {
     }
     assert_eq!(world.response(waiting), Err(GroupError::Rebalancing));
     assert_eq!((world.is_classic(), world.members()), (false, 1));
+}
+
+#[test]
+fn a_conversion_is_planned_again_if_a_topic_was_recreated() {
+    let mut world = two_members();
+    world.held_proposals = Some(Vec::new());
+    world.kafka_beat("new", None).unwrap_err();
+    let topic_id = TopicId::from_bytes([2; 16]);
+    world.apply(Command::DeleteTopic { topic_id: TOPIC });
+    world.create("t", topic_id, 3);
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(world.is_classic());
+
+    world.pass(Duration::from_millis(100));
+    world.kafka_beat("new", None).unwrap_err();
+    let members = world.image.consumer_members(&group()).unwrap();
+    let partition = TopicPartition::new(topic_id, PartitionId::new(2));
+    assert_eq!(members.owners.get(&partition), Some(&member("b")));
 }
 
 #[test]
@@ -218,6 +247,33 @@ fn groups_that_only_their_members_can_assign_are_left_alone() {
         assert!(Arc::ptr_eq(&image, &world.image));
         assert_eq!(world.classic_heartbeat("a", 1), None);
     }
+}
+
+#[test]
+fn a_join_does_not_succeed_before_its_subscription_is_stored() {
+    let mut world = World::new(3, GroupTiming::default());
+    world.kafka_beat("new", None).unwrap();
+    world.join_and_sync(join("a", false, &[]));
+    let mut resubscribe = join("a", true, &[]);
+    let other_topic = [0, 0, 0, 0, 0, 1, 0, 1, b'u', 0xff, 0xff, 0xff, 0xff];
+    resubscribe.protocols[0].1 = other_topic.into();
+
+    world.held_proposals = Some(Vec::new());
+    let replaced = world.joins(resubscribe.clone());
+    let timed_out = world.joins(resubscribe.clone());
+    assert_eq!(world.response(replaced), Err(GroupError::Rebalancing));
+    world.pass(Duration::from_secs(6));
+    assert_eq!(world.response(timed_out), Err(GroupError::Rebalancing));
+
+    let stored = world.joins(resubscribe);
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    let response = world.response(stored);
+    assert!(
+        matches!(response, Ok(ClassicAnswer::Joined(_))),
+        "{response:?}"
+    );
 }
 
 #[test]
