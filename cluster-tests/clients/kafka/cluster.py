@@ -1,10 +1,13 @@
 """A local cluster of the binary under test, and its command line. `.ci/kafka` sets the variables."""
 
+import asyncio
 import json
 import os
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+
+import wire
 
 BINARY = os.environ["BINARY_UNDER_TEST"]
 JARS = os.environ["KAFKA_JARS"]
@@ -75,6 +78,11 @@ class Cluster:
 
     def controller(self):
         return json.loads(quorate("cluster", "status", "--output", "json"))["controller"]
+
+    def coordinator(self, group):
+        """The node that coordinates a group, which need not exist."""
+        nodes = self.kafka.split(",")
+        return nodes.index(asyncio.run(wire.coordinator(nodes, group))) + 1
 
     def wait_in_sync(self, topic):
         """Waits until every partition has all of its replicas in sync."""

@@ -63,19 +63,21 @@ class Member:
 
 
 class Writer(threading.Thread):
-    """Writes numbered records to all partitions until it is stopped."""
+    """Writes numbered records to all partitions, `rate` per second, until it is stopped."""
 
-    def __init__(self, at, topic):
+    def __init__(self, at, topic, partitions=PARTITIONS, rate=500):
         super().__init__(daemon=True)
         self.producer = confluent_kafka.Producer(
             {"bootstrap.servers": at, "enable.idempotence": True, "linger.ms": 5}
         )
         self.topic, self.stop, self.written = topic, threading.Event(), 0
+        self.partitions, self.rate = partitions, rate
 
     def run(self):
-        while not self.stop.is_set():
-            self.producer.produce(self.topic, str(self.written), partition=self.written % PARTITIONS)
-            self.producer.poll(0.002)
+        start = time.monotonic()
+        while not self.stop.wait(start + self.written / self.rate - time.monotonic()):
+            self.producer.produce(self.topic, str(self.written), partition=self.written % self.partitions)
+            self.producer.poll(0)
             self.written += 1
         assert self.producer.flush(60) == 0
 

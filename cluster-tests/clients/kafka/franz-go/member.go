@@ -52,6 +52,9 @@ func main() {
 	case "rebalance":
 		rebalance(os.Args[2], os.Args[3], os.Args[4], os.Args[5])
 		return
+	case "group":
+		groupMember(os.Args[2])
+		return
 	case "herd":
 		herd(os.Args[2], os.Args[3], os.Args[4:])
 		return
