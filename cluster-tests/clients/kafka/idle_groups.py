@@ -1,17 +1,25 @@
-"""What IDLE_GROUPS classic groups (default 100) with 10 members each cost three nodes while nothing happens. CORES is the
-most that they may use, in cores (default 0.5)."""
+"""What groups cost three nodes while nothing happens.
+
+PROTOCOL  `classic` (the default) with 10 members in each group, or `consumer` (KIP-848) with 4
+IDLE_GROUPS  the number of groups (default 100)
+CORES  the most that they may add, in cores (default 0.5)
+MEASURED  seconds of each measurement (default 30)"""
 
 import asyncio
+import collections
 import os
+import resource
 import time
 
-from cluster import Cluster
-from wire import REBALANCING, Member
+from cluster import Cluster, quorate
+from wire import LOADING, REBALANCING, ConsumerMember, Member
 
-MEMBERS = 10
+PROTOCOL = os.environ.get("PROTOCOL", "classic")
+MEMBERS = {"classic": 10, "consumer": 4}[PROTOCOL]
+TOPIC = "idle"
 # The default of Kafka's clients, in seconds.
 HEARTBEAT_INTERVAL = 3
-MEASURED = 30
+MEASURED = int(os.environ.get("MEASURED", "30"))
 # Groups whose members join together.
 AT_A_TIME = 20
 
@@ -53,7 +61,54 @@ async def take_part(member, joined, shared):
             assert error == 0, f"{member.group}: {error}"
 
 
-async def measure(cluster, groups):
+async def send_heartbeats(member, joined, heartbeats):
+    """A member with the new protocol has its own connection, and keeps the interval that the coordinator asks for."""
+    await member.connect()
+    while (error := await member.heartbeat()) == LOADING:
+        await asyncio.sleep(0.1)
+    joined.release()
+    while error == 0:
+        await asyncio.sleep(member.interval)
+        error = await member.heartbeat()
+        heartbeats[member.id] += 1
+    raise AssertionError(f"{member.group}: {error}")
+
+
+async def measure_consumer(cluster, groups):
+    nodes = cluster.kafka.split(",")
+    quorate("topic", "create", TOPIC, "--partitions", MEMBERS)
+    await asyncio.sleep(5)
+    alone = await used(cluster, MEASURED)
+
+    members, joined, heartbeats = {}, asyncio.Semaphore(0), collections.Counter()
+    async with asyncio.TaskGroup() as task_group:
+        tasks = []
+        for number in range(groups):
+            members[number] = [ConsumerMember(nodes, f"idle-{number}", TOPIC) for _ in range(MEMBERS)]
+            tasks += [task_group.create_task(send_heartbeats(member, joined, heartbeats)) for member in members[number]]
+            if number % AT_A_TIME == AT_A_TIME - 1:
+                for _ in range(AT_A_TIME * MEMBERS):
+                    await asyncio.wait_for(joined.acquire(), 60)
+
+        shares = [[partition] for partition in range(MEMBERS)]
+        async with asyncio.timeout(60):
+            while any(sorted(member.partitions for member in group) != shares for group in members.values()):
+                await asyncio.sleep(0.5)
+        await asyncio.sleep(10)
+
+        everyone = [member for group in members.values() for member in group]
+        epochs = [member.epoch for member in everyone]
+        heartbeats.clear()
+        together = await used(cluster, MEASURED)
+        assert [member.epoch for member in everyone] == epochs, "the groups were not at rest"
+        assert all(heartbeats[it.id] >= MEASURED // it.interval - 1 for it in everyone), "heartbeats were held up"
+        print(f"{heartbeats.total() / MEASURED:.0f} heartbeats a second on {len(everyone)} connections", flush=True)
+        for task in tasks:
+            task.cancel()
+    return alone, together
+
+
+async def measure_classic(cluster, groups):
     nodes = cluster.kafka.split(",")
     await asyncio.sleep(5)
     alone = await used(cluster, MEASURED)
@@ -74,10 +129,13 @@ async def measure(cluster, groups):
 
 def main():
     groups = int(os.environ.get("IDLE_GROUPS", "100"))
+    measure = measure_classic if PROTOCOL == "classic" else measure_consumer
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     with Cluster() as cluster:
         alone, together = asyncio.run(measure(cluster, groups))
     added = together - alone
-    print(f"{groups} groups with {MEMBERS} members add {added:.3f} cores to {alone:.3f}", flush=True)
+    print(f"{groups} {PROTOCOL} groups with {MEMBERS} members add {added:.3f} cores to {alone:.3f}", flush=True)
     assert added <= float(os.environ.get("CORES", "0.5"))
 
 

@@ -1,4 +1,4 @@
-"""A worker of rebalances.py: `rebalance_worker.py LIBRARY BOOTSTRAP NAME eager|cooperative WORKER`.
+"""A worker of rebalances.py: `rebalance_worker.py LIBRARY BOOTSTRAP NAME eager|cooperative|consumer WORKER`.
 
 It copies NAME-in to NAME-out as a member of group NAME, one record in each transaction. The worker called `visitor` is in
 the group for a second and then away for a second. A fatal error ends the process."""
@@ -46,11 +46,13 @@ def librdkafka():
         "group.id": NAME,
         "enable.auto.commit": False,
         "auto.offset.reset": "earliest",
-        "heartbeat.interval.ms": 100,
-        "session.timeout.ms": 10_000,
         "fetch.wait.max.ms": 100,
-        "partition.assignment.strategy": {"eager": "range", "cooperative": "cooperative-sticky"}[PROTOCOL],
     }
+    if PROTOCOL == "consumer":
+        settings["group.protocol"] = "consumer"
+    else:
+        settings |= {"heartbeat.interval.ms": 100, "session.timeout.ms": 10_000}
+        settings["partition.assignment.strategy"] = {"eager": "range", "cooperative": "cooperative-sticky"}[PROTOCOL]
     while True:
         consumer = confluent_kafka.Consumer(settings)
         # With a callback, partitions are revoked only within poll(), and so between two transactions.

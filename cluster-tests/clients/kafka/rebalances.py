@@ -4,7 +4,9 @@ input must have exactly one output.
 Each group has three workers. Two stay; the third leaves and joins again and again. A worker waits between its offsets and
 its commit, so that many rebalances fall into that time.
 
-REBALANCES  generations of each group (default 200)
+The clients whose names end in `-consumer` use the new group protocol (KIP-848).
+
+REBALANCES  generations of each group, or joins and leaves with the new protocol (default 200)
 MOVES  reassignments of a partition (default 20)
 DRAINS  drains of a node (default 5)
 CLIENTS  which of them run, separated by commas (default: all)"""
@@ -45,6 +47,7 @@ LIBRARIES = {
 CLIENTS = {f"{library}-eager": (library, "eager") for library in LIBRARIES} | {
     f"{library}-cooperative": (library, "cooperative") for library in ["java", "librdkafka", "franz-go"]
 }
+CLIENTS |= {f"{library}-consumer": (library, "consumer") for library in ["java", "librdkafka"]}
 
 
 class Loop:
@@ -53,7 +56,7 @@ class Loop:
     def __init__(self, name):
         self.name, self.input, self.output = name, f"{name}-in", f"{name}-out"
         self.workers, self.outputs, self.generation = [], collections.Counter(), 0
-        self.inputs = 0
+        self.inputs, self.owners = 0, set()
         self.next_input = self.last_output = self.last_rebalance = time.monotonic()
         for topic in [self.input, self.output]:
             quorate("topic", "create", topic, "--partitions", PARTITIONS, "--replication-factor", 3)
@@ -63,13 +66,22 @@ class Loop:
         for worker in ["first", "second", "visitor"]:
             self.workers.append(subprocess.Popen([*LIBRARIES[library], at, self.name, protocol, worker]))
 
+    def stop(self):
+        for worker in self.workers:
+            worker.kill()
+
     def update_generation(self):
         try:
-            generation = json.loads(quorate("group", "describe", self.name, "--output", "json"))["group_epoch"]
+            group = json.loads(quorate("group", "describe", self.name, "--output", "json"))
         except RuntimeError:
             # The group exists once its first worker has started.
             assert self.generation == 0, f"{self.name} is gone"
             return
+        generation = group["group_epoch"]
+        if CLIENTS[self.name][1] == "consumer":
+            # Each step of a rebalance has an epoch of its own, so count the visitors that had partitions and have left.
+            self.owners |= {member["member_id"] for member in group["members"] if member["partitions"]}
+            generation = 2 * len(self.owners - {member["member_id"] for member in group["members"]})
         if generation > self.generation:
             self.generation, self.last_rebalance = generation, time.monotonic()
 
@@ -125,16 +137,18 @@ def read_outputs(reader, loops):
         assert loop.outputs[record.value()] == 1, f"{loop.name} has a second output for input {record.value()}"
 
 
-def run(at, loops, operations):
+def run(at, loops, rebalances, operations=None):
+    """Feeds the loops until each has had this many rebalances, and the future `operations` is done."""
     settings = {"bootstrap.servers": at, "log_level": 0}
     producer = confluent_kafka.Producer(settings | {"enable.idempotence": True})
     reader = confluent_kafka.Consumer(settings | {"group.id": "not-used", "isolation.level": "read_committed"})
     reader.assign([confluent_kafka.TopicPartition(loop.output, partition, 0) for loop in loops for partition in range(PARTITIONS)])
 
-    began, checked = time.monotonic(), 0
+    checked = 0
     while True:
-        is_feeding = not operations.done() or any(loop.generation < REBALANCES for loop in loops)
-        if operations.done():
+        is_operating = operations is not None and not operations.done()
+        is_feeding = is_operating or any(loop.generation < rebalances for loop in loops)
+        if operations is not None and not is_operating:
             operations.result()
         if is_feeding:
             for loop in loops:
@@ -157,20 +171,21 @@ def run(at, loops, operations):
     for loop in loops:
         loop.check()
         print(f"{loop.name}: {loop.inputs} inputs with one output each over {loop.generation} rebalances", flush=True)
-    print(f"{MOVES} moves and {DRAINS} drains meanwhile, in {time.monotonic() - began:.0f} s", flush=True)
 
 
 def main():
     names = os.environ.get("CLIENTS", ",".join(CLIENTS)).split(",")
-    with Cluster(nodes=len(NODES)) as cluster, ThreadPoolExecutor() as executor:
+    with Cluster(nodes=len(NODES), QUORATE_GROUP_HEARTBEAT_INTERVAL="100ms") as cluster, ThreadPoolExecutor() as executor:
         loops = [Loop(name) for name in names]
         try:
             for loop in loops:
                 loop.start(cluster.kafka)
-            run(cluster.kafka, loops, executor.submit(move_and_drain, loops))
+            began = time.monotonic()
+            run(cluster.kafka, loops, REBALANCES, executor.submit(move_and_drain, loops))
+            print(f"{MOVES} moves and {DRAINS} drains meanwhile, in {time.monotonic() - began:.0f} s", flush=True)
         finally:
-            for worker in (worker for loop in loops for worker in loop.workers):
-                worker.kill()
+            for loop in loops:
+                loop.stop()
 
 
 if __name__ == "__main__":

@@ -1,10 +1,13 @@
-"""Members of classic groups that speak Kafka's protocol themselves: thousands of them fit into one process."""
+"""Members of groups that speak Kafka's protocol themselves: thousands of them fit into one process."""
 
 import asyncio
 import struct
+import uuid
 
 FIND_COORDINATOR, JOIN, BEAT, SYNC, COMMIT, FETCH = (10, 0), (11, 2), (12, 1), (14, 1), (8, 2), (9, 1)
+CONSUMER_BEAT = (68, 1)
 REBALANCING = 27
+LOADING = 14
 # Another node coordinates the group now, or will in a moment.
 MOVING = {14, 15, 16}
 
@@ -15,6 +18,11 @@ def string(text):
 
 def data(content):
     return struct.pack(">i", len(content)) + content
+
+
+def compact(text):
+    """A string of a flexible version, of at most 126 bytes, or null."""
+    return b"\0" if text is None else bytes([len(text) + 1]) + text.encode()
 
 
 class Response:
@@ -133,3 +141,42 @@ class Member:
         answer = await self.connection.call(FETCH, string(self.group) + place)
         answer.number("i"), answer.string(), answer.number("i"), answer.number("i")
         return answer.number("q")
+
+
+class ConsumerMember(Member):
+    """A member with the new protocol (KIP-848) and one topic. Like Kafka's clients, it sends only the fields that changed."""
+
+    def __init__(self, nodes, group, topic):
+        super().__init__(nodes, group)
+        self.topic, self.id, self.epoch = topic, str(uuid.uuid4()), 0
+        self.partitions = []
+        # The encoded assignment that the next heartbeat must acknowledge, and the seconds until that heartbeat is due.
+        self.unacknowledged, self.interval = None, 0
+
+    async def heartbeat(self):
+        """Joins or sends a heartbeat. Returns the error code."""
+        null, empty, no_tags = b"\0", b"\1", b"\0"
+        request = no_tags + compact(self.group) + compact(self.id) + struct.pack(">i", self.epoch) + null + null
+        if self.epoch == 0:
+            request += struct.pack(">i", 300_000) + b"\2" + compact(self.topic) + null + null + empty
+        else:
+            request += struct.pack(">i", -1) + null + null + null + (self.unacknowledged or null)
+        answer = await self.connection.call(CONSUMER_BEAT, request + no_tags)
+        _tags, _throttle, error = answer.number("B"), answer.number("i"), answer.number("h")
+        if error != 0:
+            return error
+
+        for _message_and_member_id in range(2):
+            length = answer.number("B")
+            answer.at += max(length - 1, 0)
+        self.epoch, self.interval = answer.number("i"), answer.number("i") / 1000
+        self.unacknowledged = None
+        if answer.number("b") == 1:
+            start, partitions = answer.at, []
+            for _ in range(answer.number("B") - 1):
+                _topic_id = answer.number("16s")
+                partitions += [answer.number("i") for _ in range(answer.number("B") - 1)]
+                _tags = answer.number("B")
+            if sorted(partitions) != self.partitions:
+                self.partitions, self.unacknowledged, self.interval = sorted(partitions), answer.content[start : answer.at], 0
+        return 0

@@ -1,0 +1,213 @@
+"""Consumers of Java and librdkafka that a test starts and observes. They use the new group protocol (KIP-848) unless their
+settings say otherwise."""
+
+import collections
+import json
+import queue
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+import confluent_kafka
+from cluster import java_command
+from confluent_kafka.admin import AdminClient, NewTopic
+from secured import until
+
+
+def partitions_of(topic, count):
+    return {(topic, partition) for partition in range(count)}
+
+
+def pairs(partitions):
+    return {(it.topic, it.partition) for it in partitions}
+
+
+class Consumer:
+    """What a consumer has reported so far. Its name is also its client ID."""
+
+    def __init__(self, name):
+        self.name = name
+        self.assignment = frozenset()
+        # The time at which each partition was last assigned, or last taken away.
+        self.assigned_at, self.revoked_at = {}, {}
+        self.lost, self.records, self.errors = [], [], []
+        self.commits = collections.Counter()
+
+    def __repr__(self):
+        return f"{self.name} with {sorted(self.assignment)}, errors {self.errors[:3]}"
+
+    def observe(self, event, value):
+        if event == "record":
+            self.records.append(value)
+        elif event == "error":
+            self.errors.append(value)
+        elif event == "commit":
+            self.commits[value] += 1
+        else:
+            partitions = set(map(tuple, value))
+            times = self.assigned_at if event == "assigned" else self.revoked_at
+            times.update(dict.fromkeys(partitions, time.monotonic()))
+            self.assignment = self.assignment | partitions if event == "assigned" else self.assignment - partitions
+            if event == "lost":
+                self.lost += partitions
+
+    def check_healthy(self):
+        assert not self.errors and not self.lost, f"{self} lost {self.lost}"
+
+    def check_refused(self, words):
+        """Waits for the first error, which must contain these words, and closes the consumer."""
+        until(f"an error of {self.name}", lambda: self.errors or self.assigned_at)
+        self.close()
+        assert not self.assigned_at and words in self.errors[0], f"expected {words!r}: {self}"
+
+
+def wait_for(what, consumers, condition, seconds=60):
+    """Like `until`, but fails at once if one of the consumers has an error, and shows their state."""
+
+    def is_met():
+        for consumer in consumers:
+            consumer.check_healthy()
+        return condition()
+
+    try:
+        until(what, is_met, seconds)
+    except AssertionError as error:
+        raise AssertionError(f"{error}: {consumers}") from None
+
+
+def wait_until_shared(partitions, consumers, seconds=60):
+    """Waits until each partition has one owner, and the consumers' shares differ by at most one."""
+
+    def is_shared():
+        shares = [consumer.assignment for consumer in consumers]
+        sizes = list(map(len, shares))
+        return set().union(*shares) == partitions and sum(sizes) == len(partitions) and max(sizes) - min(sizes) <= 1
+
+    wait_for("an even assignment", consumers, is_shared, seconds)
+
+
+def consumer_settings(at, name, group):
+    return {
+        "bootstrap.servers": at,
+        "client.id": name,
+        "group.id": group,
+        "group.protocol": "consumer",
+        "auto.offset.reset": "earliest",
+    }
+
+
+class Librdkafka(Consumer):
+    """A consumer in a thread of this process, subscribed to a topic or a pattern."""
+
+    def __init__(self, at, name, group, topic=None, pattern=None, settings=None):
+        super().__init__(name)
+        self.consumer = confluent_kafka.Consumer(consumer_settings(at, name, group) | {"log_level": 0} | (settings or {}))
+        self.consumer.subscribe(
+            [topic or f"^{pattern}"],
+            on_assign=lambda _, partitions: self.observe("assigned", pairs(partitions)),
+            on_revoke=lambda _, partitions: self.observe("revoked", pairs(partitions)),
+            on_lost=lambda _, partitions: self.observe("lost", pairs(partitions)),
+        )
+        self.is_closing = False
+        self.thread = threading.Thread(target=self.poll, daemon=True)
+        self.thread.start()
+
+    def poll(self):
+        while not self.is_closing:
+            message = self.consumer.poll(0.05)
+            if message is not None and message.error():
+                self.observe("error", str(message.error()))
+            elif message is not None:
+                self.observe("record", message.value().decode())
+        self.consumer.close()
+
+    def close(self):
+        self.is_closing = True
+        self.thread.join(60)
+        assert not self.thread.is_alive(), f"{self.name} does not close"
+
+
+class Java:
+    """The process of Consumers.java. It ends with the `with` block."""
+
+    def __init__(self, at):
+        self.at, self.consumers = at, {}
+        self.replies, self.lock = queue.Queue(), threading.Lock()
+
+    def __enter__(self):
+        command = java_command("-XX:TieredStopAtLevel=1", Path(__file__).with_name("Consumers.java"), self.at)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        threading.Thread(target=self.follow, daemon=True).start()
+        return self
+
+    def __exit__(self, *_):
+        self.process.kill()
+        self.process.wait()
+
+    def follow(self):
+        for line in map(json.loads, self.process.stdout):
+            if "reply" in line:
+                self.replies.put(line["reply"])
+            else:
+                self.consumers[line["member"]].observe(line["event"], line["value"])
+        self.replies.put(None)
+
+    def call(self, command, **fields):
+        with self.lock:
+            print(json.dumps({"command": command} | fields), file=self.process.stdin, flush=True)
+            reply = self.replies.get(timeout=120)
+        assert reply is not None, f"Consumers.java ended during {command} {fields}"
+        return reply
+
+    def consumer(self, name, group, topic=None, pattern=None, settings=None, folder=None, commits_map=False):
+        """Starts a consumer, with the credentials in `folder` if there is one.
+
+        With `commits_map`, it commits after every poll the offsets of all partitions that it has ever read."""
+        consumer = self.consumers[name] = JavaConsumer(self, name)
+        settings = consumer_settings(self.at, name, group) | {"enable.auto.commit": not commits_map} | (settings or {})
+        properties = folder and (folder / "client.properties").read_text()
+        self.call("start", name=name, properties=properties, settings=settings, topic=topic, pattern=pattern, commits_map=commits_map)
+        return consumer
+
+    def tool(self, *arguments):
+        """Runs kafka-consumer-groups and returns its output, which is also where it reports errors."""
+        return self.call("tool", arguments=["--bootstrap-server", self.at, "--timeout", "30000", *arguments])
+
+
+class JavaConsumer(Consumer):
+    def __init__(self, java, name):
+        super().__init__(name)
+        self.java = java
+
+    def close(self):
+        self.java.call("close", name=self.name)
+
+
+class Topics:
+    """Creates topics and writes to them."""
+
+    def __init__(self, at, settings=None):
+        settings = {"bootstrap.servers": at, "log_level": 0} | (settings or {})
+        self.admin = AdminClient(settings)
+        self.producer = confluent_kafka.Producer(settings | {"enable.idempotence": True})
+
+    def create(self, topic, count):
+        """Returns the partitions."""
+        self.admin.create_topics([NewTopic(topic, count)])[topic].result(60)
+        return partitions_of(topic, count)
+
+    def write(self, partitions, label):
+        """Writes one record to each partition, and returns their values."""
+        values, errors = set(), []
+        for topic, partition in partitions:
+            value = f"{topic}/{partition}/{label}"
+            self.producer.produce(topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error))
+            values.add(value)
+        assert self.producer.flush(60) == 0 and not any(errors), errors
+        return values
+
+    def check_delivery(self, partitions, consumers, label):
+        """Writes one record to each partition, and waits until the consumers have read them."""
+        values = self.write(partitions, label)
+        wait_for(f"the records {label!r}", consumers, lambda: values <= {it for of in consumers for it in of.records})
