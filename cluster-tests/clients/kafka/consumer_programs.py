@@ -16,7 +16,6 @@ import connect
 import rebalances
 import streams
 from cluster import Cluster, quorate
-from confluent_kafka import TopicPartition
 from consumers import Java, Librdkafka, Topics, wait_for, wait_until_shared
 from group_tools import check_tools, committed
 
@@ -48,9 +47,7 @@ def commit_revoked_partitions(cluster, java, topics):
         wait_for_commits([program, resident])
 
     # As on Kafka, the commit is stored: it overwrites the offset of the partition's owner.
-    owner_offsets = [TopicPartition(*it, 0) for it in resident.assignment]
-    results = resident.consumer.commit(offsets=owner_offsets, asynchronous=False)
-    assert not any(it.error for it in results), results
+    resident.commit(dict.fromkeys(resident.assignment, 0))
     wait_for_commits([program, resident])
     assert committed(java, name) == dict.fromkeys(partitions, 1)
 
@@ -86,7 +83,7 @@ def refuse_newcomers(cluster, java, group, topic, keep_working):
     `keep_working` must last longer than the group's heartbeat interval, so that a rebalance would have begun."""
     before = membership(group)
     java.consumer(f"java-in-{group}", group, topic).check_refused("GroupIdNotFoundException")
-    Librdkafka(cluster.kafka, f"librdkafka-in-{group}", group, topic).check_refused("GROUP_ID_NOT_FOUND")
+    Librdkafka(cluster.kafka, f"librdkafka-in-{group}", group, topic).check_refused("The group id does not exist")
     keep_working()
 
     assert before[1] and membership(group) == before, (before, membership(group))

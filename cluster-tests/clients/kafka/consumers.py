@@ -109,23 +109,38 @@ class Librdkafka(Consumer):
             on_revoke=lambda _, partitions: self.observe("revoked", pairs(partitions)),
             on_lost=lambda _, partitions: self.observe("lost", pairs(partitions)),
         )
-        self.is_closing = False
+        self.start_polling()
+
+    def start_polling(self):
+        self.is_polling = True
         self.thread = threading.Thread(target=self.poll, daemon=True)
         self.thread.start()
 
+    def stop_polling(self):
+        """Another thread can use the consumer only after this."""
+        self.is_polling = False
+        self.thread.join()
+
     def poll(self):
-        while not self.is_closing:
+        while self.is_polling:
             message = self.consumer.poll(0.05)
             if message is not None and message.error():
                 self.observe("error", str(message.error()))
             elif message is not None:
                 self.observe("record", message.value().decode())
-        self.consumer.close()
+
+    def commit(self, offsets):
+        self.stop_polling()
+        results = self.consumer.commit(offsets=[confluent_kafka.TopicPartition(*it, offsets[it]) for it in offsets], asynchronous=False)
+        assert not any(it.error for it in results), results
+        self.start_polling()
 
     def close(self):
-        self.is_closing = True
-        self.thread.join(60)
-        assert not self.thread.is_alive(), f"{self.name} does not close"
+        self.stop_polling()
+        closing = threading.Thread(target=self.consumer.close, daemon=True)
+        closing.start()
+        closing.join(60)
+        assert not closing.is_alive(), f"{self.name} does not close"
 
 
 class Java:

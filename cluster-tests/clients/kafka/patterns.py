@@ -89,8 +89,10 @@ def is_authorization_error(error, topic):
 def refuse_invalid_patterns(cluster, java, alice):
     """They try to join the shared group."""
     java.consumer("invalid", "shared", pattern="(((", folder=alice).check_refused("InvalidRegularExpression")
-    Librdkafka(cluster.kafka, "invalid", "shared", pattern="(((", settings=librdkafka_settings(alice)).check_refused("regular expression")
-    print("`(((` is refused in both clients", flush=True)
+    # librdkafka refuses `(((` itself. It does send a backreference, which RE2 does not have.
+    member = Librdkafka(cluster.kafka, "invalid", "shared", pattern=r"(a)\1", settings=librdkafka_settings(alice))
+    member.check_refused("regular expression")
+    print("`(((` from Java and a backreference from librdkafka get INVALID_REGULAR_EXPRESSION", flush=True)
 
 
 def check_patterns(cluster, java):
