@@ -127,7 +127,7 @@ class Librdkafka(Consumer):
             if message is not None and message.error():
                 self.observe("error", str(message.error()))
             elif message is not None:
-                self.observe("record", message.value().decode())
+                self.observe("record", (message.value() or b"").decode())
 
     def commit(self, offsets):
         self.stop_polling()

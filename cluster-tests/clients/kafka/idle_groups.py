@@ -101,8 +101,9 @@ async def measure_consumer(cluster, groups):
         heartbeats.clear()
         together = await used(cluster, MEASURED)
         assert [member.epoch for member in everyone] == epochs, "the groups were not at rest"
-        assert all(heartbeats[it.id] >= MEASURED // it.interval - 1 for it in everyone), "heartbeats were held up"
-        print(f"{heartbeats.total() / MEASURED:.0f} heartbeats a second on {len(everyone)} connections", flush=True)
+        due = sum(MEASURED // member.interval for member in everyone)
+        print(f"{heartbeats.total()} of {due:.0f} heartbeats in {MEASURED} s, on {len(everyone)} connections", flush=True)
+        assert heartbeats.total() >= 0.95 * due, "heartbeats were held up, so the figure would be too low"
         for task in tasks:
             task.cancel()
     return alone, together

@@ -1,5 +1,6 @@
-"""Records what each client sends while it writes and reads a few records, and what it gets. `kafka_frames.rs` sends the
-same requests again and compares the responses byte for byte.
+"""Records what each client sends while it writes and reads a few records, and what it gets. Two of them also read as
+members of a group with the new protocol. `kafka_frames.rs` sends the same requests again and compares the responses byte for
+byte.
 
 `.ci/kafka record` writes `cluster-tests/golden/kafka-frames.txt` again: one request a line, as client, connection,
 request and response. Values that differ from run to run are replaced by fixed ones of the same length.
@@ -15,7 +16,8 @@ import urllib.request
 from pathlib import Path
 
 import exchange
-from cluster import BASE_PORT, BINARY, quorate
+from cluster import BASE_PORT, BINARY, java, quorate
+from consumers import Librdkafka, wait_for
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "kafka-frames.txt"
 KAFKA, PROXY, INTERNAL = (BASE_PORT + n for n in (1, 2, 3))
@@ -99,6 +101,20 @@ def wait_until_ready():
             time.sleep(0.1)
 
 
+def read_in_group_confluent(at, count):
+    member = Librdkafka(at, "rdkafka", "of-confluent", exchange.TOPIC)
+    wait_for("the records", [member], lambda: len(member.records) == count)
+    member.close()
+
+
+def read_in_group_java(at, count):
+    of = ["--bootstrap-server", at, "--topic", exchange.TOPIC, "--group", "of-java", "--command-property", "group.protocol=consumer"]
+    java(f"{exchange.TOOLS}.consumer.ConsoleConsumer", *of, "--from-beginning", "--max-messages", str(count))
+
+
+GROUP_READERS = {"confluent": read_in_group_confluent, "java": read_in_group_java}
+
+
 def record(recorder):
     wait_until_ready()
     created = quorate("topic", "create", exchange.TOPIC, "--partitions", "1", "--output", "json")
@@ -114,6 +130,8 @@ def record(recorder):
         getattr(exchange, f"write_{client}")(f"127.0.0.1:{PROXY}", codec, batch)
         written += len(batch)
         getattr(exchange, f"read_{client}")(f"127.0.0.1:{PROXY}", written)
+        if client in GROUP_READERS:
+            GROUP_READERS[client](f"127.0.0.1:{PROXY}", written)
         # The client's connections are closed, and nothing more arrives.
         time.sleep(0.2)
         answered = [request for request in recorder.requests if request[2] is not None]

@@ -52,7 +52,8 @@ class Connection:
     async def open(cls, address):
         self = cls()
         host, port = address.rsplit(":", 1)
-        self.reader, self.writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), 5)
+        async with asyncio.timeout(5):
+            self.reader, self.writer = await asyncio.open_connection(host, int(port))
         return self
 
     async def call(self, api, body):
@@ -60,7 +61,9 @@ class Connection:
 
         Raises OSError, EOFError or TimeoutError if the connection breaks or says nothing for long."""
         self.writer.write(data(struct.pack(">hhi", *api, 0) + string("a-test") + body))
-        size = await asyncio.wait_for(self.reader.readexactly(4), 60)
+        # Before Python 3.12, `wait_for` can swallow a cancellation, and a member would then never stop.
+        async with asyncio.timeout(60):
+            size = await self.reader.readexactly(4)
         response = Response(await self.reader.readexactly(struct.unpack(">i", size)[0]))
         response.number("i")
         return response
