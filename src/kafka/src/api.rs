@@ -6,7 +6,7 @@ pub(crate) mod api_versions;
 mod describe_transactions;
 mod fetch;
 mod find_coordinator;
-pub(crate) mod groups;
+mod groups;
 mod init_producer_id;
 mod list_offsets;
 mod metadata;
@@ -26,6 +26,7 @@ use quorate_types::{
     ErrorCode, GroupId, Isolation, LeaderEpoch, NodeId, Offset, RequestError, TopicId,
 };
 
+use self::groups::{consumer, consumer_describe, offset_delete};
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Malformed, Reader};
 use crate::response::Body;
@@ -57,18 +58,12 @@ pub(crate) async fn dispatch(
         ApiKey::SyncGroup => groups::classic::sync(session, version, request).await,
         ApiKey::Heartbeat => groups::classic::heartbeat(session, version, request).await,
         ApiKey::LeaveGroup => groups::classic::leave(session, version, request).await,
-        ApiKey::ConsumerGroupHeartbeat => {
-            groups::consumer::heartbeat(session, version, request).await
-        }
-        ApiKey::ConsumerGroupDescribe => {
-            groups::consumer_describe::handle(session, version, request).await
-        }
+        ApiKey::ConsumerGroupHeartbeat => consumer::heartbeat(session, version, request).await,
+        ApiKey::ConsumerGroupDescribe => consumer_describe::handle(session, version, request).await,
         ApiKey::ListGroups => groups::list(session, version, request).await,
         ApiKey::DescribeGroups => groups::describe(session, version, request).await,
         ApiKey::DeleteGroups => groups::delete(session, version, request).await,
-        ApiKey::OffsetDelete => {
-            groups::offset_delete::delete_offsets(session, version, request).await
-        }
+        ApiKey::OffsetDelete => offset_delete::delete_offsets(session, version, request).await,
         ApiKey::ApiVersions => api_versions::handle(session, version, request),
         ApiKey::SaslHandshake => security::sasl::handshake(session, version, request),
         ApiKey::SaslAuthenticate => security::sasl::authenticate(session, version, request).await,

@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::all_topics::AllTopicsCache;
-use crate::api::groups::consumer::{ConnectionMembers, MEMBER_MEMORY_BYTES};
 use crate::connection;
 use crate::conversion::Conversions;
 use crate::frames::{Frames, ReceiveBudget};
 use crate::redirects::RedirectHistory;
 use crate::session::fetches::{FetchState, SessionIds};
 use crate::session::layout::LayoutTracker;
+use crate::session::members::{ConnectionMembers, MEMBER_MEMORY_BYTES};
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
 use crate::skipping::SkippingReader;
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod fetches;
 pub(crate) mod layout;
+pub(crate) mod members;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,13 +16,13 @@ use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopicsCache;
-use crate::api::groups::consumer::ConnectionMembers;
 use crate::batch_order::BatchOrder;
 use crate::conversion::Conversions;
 use crate::redirects::RedirectHistory;
 use crate::refresh::RefreshPrompt;
 use crate::session::fetches::{FetchState, SessionIds};
 use crate::session::layout::LayoutTracker;
+use crate::session::members::ConnectionMembers;
 use crate::skipping::SkippingReader;
 
 /// A setting of this node as `DescribeConfigs` reports it.

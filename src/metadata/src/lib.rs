@@ -20,8 +20,8 @@ pub use apply::Applied;
 pub use apply::recovery::{Recovery, RecoveryError};
 pub use codec::{CodecError, ImageError};
 pub use command::group::{
-    AlterGroup, AlterGroupSettings, Committer, GroupClaim, MemberChange, OffsetCommit,
-    OffsetToCommit, RefusedItem,
+    AlterGroup, AlterGroupSettings, ClassicChange, Committer, GroupClaim, MemberChange,
+    OffsetCommit, OffsetToCommit, RefusedItem,
 };
 pub use command::transaction::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
@@ -38,9 +38,7 @@ pub use features::{
 };
 pub use image::MetadataImage;
 pub use image::broker::{Broker, BrokerMark, BrokerState, DiskState};
-pub use image::classic_members::{
-    Assignment, ClassicChange, ClassicMember, ClassicMembers, StoredClassicMembers,
-};
+pub use image::classic_members::{Assignment, ClassicMember, ClassicMembers, StoredClassicMembers};
 pub use image::cluster_uptime::ClusterUptime;
 pub use image::committed_position::CommittedPosition;
 pub use image::delta::Delta;

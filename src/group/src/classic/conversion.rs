@@ -54,6 +54,7 @@ impl ClassicState {
         }
         match &self.conversion_error {
             Some(error @ GroupError::NotConvertible(_)) => return Err(error.clone()),
+            Some(GroupError::Undecided) => return Ok(None),
             // A limit may have room at the next attempt.
             _ => self.conversion_error.take().map_or(Ok(()), Err)?,
         }
@@ -68,7 +69,11 @@ impl ClassicState {
         }
 
         let change = convert(image, members).map_err(GroupError::NotConvertible);
-        self.conversion_error = change.as_ref().err().cloned();
+        self.conversion_error = match &change {
+            Ok(Some(_)) => None,
+            Ok(None) => Some(GroupError::Undecided),
+            Err(error) => Some(error.clone()),
+        };
         change
     }
 

@@ -7,8 +7,8 @@ use quorate_types::{Bug, ErrorCode, GroupEpoch, is_injected};
 
 use crate::apply::PendingImage;
 use crate::apply::groups::bump_epoch;
-use crate::command::group::MemberChange;
-use crate::image::classic_members::{ClassicChange, ClassicMembers};
+use crate::command::group::{ClassicChange, MemberChange};
+use crate::image::classic_members::ClassicMembers;
 use crate::image::group::{ConsumerMembers, Group, GroupMembers, Member, Owned};
 
 impl PendingImage<'_> {

@@ -12,11 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::code_by_name;
 use crate::codec::offset_metadata;
-use crate::image::classic_members::ClassicChange;
+use crate::image::classic_members::{Assignment, ClassicMember, StoredClassicMembers};
 use crate::image::committed_position::CommittedPosition;
 use crate::image::group::{GroupVersion, MemberProfile};
 use crate::limits::ledger::is_privileged;
-use crate::limits::stored_size::string_bytes;
 
 /// The tenant on whose behalf a command uses a group, and the limit that applies if the command creates the group (M26).
 /// A tenant is the principal whose share of the cluster's limits is charged for the group.
@@ -81,12 +80,51 @@ impl MemberChange {
             let client = [profile.client_id.as_str(), &profile.client_host];
             profile.subscription_strings().chain(instance).chain(client)
         });
-        let strings: u64 = profile
+        // In JSON, each string has two quotes and a comma.
+        let strings = profile
             .chain([self.member.as_str()])
-            .map(string_bytes)
-            .sum();
+            .map(|text| text.len() + 3);
         let partitions = self.release.len() + self.revoke.len() + self.assign.len();
-        MEMBER_CHANGE_BYTES + strings as usize + partitions * Self::PARTITION_BYTES
+        MEMBER_CHANGE_BYTES + strings.sum::<usize>() + partitions * Self::PARTITION_BYTES
+    }
+}
+
+/// A change to a classic group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+pub enum ClassicChange {
+    /// Starts a new generation, which has no assignments yet.
+    Generation(StoredClassicMembers),
+    /// Stores the leader's assignments for this generation. Members that are not listed get an empty one.
+    Assignments(Vec<Assignment>),
+    /// Replaces a static member that has returned under a new member ID. The generation and the assignment are kept.
+    Replacement {
+        /// The previous member ID.
+        former: MemberId,
+        /// The new member ID.
+        member: MemberId,
+        /// The member's new timeouts and metadata, with an empty assignment.
+        profile: Box<ClassicMember>,
+    },
+    /// Hands the assignment over to the coordinator (G9). It lists every member of the generation with its profile, the
+    /// partitions that it is assigned, and those that it must revoke.
+    Conversion(Vec<MemberChange>),
+}
+
+impl ClassicChange {
+    /// The approximate size of the change in the metadata log, in bytes.
+    pub fn size(&self) -> usize {
+        let bytes = match self {
+            Self::Generation(generation) => generation.size(),
+            Self::Assignments(assignments) => assignments.iter().map(Assignment::size).sum(),
+            Self::Replacement {
+                member, profile, ..
+            } => profile.size(member, profile.metadata.len()),
+            Self::Conversion(members) => return members.iter().map(MemberChange::size).sum(),
+        };
+
+        // Base64 turns three bytes into four.
+        bytes / 3 * 4
     }
 }
 

@@ -10,7 +10,6 @@ use quorate_types::{ErrorCode, InstanceId, MemberId};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::base64_bytes;
-use crate::command::group::MemberChange;
 
 /// A generation of a classic group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -62,49 +61,6 @@ fn is_empty(bytes: &Arc<[u8]>) -> bool {
     bytes.is_empty()
 }
 
-/// A change to a classic group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "snake_case")]
-pub enum ClassicChange {
-    /// Starts a new generation, which has no assignments yet.
-    Generation(StoredClassicMembers),
-    /// Stores the leader's assignments for this generation. Members that are not listed get an empty one.
-    Assignments(Vec<Assignment>),
-    /// Replaces a static member that has returned under a new member ID. The generation and the assignment are kept.
-    Replacement {
-        /// The previous member ID.
-        former: MemberId,
-        /// The new member ID.
-        member: MemberId,
-        /// The member's new timeouts and metadata, with an empty assignment.
-        profile: Box<ClassicMember>,
-    },
-    /// Hands the assignment over to the coordinator (G9). It lists every member of the generation with its profile, the
-    /// partitions that it is assigned, and those that it must revoke.
-    Conversion(Vec<MemberChange>),
-}
-
-impl ClassicChange {
-    /// The approximate size of the change in the metadata log, in bytes.
-    pub fn size(&self) -> usize {
-        let bytes = match self {
-            Self::Generation(generation) => {
-                let members = generation.members.iter();
-                let members = members.map(|(id, member)| member.size(id, member.metadata.len()));
-                members.sum::<usize>() + generation.protocol_type.len() + generation.protocol.len()
-            }
-            Self::Assignments(assignments) => assignments.iter().map(Assignment::size).sum(),
-            Self::Replacement {
-                member, profile, ..
-            } => profile.size(member, profile.metadata.len()),
-            Self::Conversion(members) => return members.iter().map(MemberChange::size).sum(),
-        };
-
-        // Base64 turns three bytes into four.
-        bytes / 3 * 4
-    }
-}
-
 /// An upper bound on the bytes that field names and numbers add to a member in the metadata log.
 const MEMBER_OVERHEAD: usize = 160;
 /// An upper bound on the bytes that field names and punctuation add to an assignment in the metadata log.
@@ -154,6 +110,15 @@ pub struct StoredClassicMembers {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_assigned: bool,
     members: Vec<(MemberId, ClassicMember)>,
+}
+
+impl StoredClassicMembers {
+    /// The approximate size in bytes, before the members' metadata is encoded as base64.
+    pub(crate) fn size(&self) -> usize {
+        let members = self.members.iter();
+        let members = members.map(|(id, member)| member.size(id, member.metadata.len()));
+        members.sum::<usize>() + self.protocol_type.len() + self.protocol.len()
+    }
 }
 
 impl ClassicMembers {

@@ -6,13 +6,12 @@ use std::time::Duration;
 use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, PatternMatches};
-use quorate_group::{Completion, HeartbeatSender, Leave, PartialHeartbeat};
+use quorate_gateway::Caller;
+use quorate_group::{HeartbeatSender, Leave, PartialHeartbeat};
 use quorate_metadata::{MetadataImage, Shard};
-use quorate_net::SharedPermit;
 use quorate_types::{
-    Assignor, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId,
-    RequestError, TopicId, TopicName, TopicPartition,
+    Assignor, ErrorCode, GroupEpoch, MemberId, PartitionId, RequestError, TopicId, TopicName,
+    TopicPartition,
 };
 
 use crate::api::groups::by_topic;
@@ -22,63 +21,14 @@ use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
-
-/// The memory in bytes that all connections of a node may use for their members.
-pub(crate) const MEMBER_MEMORY_BYTES: usize = 256 << 20;
-/// The maximum number of members that one connection remembers. Real clients have one.
-const MAX_MEMBERS: usize = 64;
+use crate::session::members::ConnectionMember;
 
 /// The member epoch of a request to leave.
 const LEAVE_EPOCH: i32 = -1;
 /// The member epoch of a static member that stops and will return.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
 
-/// The members of one connection, starting with the least recently used. A member that is forgotten because of a limit
-/// continues as after a reconnection (G2).
-#[derive(Default)]
-pub(crate) struct ConnectionMembers(Vec<(ConnectionMember, SharedPermit)>);
-
-struct ConnectionMember {
-    group: GroupId,
-    id: MemberId,
-    /// The coordinator epoch in which the member's requests arrived.
-    coordinator_epoch: CoordinatorEpoch,
-    completion: Completion,
-    matches: PatternMatches,
-}
-
-impl ConnectionMembers {
-    /// Removes and returns a member's state. That is empty if the member is unknown, or if the group has had another
-    /// coordinator in between, whose responses this connection has not seen (G2).
-    fn take(
-        &mut self,
-        group: GroupId,
-        id: MemberId,
-        coordinator_epoch: CoordinatorEpoch,
-    ) -> ConnectionMember {
-        let mut members = self.0.iter();
-        let index = members.position(|(member, _)| member.id == id && member.group == group);
-        match index.map(|index| self.0.remove(index)) {
-            Some((member, _)) if member.coordinator_epoch == coordinator_epoch => member,
-            _ => ConnectionMember {
-                group,
-                id,
-                coordinator_epoch,
-                completion: Completion::default(),
-                matches: PatternMatches::default(),
-            },
-        }
-    }
-
-    fn insert(&mut self, member: ConnectionMember, memory: SharedPermit) {
-        if self.0.len() == MAX_MEMBERS {
-            drop(self.0.remove(0));
-        }
-        self.0.push((member, memory));
-    }
-}
-
-struct Request<'a> {
+struct HeartbeatRequest<'a> {
     group: &'a str,
     member: &'a str,
     epoch: i32,
@@ -90,14 +40,14 @@ struct Request<'a> {
     owned: Option<Vec<(Option<TopicId>, Vec<i32>)>>,
 }
 
-fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<Request<'a>> {
+fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<HeartbeatRequest<'a>> {
     let group = request.string()?;
     let member = request.string()?;
     let epoch = request.i32()?;
     let instance = request.nullable_string()?;
     let _rack = request.nullable_string()?;
 
-    let decoded = Request {
+    let decoded = HeartbeatRequest {
         group,
         member,
         epoch,
@@ -120,7 +70,7 @@ fn invalid(message: String) -> RequestError {
     RequestError::new(ErrorCode::InvalidRequest, message)
 }
 
-impl Request<'_> {
+impl HeartbeatRequest<'_> {
     fn member_id(&self, version: i16) -> Result<MemberId, RequestError> {
         // Only from version 1 on does a member choose its own ID (KIP-1082).
         let id = if version == 0 && self.member.is_empty() && self.epoch == 0 {
@@ -208,7 +158,7 @@ pub(crate) async fn heartbeat(
 async fn respond(
     session: &mut Session,
     version: i16,
-    request: &Request<'_>,
+    request: &HeartbeatRequest<'_>,
 ) -> Result<ConsumerGroupHeartbeatResponse, RequestError> {
     let caller = &session.caller;
     caller
@@ -296,53 +246,5 @@ impl ConnectionMember {
             .with_member_epoch(generation(answer.epoch))
             .with_heartbeat_interval_ms(interval_ms)
             .with_assignment(assignment))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_auth::Tenant;
-    use quorate_group::GroupError;
-    use quorate_net::SharedLimit;
-
-    use super::*;
-
-    /// Passes a request to a member's state on a connection.
-    fn send(
-        members: &mut ConnectionMembers,
-        id: usize,
-        coordinator_epoch: CoordinatorEpoch,
-        request: PartialHeartbeat,
-    ) -> Result<(), GroupError> {
-        let id = MemberId::new(&id.to_string()).unwrap();
-        let mut member = members.take(GroupId::new("g").unwrap(), id, coordinator_epoch);
-        let result = member.completion.on_request(request);
-
-        let memory = SharedLimit::new(MEMBER_MEMORY_BYTES).try_acquire(&Tenant::Privileged, 1);
-        members.insert(member, memory.unwrap());
-        result
-    }
-
-    #[test]
-    fn a_connection_forgets_its_oldest_member_and_those_of_an_earlier_coordinator_epoch() {
-        let join = PartialHeartbeat {
-            rebalance_timeout: Some(Duration::ZERO),
-            topics: Some(BTreeSet::new()),
-            ..PartialHeartbeat::default()
-        };
-        let partial = || PartialHeartbeat {
-            epoch: GroupEpoch::new(1),
-            ..PartialHeartbeat::default()
-        };
-        let members = &mut ConnectionMembers::default();
-        let epoch = CoordinatorEpoch::new(1);
-        for id in 0..=MAX_MEMBERS {
-            send(members, id, epoch, join.clone()).unwrap();
-        }
-
-        let forgotten = Err(GroupError::Incomplete);
-        assert_eq!(send(members, 1, epoch, partial()), Ok(()));
-        assert_eq!(send(members, 0, epoch, partial()), forgotten);
-        assert_eq!(send(members, 1, epoch.next(), partial()), forgotten);
     }
 }

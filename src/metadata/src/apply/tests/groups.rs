@@ -147,7 +147,7 @@ fn classic_member(metadata: &[u8]) -> ClassicMember {
 }
 
 /// A generation with these members. The first one leads.
-fn generation(names: &[&str]) -> ClassicChange {
+pub(crate) fn generation(names: &[&str]) -> ClassicChange {
     let profiles = names.iter().map(|name| {
         let says = classic_member(name.as_bytes());
         (member(name), Arc::new(says))
@@ -162,11 +162,26 @@ fn generation(names: &[&str]) -> ClassicChange {
     ClassicChange::Generation(members.to_stored())
 }
 
-fn assigns(to: &str, what: &[u8]) -> ClassicChange {
+pub(crate) fn assigns(to: &str, what: &[u8]) -> ClassicChange {
     ClassicChange::Assignments(vec![Assignment {
         member: member(to),
         assignment: what.into(),
     }])
+}
+
+/// A conversion with these members, each of which is assigned one partition.
+pub(crate) fn conversion(members: &[(&str, TopicPartition)]) -> ClassicChange {
+    let profile = MemberProfile {
+        protocol: MemberProtocol::Classic {
+            assignor: "range".to_owned(),
+        },
+        ..profile()
+    };
+    let changes = members.iter().map(|(name, partition)| MemberChange {
+        profile: Some(profile.clone()),
+        ..joins(name, &[*partition])
+    });
+    ClassicChange::Conversion(changes.collect())
 }
 
 impl Cluster {
@@ -217,6 +232,28 @@ fn a_classic_generation_is_never_reused_and_assigned_once() {
             .assignment
             .is_empty()
     );
+}
+
+#[test]
+fn a_conversion_must_name_the_members_of_an_assigned_generation() {
+    let mut cluster = cluster();
+    let both = conversion(&[("a", P0), ("b", P1)]);
+    cluster.alter_classic(generation(&["a", "b"]));
+    assert_eq!(
+        cluster.alter_classic(both.clone()),
+        Some(ErrorCode::StaleGroupEpoch)
+    );
+
+    cluster.alter_classic(assigns("a", b"all"));
+    let replaced = cluster.alter_classic(conversion(&[("a", P0), ("former", P1)]));
+    assert_eq!(replaced, Some(ErrorCode::StaleGroupEpoch));
+    let two_owners = cluster.alter_classic(conversion(&[("a", P0), ("b", P0)]));
+    assert_eq!(two_owners, Some(ErrorCode::InvalidRequest));
+
+    assert_eq!(cluster.alter_classic(both), None);
+    assert_eq!(cluster.commit(Some(("a", 1, 1)), P0, 5), None);
+    let decoded = MetadataImage::decode(&cluster.image.encode()).unwrap();
+    assert_eq!(decoded, cluster.image);
 }
 
 #[test]

@@ -10,12 +10,13 @@ use std::collections::BTreeMap;
 
 use quorate_auth::Tenant;
 use quorate_types::{
-    BrokerEpoch, ClusterId, CoordinatorEpoch, Endpoint, GroupId, LeaderEpoch, NodeId, Offset,
-    PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId, TopicPartition,
+    BrokerEpoch, ClusterId, CoordinatorEpoch, Endpoint, GroupEpoch, GroupId, LeaderEpoch, NodeId,
+    Offset, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Term, Timestamp, TopicId,
+    TopicPartition,
 };
 
 use crate::apply::tests::group_settings::{HEARTBEAT, SESSION, alter_as};
-use crate::apply::tests::groups::{alter, commit, joins, member};
+use crate::apply::tests::groups::{alter, assigns, commit, conversion, generation, joins, member};
 use crate::test_cluster::{P0, TOPIC, create, node, register, settings};
 use crate::{
     AddPartitions, AlterGroup, AlterPartition, AlterTopic, Command, CommittedPosition,
@@ -357,6 +358,7 @@ fn groups(life: &mut Life) {
     }
     let release = MemberChange {
         release: vec![P1],
+        released_at: Some(GroupEpoch::new(3)),
         ..MemberChange::of(member("a"))
     };
     let assign = MemberChange {
@@ -393,6 +395,17 @@ fn groups(life: &mut Life) {
     let changes = vec![delete(&life.image, &[])];
     life.run(Command::AlterGroups { changes });
     // This group is in the last image.
+    for change in [
+        generation(&["b"]),
+        assigns("b", b"1"),
+        conversion(&[("b", P1)]),
+    ] {
+        let changes = vec![AlterGroup {
+            classic: Some(change),
+            ..crate::apply::tests::groups::alter(&life.image, Vec::new(), &[])
+        }];
+        life.run(Command::AlterGroups { changes });
+    }
     alter(life, vec![joins("c", &[P0])], &[]);
     commit(life, Some(("c", 1, 1)), 9);
 }
