@@ -148,7 +148,7 @@ impl Coordinator {
         }
 
         for id in affected_groups {
-            self.update_classic(cx, &id, out);
+            self.update_classic(cx, &id, &old_image, out);
             let image = Arc::clone(&self.image);
             let group = image.consumer_members(&id);
             if group.is_none() && !self.groups.contains_key(&id) {

@@ -80,12 +80,11 @@ impl ClassicState {
     /// The members of the converted group that left or expired while the conversion was being decided.
     pub(crate) fn departed_members<'a>(
         &'a self,
+        generation: &'a ClassicMembers,
         converted: &'a ConsumerMembers,
     ) -> impl Iterator<Item = &'a MemberId> {
-        let departed = converted.members.iter().filter(|(id, member)| {
-            member.profile.protocol.is_classic() && !self.sessions.contains_key(*id)
-        });
-        departed.map(|(id, _)| id)
+        let members = generation.members.keys();
+        members.filter(|id| converted.members.contains_key(*id) && !self.sessions.contains_key(*id))
     }
 }
 

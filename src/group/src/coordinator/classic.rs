@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{AlterGroup, ClassicChange, Group};
+use quorate_metadata::{AlterGroup, ClassicChange, Group, MetadataImage};
 use quorate_types::{Bug, GroupId, is_injected};
 
 use super::Coordinator;
@@ -134,7 +134,13 @@ impl Coordinator {
     }
 
     /// Updates a classic group's state from the image.
-    pub(super) fn update_classic(&mut self, cx: &Context<'_>, id: &GroupId, out: &mut Vec<Action>) {
+    pub(super) fn update_classic(
+        &mut self,
+        cx: &Context<'_>,
+        id: &GroupId,
+        old_image: &MetadataImage,
+        out: &mut Vec<Action>,
+    ) {
         let image = Arc::clone(&self.image);
         let group = image.group(id).map(|group| &**group);
         let is_classic = |group: &Group| group.members.classic().is_some();
@@ -148,8 +154,10 @@ impl Coordinator {
             group,
         };
         let state = self.classic.entry(id.clone()).or_default();
-        if let Some(members) = image.consumer_members(id) {
-            for member in state.departed_members(members) {
+        if let Some(members) = image.consumer_members(id)
+            && let Some(generation) = old_image.group(id).and_then(|old| old.members.classic())
+        {
+            for member in state.departed_members(generation, members) {
                 let sessions = self.groups.entry(id.clone()).or_default();
                 sessions.pending.removed.insert(member.clone());
             }

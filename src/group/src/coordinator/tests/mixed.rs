@@ -8,7 +8,9 @@ use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicId, Top
 
 use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
-use crate::{ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Join, RequestId};
+use crate::{
+    ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat, Join, Leave, RequestId,
+};
 
 /// A list that contains only the topic `t`, or the start of such a list.
 const TOPIC_LIST: [u8; 7] = [0, 0, 0, 1, 0, 1, b't'];
@@ -273,6 +275,36 @@ fn a_join_does_not_succeed_before_its_subscription_is_stored() {
     assert!(
         matches!(response, Ok(ClassicAnswer::Joined(_))),
         "{response:?}"
+    );
+}
+
+#[test]
+fn a_classic_member_that_joins_while_the_group_is_empty_for_a_moment_stays() {
+    let mut world = World::new(3, GroupTiming::default());
+    let last = world.kafka_beat("last", None).unwrap();
+    world.held_proposals = Some(Vec::new());
+    world.send(Heartbeat {
+        epoch: last.epoch,
+        leave: Leave::ForGood,
+        ..world.beat_of("last")
+    });
+    world.joins(join("a", false, &[]));
+    let (node, removal) = world.held_proposals.as_mut().unwrap().remove(0);
+    world.carry_out(node, removal);
+    assert_eq!(world.members(), 0);
+
+    // This member finds an empty group, and starts a classic one.
+    world.joins(join("b", false, &[]));
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(
+        world
+            .image
+            .group(&group())
+            .unwrap()
+            .members
+            .contains(&member("a"))
     );
 }
 
