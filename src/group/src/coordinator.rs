@@ -151,6 +151,16 @@ impl Coordinator {
             self.update_classic(cx, &id, &old_image, out);
             let image = Arc::clone(&self.image);
             let group = image.consumer_members(&id);
+            if group.is_none()
+                && self.groups.contains_key(&id)
+                && image
+                    .group(&id)
+                    .is_some_and(|group| !group.members.is_empty())
+            {
+                // Classic members were faster. The members that were joining must retry, which converts the group (G9).
+                self.drop_group(&id, &GroupError::Undecided, out);
+                self.update_memory(&id);
+            }
             if group.is_none() && !self.groups.contains_key(&id) {
                 continue;
             }
@@ -189,7 +199,7 @@ impl Coordinator {
             let groups = self.groups.keys().chain(self.classic.keys());
             let lost_groups = groups.filter(|id| lost.contains(&group_shard(id)));
             for id in lost_groups.cloned().collect::<Vec<_>>() {
-                self.drop_group(&id, out);
+                self.drop_group(&id, &self.not_coordinator(&id), out);
                 self.drop_classic(&id, out);
                 self.update_memory(&id);
             }
@@ -207,7 +217,8 @@ impl Coordinator {
             .collect()
     }
 
-    fn drop_group(&mut self, id: &GroupId, out: &mut Vec<Action>) {
+    /// Forgets the sessions of a group with server-side assignment, and fails its waiting requests with `error`.
+    fn drop_group(&mut self, id: &GroupId, error: &GroupError, out: &mut Vec<Action>) {
         self.deadlines.set(id, None);
         let Some(state) = self.groups.remove(id) else {
             return;
@@ -220,7 +231,7 @@ impl Coordinator {
             .map(|waiting| waiting.responder);
         let leaving = state.leaving.into_values().map(|leave| leave.responder);
         for responder in waiting.chain(leaving) {
-            responder.send(Err(self.not_coordinator(id)), out);
+            responder.send(Err(error.clone()), out);
         }
     }
 

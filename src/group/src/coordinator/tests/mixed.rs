@@ -309,6 +309,24 @@ fn a_classic_member_that_joins_while_the_group_is_empty_for_a_moment_stays() {
 }
 
 #[test]
+fn a_member_that_loses_the_race_for_an_empty_group_retries_at_once() {
+    let mut world = World::new(3, GroupTiming::default());
+    world.held_proposals = Some(Vec::new());
+    world.joins(join("a", false, &[]));
+    world.pass(Duration::from_secs(1));
+    let request = world.send(world.beat_of("late"));
+
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(world.is_classic());
+    assert_eq!(
+        world.answers.remove(&request),
+        Some(Err(GroupError::Undecided))
+    );
+}
+
+#[test]
 fn a_grpc_member_converts_nothing() {
     let mut world = two_members();
     assert_eq!(world.beat("grpc"), Err(GroupError::OtherProtocol));
