@@ -114,6 +114,8 @@ impl World {
                 since = self.now;
                 last = conditions;
             } else if self.now >= since + REST {
+                // A member that still sleeps may have been confirmed by a request that followed a response.
+                let since = since + REST / 2;
                 let mut seats = self.groups.as_ref()?.running_seats(KAFKA_GROUP);
                 if seats.all(|seat| match &seat.kafka {
                     Some(consumer) => consumer.confirmed_at > since,

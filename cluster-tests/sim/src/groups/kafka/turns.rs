@@ -5,7 +5,7 @@ use quorate_metadata::{Committer, OffsetToCommit};
 use quorate_types::{ErrorCode, NodeId, Offset, TopicPartition};
 use rand::Rng;
 
-use super::consumer::{ClientProtocol, Connection, Consumer, PendingRequest};
+use super::consumer::{ClientProtocol, Connection, Consumer, PendingRequest, ProtocolKind};
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::groups::calls::CallBody;
@@ -88,7 +88,30 @@ impl World {
             let wait = us(groups.rng.random_range(0..longest));
             reconciliation.until = Some(self.now + wait);
             consumer.is_commit_due = true;
+            let is_revoking = !consumer
+                .membership
+                .reading
+                .is_subset(&reconciliation.target);
             self.after(wait, SimEvent::Group(GroupEvent::Reconciled { seat, life }));
+            if is_slow && is_revoking {
+                self.try_to_convert(seat);
+            }
+        }
+    }
+
+    /// Starts a member with the consumer protocol in a free seat while a classic one is slow to revoke. By chance alone,
+    /// hardly any group would be converted between the two rounds of a cooperative rebalance.
+    fn try_to_convert(&mut self, revoking_seat: usize) {
+        let Some(groups) = self.groups.as_deref() else {
+            return;
+        };
+        let revoking = &groups.seats[revoking_seat];
+        let id = &groups.ids[revoking.group];
+        let mut seats = groups.seats.iter();
+        if self.quorum.latest().consumer_members(id).is_none()
+            && let Some(seat) = seats.position(|seat| seat.group == revoking.group && !seat.up)
+        {
+            self.start_program(seat, revoking.topics().clone(), ProtocolKind::Consumer);
         }
     }
 
