@@ -153,8 +153,11 @@ impl Coordinator {
             timing: &self.timing,
             group,
         };
+        // A node that is catching up after a restart has no sessions for the members of the generations that it replays.
+        let knows_sessions = !self.is_cut_off(cx);
         let state = self.classic.entry(id.clone()).or_default();
-        if let Some(members) = image.consumer_members(id)
+        if knows_sessions
+            && let Some(members) = image.consumer_members(id)
             && let Some(generation) = old_image.group(id).and_then(|old| old.members.classic())
         {
             for member in state.departed_members(generation, members) {

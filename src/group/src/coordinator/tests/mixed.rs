@@ -9,7 +9,8 @@ use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicId, Top
 use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
 use crate::{
-    ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat, Join, Leave, RequestId,
+    Action, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
+    Heartbeat, Join, Leave, RequestId,
 };
 
 /// A list that contains only the topic `t`, or the start of such a list.
@@ -324,6 +325,35 @@ fn a_member_that_loses_the_race_for_an_empty_group_retries_at_once() {
         world.answers.remove(&request),
         Some(Err(GroupError::Undecided))
     );
+}
+
+#[test]
+fn a_restarted_coordinator_that_replays_a_conversion_removes_nobody() {
+    let mut world = classic_group(vec![join("a", false, &[])], Vec::new());
+    let first_generation = Arc::clone(&world.image);
+    world.joins(join("b", false, &[]));
+    world.joins(join("a", true, &[]));
+    let sync = ClassicRequest::Sync {
+        caller: caller("a", 2),
+        assignments: Vec::new(),
+    };
+    world.ask(sync).unwrap();
+    let second_generation = Arc::clone(&world.image);
+    world.kafka_beat("new", None).unwrap_err();
+    assert_eq!((world.is_classic(), world.members()), (false, 2));
+
+    let mut restarted = Coordinator::new(world.coordinator(), GroupTiming::default(), world.now);
+    let mut actions = Vec::new();
+    for image in [&first_generation, &second_generation, &world.image] {
+        let cx = Context {
+            now: world.now,
+            controller_contact: Duration::ZERO,
+            image,
+        };
+        restarted.take_image(&cx, &mut actions);
+    }
+    let removes = |action: &Action| matches!(action, Action::Propose { change, .. } if !change.gone.is_empty());
+    assert!(!actions.iter().any(removes), "{actions:?}");
 }
 
 #[test]
