@@ -8,7 +8,10 @@ use quorate_types::{ErrorCode, GroupEpoch, InstanceId, PartitionId, TopicId, Top
 
 use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
-use crate::{ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Join, RequestId};
+use crate::{
+    Action, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
+    Heartbeat, Join, Leave, RequestId,
+};
 
 /// A list that contains only the topic `t`, or the start of such a list.
 const TOPIC_LIST: [u8; 7] = [0, 0, 0, 1, 0, 1, b't'];
@@ -274,6 +277,83 @@ fn a_join_does_not_succeed_before_its_subscription_is_stored() {
         matches!(response, Ok(ClassicAnswer::Joined(_))),
         "{response:?}"
     );
+}
+
+#[test]
+fn a_classic_member_that_joins_while_the_group_is_empty_for_a_moment_stays() {
+    let mut world = World::new(3, GroupTiming::default());
+    let last = world.kafka_beat("last", None).unwrap();
+    world.held_proposals = Some(Vec::new());
+    world.send(Heartbeat {
+        epoch: last.epoch,
+        leave: Leave::ForGood,
+        ..world.beat_of("last")
+    });
+    world.joins(join("a", false, &[]));
+    let (node, removal) = world.held_proposals.as_mut().unwrap().remove(0);
+    world.carry_out(node, removal);
+    assert_eq!(world.members(), 0);
+
+    // This member finds an empty group, and starts a classic one.
+    world.joins(join("b", false, &[]));
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(
+        world
+            .image
+            .group(&group())
+            .unwrap()
+            .members
+            .contains(&member("a"))
+    );
+}
+
+#[test]
+fn a_member_that_loses_the_race_for_an_empty_group_retries_at_once() {
+    let mut world = World::new(3, GroupTiming::default());
+    world.held_proposals = Some(Vec::new());
+    world.joins(join("a", false, &[]));
+    world.pass(Duration::from_secs(1));
+    let request = world.send(world.beat_of("late"));
+
+    for (node, proposal) in world.held_proposals.take().unwrap() {
+        world.carry_out(node, proposal);
+    }
+    assert!(world.is_classic());
+    assert_eq!(
+        world.answers.remove(&request),
+        Some(Err(GroupError::Undecided))
+    );
+}
+
+#[test]
+fn a_restarted_coordinator_that_replays_a_conversion_removes_nobody() {
+    let mut world = classic_group(vec![join("a", false, &[])], Vec::new());
+    let first_generation = Arc::clone(&world.image);
+    world.joins(join("b", false, &[]));
+    world.joins(join("a", true, &[]));
+    let sync = ClassicRequest::Sync {
+        caller: caller("a", 2),
+        assignments: Vec::new(),
+    };
+    world.ask(sync).unwrap();
+    let second_generation = Arc::clone(&world.image);
+    world.kafka_beat("new", None).unwrap_err();
+    assert_eq!((world.is_classic(), world.members()), (false, 2));
+
+    let mut restarted = Coordinator::new(world.coordinator(), GroupTiming::default(), world.now);
+    let mut actions = Vec::new();
+    for image in [&first_generation, &second_generation, &world.image] {
+        let cx = Context {
+            now: world.now,
+            controller_contact: Duration::ZERO,
+            image,
+        };
+        restarted.take_image(&cx, &mut actions);
+    }
+    let removes = |action: &Action| matches!(action, Action::Propose { change, .. } if !change.gone.is_empty());
+    assert!(!actions.iter().any(removes), "{actions:?}");
 }
 
 #[test]
