@@ -3,7 +3,7 @@ told why. The checks run at the same time, in one cluster.
 
 VISITS  members that join and leave the group of a program that commits revoked partitions (default 3)
 REBALANCES  joins and leaves in the group of a program that copies in transactions (default 6)
-CHECKS  which of them run, separated by commas (default: all)"""
+CHECKS  which of them run, separated by commas, or `all` (default: all but `connect`, whose worker is slow to start)"""
 
 import collections
 import json
@@ -152,7 +152,8 @@ CHECKS = {
 
 
 def run_checks(cluster):
-    names = os.environ.get("CHECKS", ",".join(CHECKS)).split(",")
+    selection = os.environ.get("CHECKS", ",".join(name for name in CHECKS if name != "connect"))
+    names = list(CHECKS) if selection == "all" else selection.split(",")
     with Java(cluster.kafka) as java, ThreadPoolExecutor(len(names)) as executor:
         futures = {name: executor.submit(CHECKS[name], cluster, java, Topics(cluster.kafka)) for name in names}
         failures = {name: future.exception() for name, future in futures.items() if future.exception()}
