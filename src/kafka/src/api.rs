@@ -26,7 +26,6 @@ use quorate_types::{
     ErrorCode, GroupId, Isolation, LeaderEpoch, NodeId, Offset, RequestError, TopicId,
 };
 
-use self::groups::{consumer, consumer_describe, offset_delete};
 use crate::errors::{self, ApiFamily};
 use crate::reader::{Decoded, Malformed, Reader};
 use crate::response::Body;
@@ -43,94 +42,84 @@ pub(crate) async fn dispatch(
     request: Reader<'_>,
     closed: impl Future<Output = ()>,
 ) -> Decoded<Body> {
+    use ApiKey as K;
+
     match key {
-        ApiKey::Produce => Err(Malformed {
+        K::Produce => Err(Malformed {
             at: 0,
             what: "records cannot be read here",
         }),
-        ApiKey::Fetch => fetch::handle(session, version, request).await,
-        ApiKey::ListOffsets => list_offsets::handle(session, version, request).await,
-        ApiKey::Metadata => metadata::handle(session, version, request).await,
-        ApiKey::OffsetCommit => groups::offset_commit::handle(session, version, request).await,
-        ApiKey::OffsetFetch => groups::offset_fetch::handle(session, version, request).await,
-        ApiKey::FindCoordinator => find_coordinator::handle(session, version, request).await,
-        ApiKey::JoinGroup => groups::classic::join(session, version, request, closed).await,
-        ApiKey::SyncGroup => groups::classic::sync(session, version, request).await,
-        ApiKey::Heartbeat => groups::classic::heartbeat(session, version, request).await,
-        ApiKey::LeaveGroup => groups::classic::leave(session, version, request).await,
-        ApiKey::ConsumerGroupHeartbeat => consumer::heartbeat(session, version, request).await,
-        ApiKey::ConsumerGroupDescribe => consumer_describe::handle(session, version, request).await,
-        ApiKey::ListGroups => groups::list(session, version, request).await,
-        ApiKey::DescribeGroups => groups::describe(session, version, request).await,
-        ApiKey::DeleteGroups => groups::delete(session, version, request).await,
-        ApiKey::OffsetDelete => offset_delete::delete_offsets(session, version, request).await,
-        ApiKey::ApiVersions => api_versions::handle(session, version, request),
-        ApiKey::SaslHandshake => security::sasl::handshake(session, version, request),
-        ApiKey::SaslAuthenticate => security::sasl::authenticate(session, version, request).await,
-        ApiKey::CreateTopics => admin::create_topics::handle(session, version, request).await,
-        ApiKey::DeleteTopics => admin::delete_topics::handle(session, version, request).await,
-        ApiKey::DeleteRecords => admin::delete_records::handle(session, version, request).await,
-        ApiKey::InitProducerId => init_producer_id::handle(session, version, request).await,
-        ApiKey::OffsetForLeaderEpoch => {
-            offset_for_leader_epoch::handle(session, version, request).await
+        K::Fetch => fetch::handle(session, version, request).await,
+        K::ListOffsets => list_offsets::handle(session, version, request).await,
+        K::Metadata => metadata::handle(session, version, request).await,
+        K::OffsetCommit => groups::offset_commit::handle(session, version, request).await,
+        K::OffsetFetch => groups::offset_fetch::handle(session, version, request).await,
+        K::FindCoordinator => find_coordinator::handle(session, version, request).await,
+        K::JoinGroup => groups::classic::join(session, version, request, closed).await,
+        K::SyncGroup => groups::classic::sync(session, version, request).await,
+        K::Heartbeat => groups::classic::heartbeat(session, version, request).await,
+        K::LeaveGroup => groups::classic::leave(session, version, request).await,
+        K::ConsumerGroupHeartbeat => groups::consumer::heartbeat(session, version, request).await,
+        K::ConsumerGroupDescribe => {
+            groups::consumer_describe::handle(session, version, request).await
         }
-        ApiKey::AddPartitionsToTxn => transactions::add_partitions(session, version, request).await,
-        ApiKey::AddOffsetsToTxn => transactions::add_offsets(session, version, request).await,
-        ApiKey::EndTxn => transactions::end(session, version, request).await,
-        ApiKey::TxnOffsetCommit => {
+        K::ListGroups => groups::list(session, version, request).await,
+        K::DescribeGroups => groups::describe(session, version, request).await,
+        K::DeleteGroups => groups::delete(session, version, request).await,
+        K::OffsetDelete => groups::offset_delete::delete_offsets(session, version, request).await,
+        K::ApiVersions => api_versions::handle(session, version, request),
+        K::SaslHandshake => security::sasl::handshake(session, version, request),
+        K::SaslAuthenticate => security::sasl::authenticate(session, version, request).await,
+        K::CreateTopics => admin::create_topics::handle(session, version, request).await,
+        K::DeleteTopics => admin::delete_topics::handle(session, version, request).await,
+        K::DeleteRecords => admin::delete_records::handle(session, version, request).await,
+        K::InitProducerId => init_producer_id::handle(session, version, request).await,
+        K::OffsetForLeaderEpoch => offset_for_leader_epoch::handle(session, version, request).await,
+        K::AddPartitionsToTxn => transactions::add_partitions(session, version, request).await,
+        K::AddOffsetsToTxn => transactions::add_offsets(session, version, request).await,
+        K::EndTxn => transactions::end(session, version, request).await,
+        K::TxnOffsetCommit => {
             groups::offset_commit::in_transaction(session, version, request).await
         }
-        ApiKey::WriteTxnMarkers => {
-            describe_transactions::write_markers(session, version, request).await
-        }
-        ApiKey::DescribeProducers => {
+        K::WriteTxnMarkers => describe_transactions::write_markers(session, version, request).await,
+        K::DescribeProducers => {
             describe_transactions::describe_producers(session, version, request).await
         }
-        ApiKey::DescribeTransactions => {
-            describe_transactions::describe(session, version, request).await
-        }
-        ApiKey::ListTransactions => describe_transactions::list(session, version, request).await,
-        ApiKey::DescribeAcls => security::acls::describe(session, version, request).await,
-        ApiKey::CreateAcls => security::acls::create(session, version, request).await,
-        ApiKey::DeleteAcls => security::acls::delete(session, version, request).await,
-        ApiKey::DescribeConfigs => admin::describe_configs::handle(session, version, request).await,
-        ApiKey::AlterConfigs => {
-            admin::alter_configs::handle_legacy(session, version, request).await
-        }
-        ApiKey::CreatePartitions => {
-            admin::create_partitions::handle(session, version, request).await
-        }
-        ApiKey::IncrementalAlterConfigs => {
+        K::DescribeTransactions => describe_transactions::describe(session, version, request).await,
+        K::ListTransactions => describe_transactions::list(session, version, request).await,
+        K::DescribeAcls => security::acls::describe(session, version, request).await,
+        K::CreateAcls => security::acls::create(session, version, request).await,
+        K::DeleteAcls => security::acls::delete(session, version, request).await,
+        K::DescribeConfigs => admin::describe_configs::handle(session, version, request).await,
+        K::AlterConfigs => admin::alter_configs::handle_legacy(session, version, request).await,
+        K::CreatePartitions => admin::create_partitions::handle(session, version, request).await,
+        K::IncrementalAlterConfigs => {
             admin::alter_configs::handle_incremental(session, version, request).await
         }
-        ApiKey::DescribeLogDirs => {
-            admin::describe_log_dirs::handle(session, version, request).await
-        }
-        ApiKey::ElectLeaders => admin::elect_leaders::handle(session, version, request).await,
-        ApiKey::AlterPartitionReassignments => {
+        K::DescribeLogDirs => admin::describe_log_dirs::handle(session, version, request).await,
+        K::ElectLeaders => admin::elect_leaders::handle(session, version, request).await,
+        K::AlterPartitionReassignments => {
             admin::reassignments::alter(session, version, request).await
         }
-        ApiKey::ListPartitionReassignments => {
+        K::ListPartitionReassignments => {
             admin::reassignments::list(session, version, request).await
         }
-        ApiKey::DescribeClientQuotas => {
+        K::DescribeClientQuotas => {
             security::client_quotas::describe(session, version, request).await
         }
-        ApiKey::AlterClientQuotas => {
-            security::client_quotas::alter(session, version, request).await
-        }
-        ApiKey::DescribeUserScramCredentials => {
+        K::AlterClientQuotas => security::client_quotas::alter(session, version, request).await,
+        K::DescribeUserScramCredentials => {
             security::scram_users::describe(session, version, request).await
         }
-        ApiKey::AlterUserScramCredentials => {
+        K::AlterUserScramCredentials => {
             security::scram_users::alter(session, version, request).await
         }
-        ApiKey::DescribeQuorum => admin::describe_quorum::handle(session, version, request).await,
-        ApiKey::DescribeCluster => admin::describe_cluster::handle(session, version, request),
-        ApiKey::ListConfigResources => {
+        K::DescribeQuorum => admin::describe_quorum::handle(session, version, request).await,
+        K::DescribeCluster => admin::describe_cluster::handle(session, version, request),
+        K::ListConfigResources => {
             admin::list_config_resources::handle(session, version, request).await
         }
-        ApiKey::DescribeTopicPartitions => {
+        K::DescribeTopicPartitions => {
             admin::describe_topic_partitions::handle(session, version, request).await
         }
     }
