@@ -260,7 +260,8 @@ async fn alter_group(
     let mut set = BTreeMap::new();
     let mut unset = BTreeSet::new();
     if alteration.replaces_all {
-        let image = session.caller.metadata();
+        // A setting that was just made through another node must be removed too.
+        let image = session.caller.newest_metadata().await;
         unset.extend(image.group_config(&group).keys().cloned());
     }
     for change in &alteration.changes {
