@@ -22,6 +22,7 @@ use crate::BINARY;
 
 const RECORDED: &str = include_str!("../../golden/kafka-frames.txt");
 const TOPIC: &str = "exchange";
+const CONSUMER_GROUP_HEARTBEAT: u8 = 68;
 /// How long a response may take: fetches wait for records.
 const SOON: Duration = Duration::from_secs(15);
 /// How long a client of damaged requests waits for responses.
@@ -70,6 +71,17 @@ pub(crate) fn replace(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
         }
     }
     replaced
+}
+
+/// Gives a ConsumerGroupHeartbeat response the recorded interval. The interval is short until the coordinator has the outcome
+/// of its last proposal (G3), which a replayed request can overtake.
+fn copy_heartbeat_interval(recorded: &[u8], response: &mut [u8]) {
+    // The member ID's length is followed by the ID, the member epoch and the interval.
+    const MEMBER_ID_AT: usize = 16;
+    let start = MEMBER_ID_AT + usize::from(recorded[MEMBER_ID_AT]) + 4;
+    if let Some(interval) = response.get_mut(start..start + 4) {
+        interval.copy_from_slice(&recorded[start..start + 4]);
+    }
 }
 
 /// One node with the recorded topic.
@@ -130,7 +142,10 @@ impl Node {
         let size = u32::from_be_bytes(received[..].try_into().unwrap());
         received.resize(4 + size as usize, 0);
         connection.read_exact(&mut received[4..]).await.unwrap();
-        let response = fixed.fold(received, |bytes, (now, then)| replace(&bytes, now, then));
+        let mut response = fixed.fold(received, |bytes, (now, then)| replace(&bytes, now, then));
+        if exchange.request[5] == CONSUMER_GROUP_HEARTBEAT {
+            copy_heartbeat_interval(&exchange.response, &mut response);
+        }
         let differs = response
             .iter()
             .zip(&exchange.response)
