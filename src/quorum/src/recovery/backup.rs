@@ -26,6 +26,9 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// The first bytes of a backup file of any version.
+    pub const PREFIX: &[u8] = MAGIC.split_at(MAGIC.len() - 1).0;
+
     /// Returns the content of a backup file. It omits the cluster's secret key, with which a reader of the file could
     /// forge console cookies. The time and memory that this takes grow with the size of the image.
     pub fn encode(image: &MetadataImage, taken_at: Timestamp) -> Vec<u8> {

@@ -1,7 +1,7 @@
 //! `quorate cluster backup`: saves the cluster's metadata to a file (OPS-32).
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
 use quorate_client::Client;
@@ -45,11 +45,26 @@ pub(crate) async fn run(global: &Global, client: &Client, path: &Path) -> Outcom
     }
 }
 
-/// Atomically and durably replaces `path` with a file that only its owner can read.
+/// Whether a file is empty or an earlier backup, even a damaged one.
+fn is_replaceable(path: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    File::open(path)?
+        .take(Backup::PREFIX.len() as u64)
+        .read_to_end(&mut start)?;
+    Ok(Backup::PREFIX.starts_with(&start))
+}
+
+/// Atomically and durably writes a file that only its owner can read. It replaces only an earlier backup.
 fn write_privately(path: &Path, content: &[u8]) -> io::Result<()> {
     // Renaming would replace a device such as /dev/stdout instead of writing to it.
     if path.symlink_metadata().is_ok_and(|file| !file.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));
+    }
+
+    if path.exists() && !is_replaceable(path)? {
+        return Err(io::Error::other(
+            "it exists and is not a backup; choose another file, or delete this one",
+        ));
     }
 
     let parent = path.parent().filter(|parent| *parent != Path::new(""));
@@ -61,4 +76,21 @@ fn write_privately(path: &Path, content: &[u8]) -> io::Result<()> {
 
     file.persist(path)?;
     File::open(parent)?.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_earlier_backup_is_replaced() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("file");
+        write_privately(&path, Backup::PREFIX)?;
+        write_privately(&path, b"node-id = 1")?;
+
+        assert!(write_privately(&path, Backup::PREFIX).is_err());
+        assert_eq!(std::fs::read(&path)?, b"node-id = 1");
+        Ok(())
+    }
 }
