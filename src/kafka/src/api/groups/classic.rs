@@ -74,6 +74,14 @@ fn code(error: &RequestError) -> i16 {
     errors::code(ApiFamily::Group, error.code).number()
 }
 
+/// The code of a JoinGroup response. aiokafka ends the application if that is `REBALANCE_IN_PROGRESS` (G8).
+fn join_code(error: &RequestError) -> i16 {
+    match error.code {
+        ErrorCode::RebalanceInProgress => ErrorCode::CoordinatorNotAvailable.number(),
+        _ => code(error),
+    }
+}
+
 /// Logs the error if it says that a group has reached `group-max-bytes`. The client cannot be told, because the
 /// response has no field for an error message.
 fn log_if_too_large(session: &Session, error: &RequestError) {
@@ -202,7 +210,7 @@ pub(crate) async fn join(
                 None
             };
             JoinGroupResponse::default()
-                .with_error_code(code(&error))
+                .with_error_code(join_code(&error))
                 .with_generation_id(-1)
                 .with_protocol_name((version < 7).then(|| text("")))
                 .with_member_id(text(member.as_deref().unwrap_or(request.member)))
@@ -414,4 +422,18 @@ pub(crate) async fn leave(
         None => base.with_members(responses),
     };
     Ok(Body::of(&response, version))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_join_gets_a_code_that_all_clients_retry() {
+        let error = RequestError::new(ErrorCode::RebalanceInProgress, "the group was converted");
+        assert_eq!(
+            join_code(&error),
+            ErrorCode::CoordinatorNotAvailable.number()
+        );
+    }
 }
