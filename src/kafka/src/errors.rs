@@ -188,6 +188,8 @@ pub(crate) fn code(api: ApiFamily, code: ErrorCode) -> ErrorCode {
         },
         // Clients accept a timeout only in the response to an offset commit.
         ApiFamily::Group if code == E::RequestTimedOut => E::CoordinatorNotAvailable,
+        // A running gRPC member holds the instance ID (G8). The classic protocol has no closer code.
+        ApiFamily::Group if code == E::UnreleasedInstanceId => E::FencedInstanceId,
         ApiFamily::Group => coordinator_code(code),
         ApiFamily::ConsumerGroupHeartbeat => match code {
             // Clients simply retry this code, without looking for another coordinator.
@@ -374,6 +376,12 @@ mod tests {
                 "{error} became {translated}"
             );
         }
+    }
+
+    #[test]
+    fn a_classic_member_learns_that_its_instance_id_is_in_use() {
+        let translated = code(ApiFamily::Group, E::UnreleasedInstanceId);
+        assert_eq!(translated, E::FencedInstanceId);
     }
 
     #[test]
