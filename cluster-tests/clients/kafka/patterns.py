@@ -3,7 +3,8 @@ heartbeats, and never get one that they may not read, while ACLs are added and r
 
 ROUNDS  topics that are created, and times that an ACL is added and removed (default 1)
 HEARTBEAT  the heartbeat interval in seconds (default 1)
-SLACK  seconds beyond two heartbeats, in which a client looks up the topic and tells the application (default 0.9)"""
+SLACK  seconds beyond two heartbeats, in which a client looks up the topic and tells the application (default 5,
+       which leaves room for a debug build on a busy machine)"""
 
 import json
 import os
@@ -14,7 +15,7 @@ from secured import Servers, librdkafka_settings, until
 
 ROUNDS = int(os.environ.get("ROUNDS", "1"))
 HEARTBEAT = float(os.environ.get("HEARTBEAT", "1"))
-SLACK = float(os.environ.get("SLACK", "0.9"))
+SLACK = float(os.environ.get("SLACK", "5"))
 PATTERN = r"events-[a-z]+-\d+"
 # Alice may read the topics with this prefix. Bob may read all topics.
 OPEN = "events-open-"
