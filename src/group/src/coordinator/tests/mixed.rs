@@ -10,7 +10,7 @@ use crate::classic::tests::rebalances::{self, caller};
 use crate::test_world::{TOPIC, World, group, member};
 use crate::{
     Action, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
-    Heartbeat, Join, Leave, RequestId,
+    Heartbeat, Join, Leave, ProposalResult, RequestId,
 };
 
 /// A list that contains only the topic `t`, or the start of such a list.
@@ -291,7 +291,14 @@ fn a_classic_member_that_joins_while_the_group_is_empty_for_a_moment_stays() {
     });
     world.joins(join("a", false, &[]));
     let (node, removal) = world.held_proposals.as_mut().unwrap().remove(0);
-    world.carry_out(node, removal);
+    let Action::Propose { id, change } = removal else {
+        panic!("{removal:?}")
+    };
+    let changes = vec![change];
+    world.apply(Command::AlterGroups { changes });
+    world.with(node, |coordinator, cx, out| {
+        coordinator.on_proposal_result(cx, id, ProposalResult::Applied, out);
+    });
     assert_eq!(world.members(), 0);
 
     // This member finds an empty group, and starts a classic one.
