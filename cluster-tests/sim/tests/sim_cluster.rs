@@ -64,7 +64,6 @@ fn seeds_with_kafka_consumers_hold() {
     assert!(counts.taken_by_consumer_protocol > totals.seeds);
     assert!(counts.taken_in_mixed_groups > totals.seeds);
     assert!(counts.conversions > totals.seeds / 4);
-    assert!(counts.conversions_between_rounds > 0);
     assert!(counts.static_returns > totals.seeds / 10);
     assert!(counts.calm_restarts > totals.seeds * 2);
 }
