@@ -31,7 +31,7 @@ use rand::rngs::StdRng;
 pub(super) use calls::{Call, CallId, Reply};
 pub(super) use describe::{describe_changes, describe_commits, describe_request, partition_names};
 pub(super) use kafka::{
-    Connection, Consumer, HeartbeatResponse, KafkaPlan, ProtocolKind, Subscriptions,
+    Connection, Consumer, EncodedSubscriptions, HeartbeatResponse, KafkaPlan, ProtocolKind,
 };
 pub(super) use member::Seat;
 pub(super) use plan::GroupsPlan;
@@ -120,7 +120,7 @@ pub(super) struct Groups {
     pub(super) generations: Generations,
     /// What leaders of classic groups have assigned, with a part for each member.
     assignments: Vec<Vec<Vec<TopicPartition>>>,
-    subscriptions: Subscriptions,
+    subscriptions: EncodedSubscriptions,
     last_connection: u64,
     /// The nodes' state of each connection of a Kafka consumer.
     completions: BTreeMap<u64, Completion>,
@@ -160,7 +160,7 @@ impl Groups {
             deletions: Deletions::default(),
             generations: Generations::default(),
             assignments: Vec::new(),
-            subscriptions: Subscriptions::default(),
+            subscriptions: EncodedSubscriptions::default(),
             last_connection: 0,
             completions: BTreeMap::new(),
             running: RunningMembers::default(),

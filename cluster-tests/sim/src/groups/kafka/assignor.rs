@@ -23,9 +23,9 @@ struct Subscription {
 
 /// The subscriptions of a run by their encoding, so that a group leader does not depend on the decoder under test.
 #[derive(Debug, Default)]
-pub(crate) struct Subscriptions(BTreeMap<Arc<[u8]>, Subscription>);
+pub(crate) struct EncodedSubscriptions(BTreeMap<Arc<[u8]>, Subscription>);
 
-impl Subscriptions {
+impl EncodedSubscriptions {
     /// Encodes a ConsumerProtocolSubscription of version 2.
     pub(super) fn encode(
         &mut self,

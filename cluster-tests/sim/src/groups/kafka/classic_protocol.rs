@@ -8,7 +8,7 @@ use quorate_group::{ClassicCaller, ClassicRequest, GroupError, Join, Joined};
 use quorate_metadata::{Assignment, ClassicMember, MemberProfile, MetadataImage, Tenant};
 use quorate_types::{Assignor, ErrorCode, GroupEpoch, GroupId, MemberId, TopicName};
 
-use super::assignor::Subscriptions;
+use super::assignor::EncodedSubscriptions;
 use super::membership::{Membership, Partitions};
 
 #[derive(Debug, Default)]
@@ -88,7 +88,7 @@ impl ClassicProtocol {
         membership: &Membership,
         profile: &MemberProfile,
         image: &MetadataImage,
-        subscriptions: &mut Subscriptions,
+        subscriptions: &mut EncodedSubscriptions,
     ) -> ClassicRequest {
         let caller = |member: &MemberId| ClassicCaller {
             group: group.clone(),
@@ -135,7 +135,7 @@ impl ClassicProtocol {
         membership: &mut Membership,
         joined: Joined,
         image: &MetadataImage,
-        subscriptions: &Subscriptions,
+        subscriptions: &EncodedSubscriptions,
     ) {
         if membership.reading.is_empty() {
             membership.standing.joined_at = joined.generation;

@@ -16,6 +16,6 @@ mod membership;
 mod restarts;
 mod turns;
 
-pub(crate) use assignor::Subscriptions;
+pub(crate) use assignor::EncodedSubscriptions;
 pub(crate) use consumer::{Connection, Consumer, KafkaPlan, ProtocolKind};
 pub(crate) use consumer_protocol::HeartbeatResponse;

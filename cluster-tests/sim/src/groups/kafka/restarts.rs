@@ -51,8 +51,8 @@ impl World {
         // Slow requests from the time of the faults must not arrive any more.
         let seats = &groups.seats;
         groups.calls.retain(|id, call| {
-            let consumer = seats[call.seat].kafka.as_ref();
-            consumer.is_some_and(|consumer| consumer.waits_for(*id))
+            let seat = &seats[call.seat];
+            seat.up && seat.kafka.as_ref().is_some_and(|it| it.waits_for(*id))
         });
 
         let Some(conditions) = self.await_rest() else {
