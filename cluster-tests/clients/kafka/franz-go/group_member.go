@@ -3,6 +3,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"maps"
@@ -16,6 +17,7 @@ import (
 	"time"
 	"unsafe"
 
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -190,7 +192,9 @@ func (member *membership) poll() {
 	defer cancel()
 	fetches := member.client.PollRecords(polling, 500)
 	fetches.EachError(func(_ string, _ int32, err error) {
-		if err != context.DeadlineExceeded {
+		// If the coordinator moves during a classic join, the client says so and joins again.
+		isMoving := errors.Is(err, kerr.NotCoordinator) || errors.Is(err, kerr.CoordinatorNotAvailable)
+		if err != context.DeadlineExceeded && !isMoving {
 			report("error", err)
 		}
 	})
