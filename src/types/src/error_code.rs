@@ -197,8 +197,6 @@ error_codes! {
     InvalidRegularExpression = ("INVALID_REGULAR_EXPRESSION", 128), retriable: false;
     /// Nothing was done, because another part of the request was refused.
     OperationNotAttempted = ("OPERATION_NOT_ATTEMPTED", 55), retriable: false;
-    /// The node does not know this fetch session.
-    FetchSessionIdNotFound = ("FETCH_SESSION_ID_NOT_FOUND", 70), retriable: true;
     /// The leader has no listener with the name of the one that the client connected to.
     ListenerNotFound = ("LISTENER_NOT_FOUND", 72), retriable: true;
     /// Security is off, and the caller has not logged in.
