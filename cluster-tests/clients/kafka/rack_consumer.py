@@ -26,7 +26,8 @@ def librdkafka(at, topic, rack):
 def kafka_python(at, topic, rack):
     from kafka import KafkaConsumer, TopicPartition
 
-    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, auto_offset_reset="none")
+    # It learns that a fenced follower is back only from its periodic metadata refresh, by default every 5 minutes.
+    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, auto_offset_reset="none", metadata_max_age_ms=5_000)
     start(consumer, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
     for record in consumer:
         report(record.partition, record.offset)
