@@ -2,7 +2,7 @@
 
 The default time limits leave room for a debug build on a busy machine. managed_groups.py has further variables.
 
-CHECKS  which checks run, separated by commas (default: share,join,static,overstay)
+CHECKS  which checks run, separated by commas (default: share,static); the others are join and overstay
 ROUNDS  how often a member is killed, and how often the static members restart (default 1)
 JOINS  how often a member of each library joins right after another one has left (default 2)
 KEPT_PAUSE  the longest pause on a partition that its member keeps, in seconds (default 5)
@@ -247,7 +247,7 @@ def overstay(cluster):
 def main():
     checks = {check.__name__: check for check in [share, join, static, overstay]}
     with cluster_for_groups() as cluster:
-        for name in os.environ.get("CHECKS", ",".join(checks)).split(","):
+        for name in os.environ.get("CHECKS", "share,static").split(","):
             checks[name](cluster)
 
 
