@@ -92,7 +92,11 @@ def share(cluster):
         figures = ", ".join(f"{library} {milliseconds(pause)} ms" for library, pause in pauses.items())
         spacing = milliseconds(topic.partitions / RATE)
         print(f"  longest gap on a kept partition, which gets a record every {spacing} ms: {figures}", flush=True)
-        group.check(max(pauses.values()) <= KEPT_PAUSE, f"a kept partition paused for more than {KEPT_PAUSE} s")
+        for library, pause in pauses.items():
+            # librdkafka pauses all partitions during its revocation callback, and may notice only a second later that
+            # they have been resumed. It does the same with Apache Kafka.
+            limit = KEPT_PAUSE + (1 if library == "confluent-kafka" else 0)
+            group.check(pause <= limit, f"a kept partition of {library} paused for more than {limit} s")
 
 
 def time_joins(group):
