@@ -2,7 +2,7 @@
 //! begins now. So would one that read another in-sync replica, since that may be the next leader.
 //!
 //! A consumer that misses tombstones, because it took longer than `delete.retention.ms`, must begin anew. Consumers don't
-//! ask former leaders here: that setting is longer than one may go on unnoticed.
+//! ask former leaders or followers that have left the ISR here: that setting is longer than either may go on unnoticed.
 
 use quorate_replication::{Replica, Status};
 use quorate_types::{NodeId, TopicPartition};
@@ -43,7 +43,9 @@ impl World {
             && let Some(hosted) = self.process(node).and_then(|it| it.replicas.get(&id))
         {
             let view = hosted.core.read_view();
-            let serves = view.leading.is_some() || view.serves_as_follower;
+            let registration = self.quorum.latest().partition(&id);
+            let is_in_sync = registration.is_some_and(|partition| partition.isr.contains(&node));
+            let serves = view.leading.is_some() || (view.serves_as_follower && is_in_sync);
             if serves && view.leader_epoch == leader.read_view().leader_epoch {
                 values.read(&hosted.core, horizon, view.high_watermark.get(), AT_A_TIME);
             }

@@ -108,7 +108,8 @@ impl World {
         let missed_unclean_election = elected_epoch < monitor.unclean.map(|it| it.epoch);
 
         for acked in monitor.acked.iter().filter(|acked| !elected.holds(acked)) {
-            if acked.base < reported_start
+            // The log may start inside a batch, whose first records were deleted and not lost.
+            if acked.base.max(elected.exact_start) < reported_start
                 && acked.end > elected.exact_start
                 && !missed_unclean_election
             {
