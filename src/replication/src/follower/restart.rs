@@ -182,7 +182,7 @@ impl ReplicaFollower {
         } else {
             // Compaction may have removed older records in favor of those that are now truncated (R20).
             // A replica that can be elected loses no committed record here, and compaction compares no others. Its mark
-            // can only be this high because a damaged log was once elected, and the quorum would never let it reset.
+            // can only be this high because of an earlier unclean election, and the quorum would never let it reset.
             let lacks_older = truncate_to < log.compacted().compared_end
                 && !registration.is_electable(self.view.me);
             (lacks_older && !is_injected(Bug::KeepCompacted)).then_some(Offset::ZERO)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_log::{LogOptions, LogStart, OsDir, PartitionLog, RecoveryContext};
+use quorate_log::{Compacted, LogOptions, LogStart, OsDir, PartitionLog, RecoveryContext};
 use quorate_record::{Batch, BatchBuilder, Compression};
 use quorate_types::{Acks, Durability, LeaderEpoch, Offset, SubscriptionId, Timestamp};
 use tempfile::TempDir;
@@ -142,6 +142,32 @@ fn a_log_that_starts_above_the_divergence_restarts_there() {
         end_offset: Offset::new(3),
     }));
     assert_eq!(fixture.ends(), (3, 3));
+}
+
+#[test]
+fn an_in_sync_replica_truncates_even_below_what_compaction_has_compared() {
+    let mut fixture = Fixture::new(false, |log| {
+        let compacted = Compacted {
+            compared_end: Offset::new(10),
+            ..Compacted::default()
+        };
+        log.note_copied(compacted).unwrap();
+    });
+    fixture.accept(0);
+    fixture.push(&batch(2, 0, 4), 2, 0);
+    fixture.push(&batch(1, 2, 4), 2, 0);
+    assert_eq!(fixture.log.compacted().compared_end, Offset::new(10));
+
+    fixture
+        .follower
+        .subscribe(&context(), ID, &fixture.log, SUBSCRIPTION, &mut Vec::new());
+    fixture.handle(LeaderMessage::Diverged(Diverged {
+        partition: ID,
+        subscription: SUBSCRIPTION,
+        epoch: Some(LeaderEpoch::new(4)),
+        end_offset: Offset::new(2),
+    }));
+    assert_eq!(fixture.ends(), (0, 2));
 }
 
 #[test]
