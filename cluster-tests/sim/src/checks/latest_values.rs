@@ -2,7 +2,7 @@
 //! begins now. So would one that read another in-sync replica, since that may be the next leader.
 //!
 //! A consumer that misses tombstones, because it took longer than `delete.retention.ms`, must begin anew. Consumers don't
-//! ask former leaders or followers that have left the ISR here: that setting is longer than either may go on unnoticed.
+//! ask former leaders or followers that have left the ISR here: neither stays unaware of that for as long as the setting.
 
 use quorate_replication::{Replica, Status};
 use quorate_types::{NodeId, TopicPartition};

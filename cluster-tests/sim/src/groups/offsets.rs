@@ -62,7 +62,7 @@ impl World {
         commit: &OffsetCommit,
         decided: Option<&Outcome>,
     ) {
-        // The member will commit again. A Kafka consumer is told that the request has timed out.
+        // The member will commit again. A Kafka consumer gets a timeout error.
         let Some(outcome) = decided else {
             if self.is_on_connection(call) {
                 self.reply(call, Reply::Commit);

@@ -1,6 +1,6 @@
 //! Serves members of the classic protocol in a group whose partitions the coordinator assigns (G8).
 //!
-//! The member epoch takes the place of the generation. A member is told to rejoin whenever its epoch changes. Its
+//! The member epoch takes the place of the generation. A member must rejoin whenever its epoch changes. Its
 //! JoinGroup request reports the partitions that it still reads, and the SyncGroup response has its new assignment.
 
 use std::collections::BTreeSet;

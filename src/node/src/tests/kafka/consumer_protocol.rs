@@ -1,4 +1,4 @@
-//! Members that use ConsumerGroupHeartbeat (KIP-848): what they are told, what they may commit, and what tools see (G1 to G7,
+//! Members that use ConsumerGroupHeartbeat (KIP-848): their responses, their commits, and how tools describe them (G1 to G7,
 //! G11).
 
 mod mixed;

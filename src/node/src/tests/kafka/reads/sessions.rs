@@ -400,7 +400,7 @@ async fn a_session_reports_transactions_and_divergence() {
     assert_eq!(partition.aborted_transactions.as_ref().unwrap().len(), 1);
     wait_for_high_watermark(&node.running[0], 2).await;
 
-    // The client claims to have read beyond the end of the log. It is told so until it moves back.
+    // The client claims to have read beyond the end of the log. It gets this response until it seeks back.
     let mut request = consumer.request(&[(0, 5)]);
     request.topics[0].partitions[0].last_fetched_epoch = 0;
     let first = consumer.call(request).await;
