@@ -9,8 +9,8 @@
 //!
 //! This is harsher than the usual file systems, on which the sync of a new file also makes its name
 //! durable. Not simulated: drives that damage durable data, bugs of a real file system, mapped files
-//! (the code under test has none), and `syncfs`, which the kernel does not pass on to FUSE. A flush of
-//! more than 64 logs uses it, so tests must stay below.
+//! (the code under test has none), and `syncfs`, which the kernel does not pass on to FUSE, so that nodes
+//! do not use it here (S72).
 
 mod cluster;
 mod content;

@@ -83,12 +83,15 @@ pub trait Dir: Send + Sync + 'static {
     /// An I/O error.
     fn list(&self, path: &str) -> io::Result<Vec<Entry>>;
 
-    /// Syncs the whole tree at once. Returns `false` if that is not supported, or if an earlier call failed: the kernel
-    /// reports each error only once, so the next call could succeed although files have lost data.
+    /// Syncs the whole file system at once, and with it all files and directories of this tree. `files` are those that
+    /// the caller has written to, which then count as synced just as after [`DirFile::sync_data`].
+    ///
+    /// Returns `false` if that is not supported, or if an earlier call failed: the kernel reports each error only once,
+    /// so the next call could succeed although files have lost data.
     ///
     /// # Errors
     /// An I/O error. The caller must treat it as a failed sync of every file (R13).
-    fn sync_all(&self) -> io::Result<bool> {
+    fn sync_all(&self, _files: &[&Self::File]) -> io::Result<bool> {
         Ok(false)
     }
 
@@ -141,10 +144,6 @@ pub trait DirFile: Send + Sync + 'static {
     /// # Errors
     /// An I/O error. The caller must then treat all content since the last successful sync as lost (R13).
     fn sync_data(&self) -> io::Result<()>;
-
-    /// Tells the file that [`Dir::sync_all`] has succeeded. Its file descriptor may now be closed to save descriptors,
-    /// unless the file was written after that sync began.
-    fn on_all_synced(&self) {}
 
     /// Evicts the first `bytes` from the page cache, except for unsynced pages. Later reads of them go to the disk.
     fn forget_cached(&self, _bytes: u64) {}

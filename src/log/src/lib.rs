@@ -19,6 +19,7 @@ mod partition;
 mod reader;
 mod recovery;
 mod segment;
+mod sync;
 #[cfg(test)]
 mod test_dir;
 #[cfg(test)]

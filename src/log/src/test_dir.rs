@@ -1,9 +1,9 @@
 //! A directory that counts its syncs, and in which a process can die before it opens a file to write, or changes a
-//! name. Its first sync of the whole tree fails.
+//! name. A test decides what a sync of the whole tree does.
 
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::fs::os::{OsDir, OsFile};
 use crate::fs::{Dir, Entry, OpenMode};
@@ -11,7 +11,7 @@ use crate::fs::{Dir, Entry, OpenMode};
 pub(crate) struct TestDir {
     inner: OsDir,
     dir_syncs: AtomicUsize,
-    has_failed: AtomicBool,
+    sync_all: Box<dyn Fn() -> io::Result<bool> + Send + Sync>,
     /// Changes until the process dies.
     changes_left: AtomicUsize,
 }
@@ -21,8 +21,18 @@ impl TestDir {
         Self {
             inner: OsDir::new(root),
             dir_syncs: AtomicUsize::new(0),
-            has_failed: AtomicBool::new(false),
+            sync_all: Box::new(|| Ok(false)),
             changes_left: AtomicUsize::new(usize::MAX),
+        }
+    }
+
+    pub(crate) fn with_sync_all(
+        root: &Path,
+        sync_all: impl Fn() -> io::Result<bool> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            sync_all: Box::new(sync_all),
+            ..Self::new(root)
         }
     }
 
@@ -81,11 +91,7 @@ impl Dir for TestDir {
         self.inner.list(path)
     }
 
-    fn sync_all(&self) -> io::Result<bool> {
-        if self.has_failed.swap(true, Ordering::Relaxed) {
-            Ok(false)
-        } else {
-            Err(io::Error::other("some file"))
-        }
+    fn sync_all(&self, _files: &[&OsFile]) -> io::Result<bool> {
+        (self.sync_all)()
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::parallel::parallel_map;
-use crate::partition::flush::SYNC_ALL_ABOVE;
 use crate::partition::log::PartitionLog;
+use crate::sync::SYNC_ALL_ABOVE;
 
 /// The number of threads that close logs.
 const THREADS: usize = 8;
@@ -19,7 +19,8 @@ type Closing<D> = Result<PartitionLog<D>, LogError>;
 fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
     let unsynced = logs.iter().flatten().filter(|log| log.must_sync());
     let sync_all_result = if unsynced.count() > SYNC_ALL_ABOVE {
-        dir.sync_all()
+        let files = logs.iter().flatten().flat_map(PartitionLog::dirty_files);
+        dir.sync_all(&files.collect::<Vec<_>>())
     } else {
         Ok(false)
     };

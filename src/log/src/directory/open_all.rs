@@ -6,9 +6,9 @@ use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::options::LogOptions;
 use crate::parallel::parallel_map;
-use crate::partition::flush::SYNC_ALL_ABOVE;
 use crate::partition::log::PartitionLog;
 use crate::recovery::open::{RecoveryContext, RecoveryReport};
+use crate::sync::SYNC_ALL_ABOVE;
 
 /// The number of threads that open logs.
 const THREADS: usize = 8;
@@ -33,8 +33,11 @@ impl<D: Dir> PartitionLog<D> {
             log
         });
 
-        let unsynced = logs.iter().flatten().filter(|(log, _)| log.must_sync());
-        let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all().map_err(at("."))?;
+        let opened = || logs.iter().flatten().map(|(log, _)| log);
+        let unsynced = opened().filter(|log| log.must_sync());
+        let files: Vec<_> = opened().flat_map(Self::dirty_files).collect();
+        let is_synced =
+            unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files).map_err(at("."))?;
 
         Ok(parallel_map(logs, THREADS, |result| {
             let (mut log, report) = result?;

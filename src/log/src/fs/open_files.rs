@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
@@ -21,16 +21,12 @@ use crate::fs::OpenMode;
 /// The percentage of the process's open-file limit that logs may use. The rest is for connections.
 const LIMIT_PERCENT: u64 = 80;
 
-/// The open files without unsynced content, and the state of the syncs of the whole tree.
+/// The open files without unsynced content.
 pub(crate) struct OpenFiles {
     unused: Cache<u64, Arc<File>>,
     next_id: AtomicU64,
     /// Syncs are numbered in the order in which they start. This is the number of the most recently started one.
     last_sync: AtomicU64,
-    /// The number of the last sync of the whole tree that has succeeded.
-    all_synced: AtomicU64,
-    /// Whether a sync of the whole tree has failed.
-    has_failed: AtomicBool,
 }
 
 impl OpenFiles {
@@ -39,8 +35,6 @@ impl OpenFiles {
             unused: Cache::new(capacity),
             next_id: AtomicU64::new(0),
             last_sync: AtomicU64::new(0),
-            all_synced: AtomicU64::new(0),
-            has_failed: AtomicBool::new(false),
         }
     }
 
@@ -64,18 +58,6 @@ impl OpenFiles {
     /// Assigns a number to a sync that starts now. That sync covers every write that has already finished.
     pub(crate) fn begin_sync(&self) -> u64 {
         self.last_sync.fetch_add(1, Ordering::AcqRel) + 1
-    }
-
-    pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed.load(Ordering::Acquire)
-    }
-
-    pub(crate) fn on_failure(&self) {
-        self.has_failed.store(true, Ordering::Release);
-    }
-
-    pub(crate) fn on_all_synced(&self, sync: u64) {
-        self.all_synced.fetch_max(sync, Ordering::AcqRel);
     }
 }
 
@@ -185,12 +167,8 @@ impl ReopenedFile {
         Ok(())
     }
 
-    /// Allows the file to be closed if the whole tree was synced after its last write.
-    pub(crate) fn on_all_synced(&self) {
-        self.on_synced(self.files.all_synced.load(Ordering::Acquire));
-    }
-
-    fn on_synced(&self, sync: u64) {
+    /// Allows the file to be closed if the successful sync with this number began after its last write.
+    pub(crate) fn on_synced(&self, sync: u64) {
         let is_covered = |unsynced: &mut Unsynced| {
             let written_after = unsynced.written_after;
             written_after.is_some_and(|earlier_sync| earlier_sync < sync)
@@ -250,8 +228,7 @@ mod tests {
         // This sync begins before the last write to one file.
         let sync = files.begin_sync();
         append(&all[19], 19);
-        files.on_all_synced(sync);
-        all.iter().for_each(ReopenedFile::on_all_synced);
+        all.iter().for_each(|file| file.on_synced(sync));
         assert!(open_in(root.path()) <= 1 + MOST);
         assert!(all[19].unsynced.lock().is_some());
         for (number, file) in (0..).zip(&all) {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+use parking_lot::Mutex;
 
 use crate::directory::space::{DiskFull, DiskSpace};
 use crate::fs::open_files::{OpenFiles, ReopenedFile};
@@ -19,8 +20,9 @@ use crate::fs::{Dir, DirFile, Entry, OpenMode};
 pub struct OsDir {
     root: PathBuf,
     /// The root, kept open for `syncfs`. The kernel reports a failed write once to each file that was open at the time,
-    /// so a file that is opened later may never see the error.
-    root_file: Option<Arc<File>>,
+    /// so a file that is opened later may never see the error. For the same reason, calls take turns, and this becomes
+    /// `None` after a failure. It is also `None` if `syncfs` is not reliable here.
+    syncfs_root: Arc<Mutex<Option<Arc<File>>>>,
     space: Arc<DiskSpace>,
     files: Arc<OpenFiles>,
 }
@@ -37,9 +39,10 @@ impl OsDir {
         let root = path.into();
         let root_file = File::open(&root).ok().map(Arc::new);
         let space = Arc::new(DiskSpace::new(root_file.clone()));
+        let syncfs_root = root_file.filter(|root| is_syncfs_reliable(root));
         Self {
             root,
-            root_file,
+            syncfs_root: Arc::new(Mutex::new(syncfs_root)),
             space,
             files: Arc::new(OpenFiles::within_limit()),
         }
@@ -58,6 +61,33 @@ impl OsDir {
     fn path(&self, path: &str) -> PathBuf {
         self.root.join(path)
     }
+}
+
+/// Whether `syncfs` makes the file system of `root` durable and reports errors. On others, such as those in user space,
+/// it returns successfully without having synced anything.
+fn is_syncfs_reliable(root: &File) -> bool {
+    use nix::sys::statfs::{
+        BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC, fstatfs,
+    };
+
+    let reliable = [
+        EXT4_SUPER_MAGIC,
+        XFS_SUPER_MAGIC,
+        BTRFS_SUPER_MAGIC,
+        TMPFS_MAGIC,
+    ];
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    syncfs_reports_errors(&release)
+        && fstatfs(root).is_ok_and(|stat| reliable.contains(&stat.filesystem_type()))
+}
+
+/// Whether `syncfs` reports failed writes in this release of Linux, such as `6.1.0-13-amd64`. It does since 5.8.
+fn syncfs_reports_errors(release: &str) -> bool {
+    let mut numbers = release
+        .split(|character: char| !character.is_ascii_digit())
+        .map(|number| number.parse::<u32>().ok());
+    let version = numbers.next().flatten().zip(numbers.next().flatten());
+    version >= Some((5, 8))
 }
 
 /// Adds the path to an I/O error.
@@ -117,18 +147,19 @@ impl Dir for OsDir {
         Ok(entries)
     }
 
-    #[cfg(target_os = "linux")]
-    fn sync_all(&self) -> io::Result<bool> {
-        let Some(root) = &self.root_file else {
+    fn sync_all(&self, files: &[&OsFile]) -> io::Result<bool> {
+        let mut syncfs_root = self.syncfs_root.lock();
+        let Some(root) = syncfs_root.take() else {
             return Ok(false);
         };
-        if self.files.has_failed() {
-            return Ok(false);
-        }
 
         let sync = self.files.begin_sync();
-        nix::unistd::syncfs(root).inspect_err(|_| self.files.on_failure())?;
-        self.files.on_all_synced(sync);
+        nix::unistd::syncfs(&root)?;
+        *syncfs_root = Some(root);
+
+        for file in files {
+            file.0.on_synced(sync);
+        }
         Ok(true)
     }
 
@@ -187,10 +218,6 @@ impl DirFile for OsFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync()
-    }
-
-    fn on_all_synced(&self) {
-        self.0.on_all_synced();
     }
 
     fn forget_cached(&self, bytes: u64) {
@@ -261,9 +288,10 @@ impl<D: Dir> Dir for SlowDir<D> {
         self.inner.list(path)
     }
 
-    fn sync_all(&self) -> io::Result<bool> {
+    fn sync_all(&self, files: &[&Self::File]) -> io::Result<bool> {
         self.wait();
-        self.inner.sync_all()
+        let files: Vec<_> = files.iter().map(|file| &file.inner).collect();
+        self.inner.sync_all(&files)
     }
 
     fn claim_space(&self, bytes: u64) -> Result<(), DiskFull> {
@@ -302,15 +330,32 @@ impl<F: DirFile> DirFile for SlowFile<F> {
         self.inner.sync_data()
     }
 
-    fn on_all_synced(&self) {
-        self.inner.on_all_synced();
-    }
-
     fn forget_cached(&self, bytes: u64) {
         self.inner.forget_cached(bytes);
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.inner.truncate(len)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syncfs_is_not_used_on_kernels_that_hide_its_errors() {
+        for release in ["5.8.0", "5.15.0-91-generic", "6.1-rc1", "10.0\n"] {
+            assert!(syncfs_reports_errors(release), "{release}");
+        }
+        for release in ["5.7.19", "4.18.0-553.el8", "6", ""] {
+            assert!(!syncfs_reports_errors(release), "{release}");
+        }
+    }
+
+    #[test]
+    fn syncfs_is_not_used_on_an_unknown_file_system() {
+        assert!(!OsDir::new("/proc").sync_all(&[]).unwrap());
     }
 }

@@ -22,6 +22,7 @@ use crate::partition::save::{EvictionMark, SaveGate, SaveTicket};
 use crate::reader::tail::TailBudget;
 use crate::reader::{LogReader, LogShared};
 use crate::segment::{LogStart, Segment};
+use crate::sync::SyncRequest;
 
 pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
 
@@ -461,7 +462,7 @@ impl<D: Dir> PartitionLog<D> {
 
     /// Updates the state after everything that was written has been synced.
     pub(crate) fn on_synced(&mut self) {
-        self.dirty.drain(..).for_each(|file| file.on_all_synced());
+        self.dirty.clear();
         self.dirty_folder = false;
         // Abandon the pending checkpoint file. The next checkpoint starts another one.
         self.next_checkpoint_file = None;
@@ -516,11 +517,16 @@ impl<D: Dir> PartitionLog<D> {
 
         Some(FlushTicket {
             dir: Arc::clone(&self.dir),
-            files,
-            folder: folder.then(|| self.path.clone()),
-            end: self.log_end,
-            generation: self.generation,
-            log: self.instance,
+            request: SyncRequest {
+                files,
+                folder: folder.then(|| self.path.clone()),
+            },
+            done: FlushDone {
+                end: self.log_end,
+                generation: self.generation,
+                log: self.instance,
+                error: None,
+            },
         })
     }
 

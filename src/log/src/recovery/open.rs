@@ -217,6 +217,11 @@ impl<D: Dir> PartitionLog<D> {
         !self.dirty.is_empty() || self.dirty_folder
     }
 
+    /// The files that may have content that exists only in the page cache.
+    pub(crate) fn dirty_files(&self) -> impl Iterator<Item = &D::File> {
+        self.dirty.iter().map(|file| &**file)
+    }
+
     /// Syncs the recovered files, unless the whole file system `is_synced` already, and checkpoints the new positions.
     pub(crate) fn sync_recovered(&mut self, is_synced: bool) -> Result<(), LogError> {
         if is_synced {
