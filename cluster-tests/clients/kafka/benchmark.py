@@ -1,5 +1,5 @@
-"""Compares three nodes of Quorate with three nodes of Apache Kafka. Run it with `.ci/bench --kafka`, which passes its
-options as one JSON argument. deploy/performance.md explains the method; keep the two in step.
+"""Compares builds of Quorate with each other and with Apache Kafka, using Kafka's clients. Run it with `.ci/bench`, which
+passes its options as one JSON argument. deploy/performance.md explains the method; keep the two in step.
 
 Where the systems cannot be treated alike, the difference must favor Kafka. In particular, Quorate runs only during its
 own turns, whereas Kafka stays up and idle during Quorate's turns so that its JVMs remain warm."""
@@ -17,13 +17,14 @@ import sys
 import tempfile
 import time
 import traceback
+import urllib.request
 import uuid
 from collections.abc import Callable
 
 import benchmark_loads as loads
 import confluent_kafka
 from benchmark_loads import TIMEOUT, client_settings, wait_until
-from cluster import BINARY, JARS, Cluster, Kafka, run
+from cluster import BASE_PORT, BINARY, JARS, Cluster, Kafka, run
 from confluent_kafka.admin import AdminClient, NewTopic
 
 NODES = 3
@@ -47,16 +48,31 @@ KAFKA_SETTINGS = {"log.segment.delete.delay.ms": 200}
 @dataclasses.dataclass
 class Column:
     title: str
-    is_kafka: bool
+    # The build of Quorate, or None for Apache Kafka.
+    binary: str | None
     topic_settings: dict
 
+    @property
+    def is_kafka(self):
+        return self.binary is None
 
-COLUMNS = [
-    Column("Quorate (fsync, default)", False, {}),
-    Column("Quorate (page-cache)", False, {"durability": "page-cache"}),
-    Column("Apache Kafka (default)", True, {}),
-]
-FLUSH_COLUMN = Column("Apache Kafka (flush.messages=1)", True, {"flush.messages": "1"})
+
+def make_columns(options):
+    builds = options["builds"]
+    if len(builds) == 1:
+        binary = builds[0]["binary"]
+        columns = [
+            Column("Quorate (fsync, default)", binary, {}),
+            Column("Quorate (page-cache)", binary, {"durability": "page-cache"}),
+        ]
+    else:
+        columns = [Column(build["name"], build["binary"], {}) for build in builds]
+
+    if options["kafka"]:
+        columns.append(Column("Apache Kafka (default)", None, {}))
+    if options["flush"]:
+        columns.append(Column("Apache Kafka (flush.messages=1)", None, {"flush.messages": "1"}))
+    return columns
 
 
 @dataclasses.dataclass
@@ -66,13 +82,15 @@ class Load:
     figures: list
 
 
-THROUGHPUT_FIGURES = ["mb_per_second", "cpu_seconds_per_gb"]
-LATENCY_FIGURES = ["p50_ms", "p99_ms", "core_percent"]
+DISK_FIGURES = ["disk_requests_per_second", "disk_requests_per_batch"]
+THROUGHPUT_FIGURES = ["mb_per_second", "cpu_seconds_per_gb", "machine_cpu_seconds_per_gb", *DISK_FIGURES]
+LATENCY_FIGURES = ["p50_ms", "p99_ms", "core_percent", "machine_core_percent"]
 LOADS = {
     "java-1": Load(loads.throughput, 1, THROUGHPUT_FIGURES),
     "java-24": Load(loads.throughput, 24, THROUGHPUT_FIGURES),
-    "keyed-24": Load(loads.keyed_records, 24, ["records_per_second", *LATENCY_FIGURES]),
-    "keyed-300": Load(loads.keyed_records, 300, ["records_per_second", *LATENCY_FIGURES]),
+    "keyed-24": Load(loads.keyed_records, 24, ["records_per_second", *LATENCY_FIGURES, *DISK_FIGURES]),
+    "keyed-300": Load(loads.keyed_records, 300, ["records_per_second", *LATENCY_FIGURES, *DISK_FIGURES]),
+    "neighbor": Load(loads.keyed_records_with_neighbor, 24, ["records_per_second", "p50_ms", "p99_ms"]),
     "transactions": Load(loads.transactions, 6, ["transactions_per_second", "cpu_ms_per_transaction"]),
     "readers": Load(loads.waiting_consumers, 600, LATENCY_FIGURES),
 }
@@ -85,10 +103,14 @@ ROWS = {name: load.figures for name, load in LOADS.items()} | {
 FIGURE_TITLES = {
     "mb_per_second": "throughput, MB/s ↑",
     "cpu_seconds_per_gb": "CPU time, s per GB",
+    "machine_cpu_seconds_per_gb": "CPU time of the machine, s per GB",
+    "disk_requests_per_second": "disk writes/s",
+    "disk_requests_per_batch": "disk writes per batch",
     "records_per_second": "acknowledged records/s ↑",
     "p50_ms": "median latency, ms",
     "p99_ms": "p99 latency, ms",
     "core_percent": "CPU, % of one core",
+    "machine_core_percent": "CPU of the machine, % of one core",
     "transactions_per_second": "transactions/s ↑",
     "cpu_ms_per_transaction": "CPU time, ms per transaction",
     "gap_ms": "longest gap in writes, ms",
@@ -107,6 +129,23 @@ def read_stat(path):
 
 def cpu_seconds(pids):
     return sum(read_stat(f"/proc/{pid}/stat")[1] for pid in pids)
+
+
+def machine_cpu_seconds():
+    """The CPU time of the whole machine. It includes the clients, and the kernel threads that write to the disk."""
+    user, nice, system, _, _, interrupts, soft_interrupts = map(int, pathlib.Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + interrupts + soft_interrupts) / os.sysconf("SC_CLK_TCK")
+
+
+def disk_requests():
+    """The completed write requests of the disk that holds the data, or None if its file system has no single device."""
+    device = os.stat(tempfile.gettempdir()).st_dev
+    path = pathlib.Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+    return int(path.read_text().split()[4]) if path.exists() else None
+
+
+def difference(before, after):
+    return None if before is None else after - before
 
 
 def compiler_threads(pids):
@@ -178,6 +217,16 @@ class System:
             return []
         return [line for line in pathlib.Path(self.cluster.stderr.name).read_text().splitlines() if " WARN " in line]
 
+    def produced_batches(self):
+        """The batches that Quorate has acknowledged so far, or None for Kafka."""
+        if self.is_kafka:
+            return None
+        total = 0
+        for node in range(NODES):
+            with urllib.request.urlopen(f"http://127.0.0.1:{BASE_PORT + 10 * node}/metrics", timeout=TIMEOUT) as page:
+                total += sum(int(line.split()[1]) for line in page if line.startswith(b"quorate_produced_batches_total "))
+        return total
+
     def partitions(self, topic):
         # Requesting all topics cannot create one by accident.
         metadata = self.admin.list_topics(timeout=TIMEOUT).topics.get(topic)
@@ -218,6 +267,9 @@ class Window:
     cpu_seconds: float
     compiler_cpu_seconds: float
     idle_system_cpu_seconds: float
+    machine_cpu_seconds: float
+    disk_requests: int | None
+    batches: int | None
     resident_mib: float
 
     def contains(self, moment):
@@ -235,6 +287,7 @@ class Trial:
     java_producer: loads.JavaProducer
     pids: list
     idle_pids: list
+    produced_batches: Callable
     window: Window = None
 
     def measure(self, count=lambda: 0):
@@ -242,6 +295,9 @@ class Trial:
         compilers = compiler_threads(self.pids)
         time.sleep(RAMP_UP)
 
+        batches_before = self.produced_batches()
+        requests_before = disk_requests()
+        machine_before = machine_cpu_seconds()
         compilers_before = cpu_seconds_by_thread(compilers)
         idle_before = cpu_seconds(self.idle_pids)
         cpu_before = cpu_seconds(self.pids)
@@ -258,14 +314,17 @@ class Trial:
         cpu = cpu_seconds(self.pids) - cpu_before
         idle = cpu_seconds(self.idle_pids) - idle_before
         compiling = sum(after - compilers_before[path] for path, after in cpu_seconds_by_thread(compilers).items())
-        self.window = Window(start, seconds, completed, cpu - compiling, compiling, idle, resident)
+        machine = machine_cpu_seconds() - machine_before
+        requests = difference(requests_before, disk_requests())
+        batches = difference(batches_before, self.produced_batches())
+        self.window = Window(start, seconds, completed, cpu - compiling, compiling, idle, machine, requests, batches, resident)
         return self.window
 
 
 class Benchmark:
     def __init__(self, options):
         self.options = options
-        self.columns = COLUMNS + ([FLUSH_COLUMN] if options["flush"] else [])
+        self.columns = make_columns(options)
         self.loads = [name for name in LOADS if name in options["loads"]]
         self.environment = describe_environment()
         self.started_at = time.monotonic()
@@ -282,16 +341,20 @@ class Benchmark:
 
     def run(self):
         rounds = range(1, self.options["rounds"] + 1)
-        if "startup" in self.options["loads"]:
-            for number in rounds:
-                self.measure_startup(number, is_kafka=False)
+        measures_startup = "startup" in self.options["loads"]
+        for number in rounds if measures_startup else []:
+            for binary in dict.fromkeys(column.binary for column in self.columns):
                 # The last round uses the start of the long-lived Kafka cluster below.
-                if number != rounds[-1]:
-                    self.measure_startup(number, is_kafka=True)
+                if binary or number != rounds[-1]:
+                    with started(binary) as (system, started_at):
+                        self.record_startup(number, binary, system, started_at)
 
-        with loads.JavaProducer() as self.java_producer, started(is_kafka=True) as (self.kafka, started_at):
-            if "startup" in self.options["loads"]:
-                self.record_startup(rounds[-1], self.kafka, started_at)
+        with contextlib.ExitStack() as stack:
+            self.java_producer = stack.enter_context(loads.JavaProducer())
+            if self.options["kafka"]:
+                self.kafka, started_at = stack.enter_context(started(binary=None))
+                if measures_startup:
+                    self.record_startup(rounds[-1], None, self.kafka, started_at)
             self.warm_up()
             for number in rounds if self.loads else []:
                 self.take_turns(number, self.measure_loads)
@@ -305,14 +368,13 @@ class Benchmark:
             if column.is_kafka:
                 measure(number, column, self.kafka)
             else:
-                with started(is_kafka=False) as (system, _):
+                with started(column.binary) as (system, _):
                     measure(number, column, system)
 
-    def measure_startup(self, number, is_kafka):
-        with started(is_kafka) as (system, started_at):
-            self.record_startup(number, system, started_at)
+    def kafka_pids(self):
+        return self.kafka.cluster.pids() if self.kafka else []
 
-    def record_startup(self, number, system, started_at):
+    def record_startup(self, number, binary, system, started_at):
         topic = system.create_topic(1, {})
         figures = {"ready_seconds": time.monotonic() - started_at}
         time.sleep(2)
@@ -321,17 +383,25 @@ class Benchmark:
 
         # Topic settings do not affect these figures, so the columns of a system share them.
         for column in self.columns:
-            if column.is_kafka == system.is_kafka:
+            if column.binary == binary:
                 self.record(number, column, "startup", figures)
 
     def warm_up(self):
         """Runs each selected load on Kafka for an equal share of the warm-up, and discards the results."""
+        if not self.kafka:
+            return self.warm_up_producer()
         if not self.options["warm_up"]:
             return
         for name in self.loads:
             self.report_progress(f"warming up Apache Kafka: {name}")
             with self.tolerating_failure(f"the warm-up with {name}"):
                 self.run_load(name, self.kafka, {}, self.options["warm_up"] / len(self.loads), settle_limit=0)
+
+    def warm_up_producer(self):
+        """Without Kafka's warm-up, the first build would be measured with a cold Java producer."""
+        if any(LOADS[name].run is loads.throughput for name in self.loads):
+            with started(self.columns[0].binary) as (system, _):
+                self.run_load("java-24", system, {}, seconds=10, settle_limit=0)
 
     def measure_loads(self, number, column, system):
         resident = []
@@ -346,9 +416,9 @@ class Benchmark:
     def run_load(self, name, system, topic_settings, seconds, settle_limit):
         load = LOADS[name]
         pids = system.cluster.pids()
-        idle_pids = [] if system.is_kafka else self.kafka.cluster.pids()
+        idle_pids = [] if system.is_kafka else self.kafka_pids()
         topic = system.create_topic(load.partitions, topic_settings)
-        trial = Trial(system.bootstrap, topic, load.partitions, seconds, self.java_producer, pids, idle_pids)
+        trial = Trial(system.bootstrap, topic, load.partitions, seconds, self.java_producer, pids, idle_pids, system.produced_batches)
         try:
             settle(pids + idle_pids, settle_limit)
             earlier_warnings = len(system.warnings())
@@ -365,7 +435,12 @@ class Benchmark:
                 system.delete_topic(topic)
 
         window = trial.window
+        if window.disk_requests is not None:
+            figures["disk_requests_per_second"] = window.disk_requests / window.seconds
+            if window.batches:
+                figures["disk_requests_per_batch"] = window.disk_requests / window.batches
         return figures | {
+            "machine_core_percent": 100 * window.machine_cpu_seconds / window.seconds,
             "core_percent": 100 * window.cpu_seconds / window.seconds,
             "compiler_core_percent": 100 * window.compiler_cpu_seconds / window.seconds,
             "idle_system_core_percent": 100 * window.idle_system_cpu_seconds / window.seconds,
@@ -379,7 +454,7 @@ class Benchmark:
                     system.cluster.start(node)
                     system.wait_for_nodes()
             topic = system.create_topic(NODES, column.topic_settings)
-            settle({*system.cluster.pids(), *self.kafka.cluster.pids()}, self.options["settle"])
+            settle({*system.cluster.pids(), *self.kafka_pids()}, self.options["settle"])
 
             # Losing the active controller too takes longer. Leaving that to chance would mix two different cases.
             controller = system.cluster.controller()
@@ -400,7 +475,7 @@ class Benchmark:
 
     def record(self, number, column, load, figures):
         self.samples.append({"round": number, "column": column.title, "load": load, "figures": figures})
-        summary = ", ".join(f"{name} {format_number(figures[name])}" for name in ROWS[load])
+        summary = ", ".join(f"{name} {format_number(figures[name])}" for name in ROWS[load] if name in figures)
         self.report_progress(f"round {number}, {column.title}, {load}: {summary}")
         self.save()
 
@@ -423,6 +498,17 @@ class Benchmark:
             return f"{format_summary(values)} in {len(values)} of {self.options['rounds']} rounds"
         return format_summary(values)
 
+    def format_ratio(self, load, figure, column):
+        """The median ratio of a build to the first one within each round."""
+        first = self.columns[0]
+        if len(self.options["builds"]) == 1 or column.is_kafka or column is first:
+            return ""
+        values = self.values(figure, [column.title], load)
+        first_values = self.values(figure, [first.title], load)
+        if not len(values) == len(first_values) == self.options["rounds"] or not all(first_values):
+            return ""
+        return f", {statistics.median(value / base for value, base in zip(values, first_values)):.2f} ×"
+
     def print_report(self):
         print_row("Load", "Figure", *(column.title for column in self.columns))
         print_row("---", "---", *["---:"] * len(self.columns))
@@ -430,17 +516,20 @@ class Benchmark:
             for figure in figures:
                 cells = [self.values(figure, [column.title], load) for column in self.columns]
                 if any(cells):
-                    print_row(load, FIGURE_TITLES[figure], *map(self.format_cell, cells))
+                    ratios = [self.format_ratio(load, figure, column) for column in self.columns]
+                    texts = [self.format_cell(values) + ratio for values, ratio in zip(cells, ratios)]
+                    print_row(load, FIGURE_TITLES[figure], *texts)
 
         print("\nEach cell shows the median and the range. Lower is better, except in rows marked ↑.")
-        print("CPU and memory are sums over the three nodes.")
-        print("Rounds: {rounds}. Each load was measured for {seconds:g} s. Kafka's warm-up: {warm_up:g} s.".format(**self.options))
+        print("CPU and memory are sums over the three nodes. The CPU of the machine includes the clients and the kernel.")
+        warm_up = f" Kafka's warm-up: {self.options['warm_up']:g} s." if self.options["kafka"] else ""
+        print("Rounds: {rounds}. Each load was measured for {seconds:g} s.".format(**self.options) + warm_up)
         print("{quorate}, Apache Kafka {kafka}, {java}, librdkafka {librdkafka}.".format(**self.environment))
         print("{cores} cores ({processor}), {memory_gib} GiB of memory, {file_system} file system.".format(**self.environment))
 
         quorate = [column.title for column in self.columns if not column.is_kafka]
         kafka = [column.title for column in self.columns if column.is_kafka]
-        if idle := self.values("idle_system_core_percent", quorate):
+        if kafka and (idle := self.values("idle_system_core_percent", quorate)):
             print(f"While Quorate was measured, the idle Kafka cluster used {format_summary(idle)} % of one core.")
         if compiling := self.values("compiler_core_percent", kafka):
             print(f"Kafka's CPU figures exclude JIT compilation, which used {format_summary(compiling)} % of one core.")
@@ -449,10 +538,11 @@ class Benchmark:
 
 
 @contextlib.contextmanager
-def started(is_kafka):
-    """Starts a new cluster. Yields its `System` and the time at which its processes were launched."""
+def started(binary):
+    """Starts a new cluster of this build, or of Apache Kafka for None. Yields its `System` and the time at which its
+    processes were launched."""
     with tempfile.TemporaryDirectory() as directory, open(f"{directory}/stderr", "w") as stderr:
-        cluster = Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS) if is_kafka else Cluster(NODES, stderr)
+        cluster = Cluster(NODES, stderr, binary) if binary else Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS)
         os.sync()
         started_at = time.monotonic()
         with cluster:

@@ -9,6 +9,7 @@ import math
 import os
 import pathlib
 import subprocess
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -107,7 +108,11 @@ def throughput(trial):
         java.send("stop")
 
     size = window.count * record_size
-    return {"mb_per_second": size / 1e6 / window.seconds, "cpu_seconds_per_gb": window.cpu_seconds / (size / 1e9)}
+    return {
+        "mb_per_second": size / 1e6 / window.seconds,
+        "cpu_seconds_per_gb": window.cpu_seconds / (size / 1e9),
+        "machine_cpu_seconds_per_gb": window.machine_cpu_seconds / (size / 1e9),
+    }
 
 
 def keyed_records(trial):
@@ -142,6 +147,20 @@ def keyed_records(trial):
     # A record counts if it was sent in the window, however late it was acknowledged.
     latencies = [latency for sent_at, latency in deliveries if window.contains(sent_at)]
     return {"records_per_second": window.count / window.seconds} | latency_figures(latencies)
+
+
+def keyed_records_with_neighbor(trial):
+    """The same, while another program writes 50 MB/s to the same file system and never syncs."""
+    block = os.urandom(1_000_000)
+
+    def write(stop):
+        for _ in paced(50, stop):
+            file.write(block)
+
+    with tempfile.TemporaryFile(buffering=0) as file, in_background(write):
+        # Unsynced data accumulates before the first record is written.
+        time.sleep(2)
+        return keyed_records(trial)
 
 
 def transactions(trial):

@@ -47,12 +47,13 @@ def run(command, stdin=None):
 class Cluster:
     """Nodes with these environment variables. They end with the `with` block."""
 
-    def __init__(self, nodes=3, stderr=None, **variables):
+    def __init__(self, nodes=3, stderr=None, binary=BINARY, **variables):
         self.nodes, self.variables = nodes, variables
         self.stderr = stderr
+        self.binary = binary
 
     def __enter__(self):
-        command = [BINARY, "dev", "--nodes", str(self.nodes), "--base-port", str(BASE_PORT), "--output", "json"]
+        command = [self.binary, "dev", "--nodes", str(self.nodes), "--base-port", str(BASE_PORT), "--output", "json"]
         environment = os.environ | self.variables
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=self.stderr, text=True, env=environment)
         first, ready = (json.loads(self.process.stdout.readline()) for _ in range(2))
