@@ -256,7 +256,7 @@ impl<D: Dir> Replica<D> {
             Event::Unreadable(damage) => self.on_unreadable(cx, damage, out),
             Event::HeartbeatDue { stream } => {
                 if let Role::Leader(leader) = &mut self.role {
-                    leader.send_heartbeats(cx, self.id, &self.log, Some(stream), out);
+                    leader.send_heartbeats(cx, self.id, &self.log, &self.timing, Some(stream), out);
                 }
             }
             Event::ProposalEnded { id, result } => self.on_proposal_result(cx, id, result),
@@ -285,7 +285,7 @@ impl<D: Dir> Replica<D> {
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.expire(cx.now, out);
-                leader.send_heartbeats(cx, self.id, &self.log, None, out);
+                leader.send_heartbeats(cx, self.id, &self.log, &self.timing, None, out);
             }
             Role::Follower(follower) => follower.check_space(&self.log, cx.now),
             Role::Idle | Role::Failed(_) | Role::Damaged => {}

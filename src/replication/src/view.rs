@@ -31,6 +31,9 @@ pub struct PartitionView {
     pub throttles: MoveThrottles,
     /// Whether this broker's disk has at least twice as much free space as appends must leave unused (R19).
     pub has_disk_space: bool,
+    /// Whether a replica's broker is in a rack that this broker is not in. Only then can a consumer read from one of
+    /// this broker's followers (OPS-44).
+    pub spans_racks: bool,
 }
 
 /// Kafka's replication throttles that apply to the move of a partition (OPS-30). Each rate is in bytes per second, and
@@ -59,10 +62,16 @@ impl PartitionView {
         let is_serving = my_broker.is_some_and(|broker| {
             Some(broker.epoch) == my_epoch && broker.state != BrokerState::Fenced
         });
-        let brokers = registration
+        let replica_brokers = registration
             .replicas
             .iter()
-            .filter_map(|replica| image.broker(replica.node))
+            .filter_map(|replica| image.broker(replica.node));
+        let my_rack = my_broker.and_then(|broker| broker.rack.as_ref());
+        let spans_racks = replica_brokers
+            .clone()
+            .filter_map(|broker| broker.rack.as_ref())
+            .any(|rack| Some(rack) != my_rack);
+        let brokers = replica_brokers
             .map(|broker| (broker.node, broker.epoch, broker.state))
             .collect();
 
@@ -85,6 +94,7 @@ impl PartitionView {
             move_bytes: image.settings().move_bytes,
             throttles,
             has_disk_space: my_broker.is_some_and(|broker| broker.disk == DiskState::HasSpace),
+            spans_racks,
         })
     }
 

@@ -12,7 +12,8 @@ use crate::events::{Action, Context, ReadDone, ReadPermit, ReadTicket, StreamId,
 use crate::leader::{Follower, MessageInFlight, ReplicaLeader, Subscription};
 use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, SubscriptionError};
 
-/// How long a new high watermark or log start waits for records to travel with, before a heartbeat is sent for it.
+/// How long a new log start waits for records to travel with, before a heartbeat is sent for it. The same applies to a
+/// new high watermark if consumers may be waiting for it on the follower.
 const POSITIONS_DELAY: Duration = Duration::from_millis(10);
 
 impl ReplicaLeader {
@@ -120,23 +121,35 @@ impl ReplicaLeader {
         }
     }
 
+    /// How long a new high watermark waits for records to travel with. On a quiet partition, a heartbeat for each batch
+    /// would add a tick, two messages and two acks to its cost.
+    pub(crate) fn high_watermark_delay(&self, timing: &Timing) -> Duration {
+        if self.view.spans_racks {
+            POSITIONS_DELAY
+        } else {
+            timing.heartbeat_interval
+        }
+    }
+
     /// Sends a heartbeat to each follower whose high watermark or log start has been out of date for
-    /// [`POSITIONS_DELAY`]. The follower on `unconfirmed_stream` gets one in any case, because the heartbeat that covers
+    /// too long. The follower on `unconfirmed_stream` gets one in any case, because the heartbeat that covers
     /// its whole stream did not confirm its subscription.
     pub(crate) fn send_heartbeats<D: Dir>(
         &mut self,
         cx: &Context<'_>,
         partition: TopicPartition,
         log: &PartitionLog<D>,
+        timing: &Timing,
         unconfirmed_stream: Option<StreamId>,
         out: &mut Vec<Action<D>>,
     ) {
+        let delay = self.high_watermark_delay(timing);
         for follower in self.followers.values_mut() {
             let Some(subscription) = &mut follower.subscription else {
                 continue;
             };
             let is_due = subscription
-                .positions_due(log)
+                .positions_due(log, delay)
                 .is_some_and(|at| at <= cx.now);
             if !is_due && unconfirmed_stream != Some(subscription.stream) {
                 continue;
@@ -159,10 +172,18 @@ impl ReplicaLeader {
 
 impl Subscription {
     /// When a heartbeat must send the follower the high watermark and log start, or `None` if it already has both.
-    pub(crate) fn positions_due<D: Dir>(&self, log: &PartitionLog<D>) -> Option<Duration> {
-        let is_current = self.sent_high_watermark >= log.high_watermark()
-            && self.sent_log_start >= log.log_start();
-        (!is_current).then(|| self.last_sent + POSITIONS_DELAY)
+    pub(crate) fn positions_due<D: Dir>(
+        &self,
+        log: &PartitionLog<D>,
+        high_watermark_delay: Duration,
+    ) -> Option<Duration> {
+        if self.sent_log_start < log.log_start() {
+            Some(self.last_sent + POSITIONS_DELAY)
+        } else if self.sent_high_watermark < log.high_watermark() {
+            Some(self.last_sent + high_watermark_delay)
+        } else {
+            None
+        }
     }
 
     fn on_positions_sent<D: Dir>(&mut self, log: &PartitionLog<D>, now: Duration) {

@@ -30,10 +30,11 @@ impl ReplicaLeader {
             _ => None,
         };
 
+        let delay = self.high_watermark_delay(timing);
         let follower_deadlines = self.followers.iter().filter_map(|(node, follower)| {
             let subscription = follower.subscription.as_ref();
             let heartbeat_at =
-                subscription.and_then(|subscription| subscription.positions_due(log));
+                subscription.and_then(|subscription| subscription.positions_due(log, delay));
             let throttle_end = subscription.and_then(|subscription| subscription.pace.due_at());
             let removal_at = self.removal_check_at(cx, *node, log, timing, ticked_at);
             // A follower that was removed for being slow may then rejoin the ISR.
