@@ -282,6 +282,12 @@ impl Broker {
         self.inner.totals.get()
     }
 
+    /// How long the thread that owns the replicas has been working since it recovered the logs. All writes pass through
+    /// this thread, so the node cannot accept more of them once this grows by one second per second.
+    pub fn replica_loop_busy_time(&self) -> Duration {
+        self.inner.progress.replica_loop_busy_time()
+    }
+
     /// The fill levels of this broker's queues and memory budgets.
     pub fn queues(&self) -> [Queue; 6] {
         let inner = &self.inner;

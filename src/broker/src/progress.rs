@@ -126,6 +126,14 @@ impl Progress {
         self.replica_loop_runtime.get_or_init(|| runtime);
     }
 
+    /// How long the replica loop's thread has been working instead of waiting for messages.
+    pub(crate) fn replica_loop_busy_time(&self) -> Duration {
+        let runtime = self.replica_loop_runtime.get();
+        runtime.map_or(Duration::ZERO, |runtime| {
+            runtime.metrics().worker_total_busy_duration(0)
+        })
+    }
+
     /// The replica loop's runtime, unless the loop has not started yet or is stalled.
     pub(crate) fn running_replica_loop(&self) -> Option<&Handle> {
         let is_running = self.since(&self.replica_loop_nanos) < Duration::from_secs(1);

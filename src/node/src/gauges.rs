@@ -79,6 +79,7 @@ impl Gauges {
         self.raft(&mut out, &image);
         self.conflicts(&mut out);
         self.queues(&mut out);
+        self.replica_loop(&mut out);
         self.disk(&mut out);
         topics::write(&mut out, &image, self.broker.topic_usage());
         process::write(&mut out, self.insight.started());
@@ -352,6 +353,13 @@ impl Gauges {
             out.header(counter, "counter", help);
             out.value(counter, "", count);
         }
+    }
+
+    fn replica_loop(&self, out: &mut Exposition) {
+        let name = "quorate_replica_loop_busy_seconds_total";
+        let help = "Time that the thread which handles all writes and replication was busy";
+        out.header(name, "counter", help);
+        out.value(name, "", self.broker.replica_loop_busy_time().as_secs_f64());
     }
 
     fn queues(&self, out: &mut Exposition) {
