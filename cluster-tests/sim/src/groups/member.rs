@@ -261,3 +261,8 @@ impl Seat {
 fn before(offset: u64) -> OffsetAndEpoch {
     (Offset::new(offset), None)
 }
+
+/// A subscription to a topic that does not exist, with which a member gets no partitions.
+pub(super) fn missing_topic() -> BTreeSet<TopicName> {
+    [TopicName::new("missing").expect("a good name")].into()
+}

@@ -12,6 +12,7 @@ use super::calls::CallBody;
 use super::{GroupEvent, Groups, ProtocolKind};
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
+use crate::groups::member::missing_topic;
 use crate::trace::note;
 use crate::world::World;
 
@@ -51,8 +52,7 @@ impl World {
             .cloned()
             .collect();
         if some.is_empty() {
-            // A topic that does not exist: the member gets no partitions.
-            [TopicName::new("missing").expect("a good name")].into()
+            missing_topic()
         } else {
             some
         }

@@ -113,6 +113,11 @@ impl ConsumerProtocol {
         }
     }
 
+    /// Whether an assignment with new partitions has arrived during a reconciliation, and waits for its end.
+    pub(super) fn has_deferred_partitions(&self, membership: &Membership) -> bool {
+        self.has_new_target && !self.target.is_subset(&membership.reading)
+    }
+
     pub(super) fn on_reconciled(&mut self) {
         self.must_report = true;
     }

@@ -9,6 +9,7 @@ use super::consumer::{ClientProtocol, Connection, Consumer, PendingRequest, Prot
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::groups::calls::CallBody;
+use crate::groups::member::missing_topic;
 use crate::groups::{CallId, GroupEvent, Groups, Reply, partition_names};
 use crate::invariants::groups::g01_single_ownership as single_ownership;
 use crate::invariants::groups::g06_running_members as running_members;
@@ -370,6 +371,14 @@ impl World {
         match &mut consumer.protocol {
             ClientProtocol::Consumer(protocol) => {
                 protocol.on_reconciled();
+                // Changing the subscription now revokes partitions that the report does not list, although the consumer
+                // is about to take them (G1). By chance alone, that would hardly ever happen.
+                if protocol.has_deferred_partitions(membership)
+                    && !self.settling
+                    && groups.rng.random_bool(0.5)
+                {
+                    member.profile.topics = missing_topic();
+                }
                 self.counts.taken_by_consumer_protocol += count;
             }
             ClientProtocol::Classic(_) if is_server_assigned => {
