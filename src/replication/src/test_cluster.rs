@@ -103,6 +103,7 @@ pub(crate) struct Cluster {
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// No proposal reaches the quorum, and its outcome stays unknown.
     pub(crate) lose_proposals: bool,
+    has_racks: bool,
     timing: Timing,
 }
 
@@ -151,6 +152,17 @@ impl Cluster {
     }
 
     pub(crate) fn with(timing: Timing) -> Self {
+        let has_racks = false;
+        Self::create(timing, has_racks)
+    }
+
+    /// Each node has its own rack.
+    pub(crate) fn in_racks() -> Self {
+        let has_racks = true;
+        Self::create(Timing::default(), has_racks)
+    }
+
+    fn create(timing: Timing, has_racks: bool) -> Self {
         let root = TempDir::new().unwrap();
         let mut cluster = Self {
             dirs: BTreeMap::new(),
@@ -170,6 +182,7 @@ impl Cluster {
             kept_acks: None,
             cut_off: BTreeSet::new(),
             lose_proposals: false,
+            has_racks,
             timing,
             root,
         };
@@ -251,12 +264,10 @@ impl Cluster {
             start: life,
             random: life,
         };
-        let registered = self.apply(Command::RegisterBroker(RegisterBroker::new(
-            node(id),
-            directory,
-            incarnation,
-            endpoint,
-        )));
+        let registered = self.apply(Command::RegisterBroker(RegisterBroker {
+            rack: self.has_racks.then(|| format!("rack-{id}")),
+            ..RegisterBroker::new(node(id), directory, incarnation, endpoint)
+        }));
         let Outcome::Registered { epoch } = registered else {
             panic!("{registered:?}")
         };

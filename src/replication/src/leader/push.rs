@@ -13,7 +13,7 @@ use crate::leader::{Follower, MessageInFlight, ReplicaLeader, Subscription};
 use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, SubscriptionError};
 
 /// How long a new log start waits for records to travel with, before a heartbeat is sent for it. The same applies to a
-/// new high watermark if consumers may be waiting for it on the follower.
+/// new high watermark if consumers may soon need it on the follower.
 const POSITIONS_DELAY: Duration = Duration::from_millis(10);
 
 impl ReplicaLeader {
@@ -124,7 +124,12 @@ impl ReplicaLeader {
     /// How long a new high watermark waits for records to travel with. On a quiet partition, a heartbeat for each batch
     /// would add a tick, two messages and two acks to its cost.
     pub(crate) fn high_watermark_delay(&self, timing: &Timing) -> Duration {
-        if self.view.spans_racks {
+        // If the ISR cannot spare this leader, its successor could not raise the high watermark until another replica
+        // has joined (R2), and the last records would be unreadable until then.
+        let registration = &self.view.registration;
+        let is_at_minimum =
+            registration.isr.len() <= registration.effective_min_isr(&self.view.settings);
+        if self.view.spans_racks || is_at_minimum {
             POSITIONS_DELAY
         } else {
             timing.heartbeat_interval

@@ -37,7 +37,7 @@ fn may_redirect(cluster: &Cluster, id: u32, position: FetchPosition) -> bool {
 
 /// Node 1 leads, and all replicas know that three records are committed.
 fn with_three_records() -> Cluster {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::in_racks();
     for mark in 0..3 {
         cluster.produce(1, mark, Acks::All, None);
     }
@@ -111,6 +111,32 @@ fn a_follower_learns_of_the_last_commit_within_10_ms_although_no_record_follows(
     cluster.step(node(1), Event::Tick);
     cluster.run();
     assert_eq!(read(&cluster, 2, at(0)), Ok(4));
+}
+
+#[test]
+fn without_racks_the_high_watermark_waits_for_the_next_batch_unless_the_isr_is_at_its_minimum() {
+    let mut cluster = Cluster::new();
+    let high_watermark = |cluster: &Cluster| cluster.replica(2).log().high_watermark().get();
+    let tick_after = |cluster: &mut Cluster, millis| {
+        cluster.now += Duration::from_millis(millis);
+        cluster.step(node(1), Event::Tick);
+        cluster.run();
+    };
+    cluster.produce(1, 0, Acks::All, None);
+    tick_after(&mut cluster, 100);
+    assert_eq!(high_watermark(&cluster), 0);
+    cluster.produce(1, 1, Acks::All, None);
+    assert_eq!(high_watermark(&cluster), 1);
+    tick_after(&mut cluster, 500);
+    assert_eq!(high_watermark(&cluster), 2);
+
+    cluster.node_mut(3).flushes = false;
+    cluster.produce(1, 2, Acks::All, None);
+    cluster.pass(Duration::from_millis(1_500));
+    assert_eq!(cluster.isr(), [1, 2]);
+    cluster.produce(1, 3, Acks::All, None);
+    tick_after(&mut cluster, 10);
+    assert_eq!(high_watermark(&cluster), 4);
 }
 
 #[test]
