@@ -401,7 +401,7 @@ class Benchmark:
         """Without Kafka's warm-up, the first build would be measured with a cold Java producer."""
         if any(LOADS[name].run is loads.throughput for name in self.loads):
             with started(self.columns[0].binary) as (system, _):
-                self.run_load("java-24", system, {}, seconds=10, settle_limit=0)
+                self.run_load("java-24", system, {}, seconds=25, settle_limit=0)
 
     def measure_loads(self, number, column, system):
         resident = []

@@ -105,6 +105,10 @@ impl World {
         let Some(hosted) = process.replicas.get(&id) else {
             return;
         };
+        // A failed journal can interrupt a truncation, which leaves the log unreadable until the node stops (J7).
+        if process.disk.failure().is_some() && !hosted.core.log().is_usable() {
+            return self.step_events.clear();
+        }
         let entry = monitor.replicas.entry(node);
         let replica = entry.or_insert_with(|| ObservedReplica::new(hosted.number));
         let generation = replica.generation;

@@ -4,6 +4,7 @@ pub(crate) mod controller;
 mod disk_work;
 pub(crate) mod hosted_replica;
 mod hosting;
+mod journal;
 pub(crate) mod node;
 mod planning;
 mod process;

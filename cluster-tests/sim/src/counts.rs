@@ -30,6 +30,8 @@ pub struct Counts {
     pub damaged: u64,
     /// Damaged segments repaired.
     pub repaired: u64,
+    /// Checkpoints of journals.
+    pub journal_checkpoints: u64,
     /// Topics deleted.
     pub deleted: u64,
     pub groups_deleted: u64,
@@ -78,6 +80,7 @@ impl Counts {
         self.takeovers += other.takeovers;
         self.damaged += other.damaged;
         self.repaired += other.repaired;
+        self.journal_checkpoints += other.journal_checkpoints;
         self.deleted += other.deleted;
         self.groups_deleted += other.groups_deleted;
         self.commits += other.commits;

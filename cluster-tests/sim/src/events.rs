@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, BinaryHeap};
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Heartbeat, Probe, ProbeResult, Pulse};
-use quorate_log::{CompactionTicket, FileWork, RepairTicket};
+use quorate_log::{CompactionTicket, FileWork, JournalCheckpoint, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
 use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicName, TopicPartition};
@@ -14,7 +14,7 @@ use super::groups::GroupEvent;
 use super::transactions::TransactionEvent;
 use crate::checks::observation::UnconfirmedAnswer;
 use crate::cluster::quorum::Election;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::{NodeDisk, SimDisk};
 
 /// An event with a `life` is for the process of that number only.
 pub(super) enum SimEvent {
@@ -50,6 +50,11 @@ pub(super) enum SimEvent {
         id: TopicPartition,
         flush: u64,
     },
+    Journal {
+        node: NodeId,
+        life: u64,
+        step: JournalStep,
+    },
     OpenLogs {
         node: NodeId,
         life: u64,
@@ -69,13 +74,13 @@ pub(super) enum SimEvent {
         node: NodeId,
         life: u64,
         id: TopicPartition,
-        ticket: ReadTicket<SimDisk>,
+        ticket: ReadTicket<NodeDisk>,
     },
     RunCompaction {
         node: NodeId,
         life: u64,
         id: TopicPartition,
-        ticket: CompactionTicket<SimDisk>,
+        ticket: CompactionTicket<NodeDisk>,
     },
     /// A node checks its logs for damage.
     Scrub {
@@ -85,13 +90,13 @@ pub(super) enum SimEvent {
         node: NodeId,
         life: u64,
         id: TopicPartition,
-        ticket: RepairTicket<SimDisk>,
+        ticket: RepairTicket<NodeDisk>,
         sources: Vec<NodeId>,
     },
     RunFileWork {
         node: NodeId,
         life: u64,
-        work: FileWork<SimDisk>,
+        work: FileWork<NodeDisk>,
     },
     CompleteFlush {
         node: NodeId,
@@ -261,6 +266,14 @@ pub(super) enum SimEvent {
     },
     Group(GroupEvent),
     Transaction(TransactionEvent),
+}
+
+pub(super) enum JournalStep {
+    BeginCheckpoint,
+    SyncCheckpoint(JournalCheckpoint<SimDisk>),
+    SealCheckpoint,
+    /// The node has noticed that its journal has failed.
+    StopNode,
 }
 
 struct QueuedEvent {

@@ -15,7 +15,7 @@ use crate::cluster::quorum::concerns_only_groups;
 impl World {
     /// Runs until the cluster has converged or an invariant breaks. Faults strike during the first `steps`.
     pub(super) fn run(&mut self, steps: u64) {
-        note!(self, None, "{:?}", self.plan);
+        note!(self, None, "{:?} {:?}", self.plan, self.journal);
         self.bring_up();
         let begun = self.counts.steps;
         let faulty_steps = steps * self.plan.step_factor;
@@ -73,6 +73,7 @@ impl World {
             | SimEvent::Settle { node, life, .. }
             | SimEvent::RunFlush { node, life, .. }
             | SimEvent::CompleteFlush { node, life, .. }
+            | SimEvent::Journal { node, life, .. }
             | SimEvent::RunFileWork { node, life, .. }
             | SimEvent::RunCompaction { node, life, .. }
             | SimEvent::RunRepair { node, life, .. }
@@ -152,6 +153,7 @@ impl World {
             SimEvent::RunFlush {
                 node, id, flush, ..
             } => self.run_flush(node, id, flush),
+            SimEvent::Journal { node, step, .. } => self.run_journal_step(node, step),
             // A full or failing disk only makes the next start read more.
             SimEvent::RunFileWork { node, work, .. } => {
                 if self.process(node).is_some() {

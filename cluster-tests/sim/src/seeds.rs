@@ -15,6 +15,7 @@ use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::{Fault, Plan};
 use super::recovery::state::RECOVERY_SEEDS;
+use super::storage::{STORAGE_SEEDS, StorageRun};
 use super::trace::{Line, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
@@ -69,12 +70,14 @@ pub fn seeds_from_environment(default: Range<u64>) -> Range<u64> {
 /// under test counts as a violation.
 pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
     let _bug_guard = bug.map(Bug::inject);
+    if STORAGE_SEEDS.contains(&seed) {
+        return run_storage(seed, traced);
+    }
+
     let steps = number("STEPS").unwrap_or(STEPS);
     let mut world = World::new(seed, traced);
-    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run(steps))) {
-        let owned = panic.downcast_ref::<String>().cloned();
-        let text = owned.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
-        world.report_violation(None, format!("panic: {}", text.unwrap_or_default()));
+    if let Err(panic) = catch_panic(|| world.run(steps)) {
+        world.report_violation(None, panic);
     }
     Run {
         violation: world.violation.take(),
@@ -82,6 +85,26 @@ pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
         counts: world.counts,
         lines: world.trace.into_lines(),
     }
+}
+
+fn run_storage(seed: u64, traced: bool) -> Run {
+    let mut storage = StorageRun::new(seed, traced);
+    let result = catch_panic(|| storage.run()).and_then(|result| result);
+    Run {
+        violation: result.err().map(|violation| (None, violation)),
+        hash: storage.trace.hash(),
+        counts: Counts::default(),
+        lines: storage.trace.into_lines(),
+    }
+}
+
+/// Describes the panic, if `run` panics.
+fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+        let owned = panic.downcast_ref::<String>().cloned();
+        let text = owned.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
+        format!("panic: {}", text.unwrap_or_default())
+    })
 }
 
 /// Runs a failed seed again for its trace; the whole trace if `SIM_TRACE` is set.
@@ -137,6 +160,11 @@ pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
 /// The seeds whose runs destroy and recover the quorum. No other function returns them.
 pub fn seeds_with_recoveries() -> impl Iterator<Item = u64> {
     RECOVERY_SEEDS
+}
+
+/// The seeds whose runs test the journal alone, without a cluster. No other function returns them.
+pub fn journal_seeds() -> impl Iterator<Item = u64> {
+    STORAGE_SEEDS
 }
 
 /// The seeds whose runs have recoveries and consumer groups.
@@ -253,6 +281,7 @@ impl std::fmt::Display for Totals {
             takeovers,
             damaged,
             repaired,
+            journal_checkpoints,
             deleted,
             commits,
             taken,
@@ -274,7 +303,8 @@ impl std::fmt::Display for Totals {
             "{} seeds, each: {:.0} steps with faults, {:.0} in all, {:.0} events; {:.1} faults, \
              {:.1} acknowledged, {:.1} follower reads, {:.2} elections, {:.3} unclean, {:.2} truncations, {:.2} starts, \
              {:.2} duplicates, {:.3} takeovers, \
-             {:.3} damaged, {:.3} repaired, {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
+             {:.3} damaged, {:.3} repaired, {:.1} journal checkpoints, \
+             {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
              taken by members ({:.2} with the consumer protocol, {:.2} by classic members of mixed groups), \
              {:.3} conversions ({:.3} between two rounds), {:.3} returns of static members, {:.2} calm restarts, \
              {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
@@ -294,6 +324,7 @@ impl std::fmt::Display for Totals {
             each(takeovers),
             each(damaged),
             each(repaired),
+            each(journal_checkpoints),
             each(deleted),
             each(groups_deleted),
             each(commits),

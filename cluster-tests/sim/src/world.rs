@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_log::JournalOptions;
 use quorate_replication::Action;
 use quorate_types::{NodeId, TopicPartition};
 use rand::rngs::StdRng;
@@ -22,7 +23,7 @@ use crate::checks::observation::StepEvent;
 use crate::cluster::node::{Node, Process};
 use crate::cluster::quorum::Quorum;
 use crate::environment::clock::{NodeClock, ms, us};
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::{NodeDisk, small_journal};
 use crate::environment::network::{SimNetwork, Streams};
 use crate::invariants::rules::ops27_stops_wait::Shutdowns;
 use crate::workload::clients::Clients;
@@ -42,6 +43,11 @@ pub(super) struct World {
     /// The choices of consumers that read from followers. They are a separate stream, so that these reads do not change
     /// the rest of the run.
     pub(super) follower_reads_rng: StdRng,
+    /// The limits of the nodes' journals. In half of the runs their capacity is 0, because a failed sync otherwise mostly
+    /// stops the node (J7), which leaves the recovery of a single log untested (R13).
+    pub(super) journal: JournalOptions,
+    /// The random numbers for the journals.
+    pub(super) journal_rng: StdRng,
     pub(super) topics: Vec<SimTopic>,
     pub(super) topics_made: u16,
     pub(super) partitions: BTreeMap<TopicPartition, PartitionMonitor>,
@@ -59,7 +65,7 @@ pub(super) struct World {
     pub(super) recoveries: Option<Box<Recoveries>>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
-    pub(super) actions: Vec<Action<SimDisk>>,
+    pub(super) actions: Vec<Action<NodeDisk>>,
     /// Actions that replicas have decided on since the run began.
     pub(super) actions_taken: u64,
     /// Events of the current step that the checkers have not seen yet.
@@ -104,6 +110,11 @@ impl World {
             (id, Node::new(id, NodeClock::new(fast, began)))
         });
         let nodes = each.collect();
+        let mut journal_rng = StdRng::seed_from_u64(seed ^ 0x6a6f_7572);
+        let mut journal = small_journal(&mut journal_rng, 1_500..8_000);
+        if journal_rng.random_bool(0.5) {
+            journal.capacity_bytes = 0;
+        }
         Self {
             plan,
             rng,
@@ -116,6 +127,8 @@ impl World {
             last_connection: 0,
             clients: Clients::default(),
             follower_reads_rng: StdRng::seed_from_u64(seed ^ 0x7261_636b),
+            journal,
+            journal_rng,
             topics: Vec::new(),
             topics_made: 0,
             partitions: BTreeMap::new(),

@@ -5,8 +5,8 @@
 use std::time::Instant;
 
 use quorate_sim::{
-    first_failure, run, seeds_from_environment, seeds_with_kafka_consumers, seeds_with_moves,
-    seeds_with_recoveries,
+    first_failure, journal_seeds, run, seeds_from_environment, seeds_with_kafka_consumers,
+    seeds_with_moves, seeds_with_recoveries,
 };
 
 /// Seeds in a normal run.
@@ -15,6 +15,8 @@ const SEEDS: u64 = 1_000;
 const RECOVERIES: usize = 300;
 /// Seeds with Kafka consumers in a normal run.
 const KAFKA_CONSUMERS: usize = 150;
+/// Seeds that test the journal alone in a normal run.
+const JOURNAL_SEEDS: usize = 10_000;
 
 #[test]
 fn seeds_hold() {
@@ -69,8 +71,15 @@ fn seeds_with_kafka_consumers_hold() {
 }
 
 #[test]
-fn consumers_also_read_from_followers() {
+fn journal_seeds_hold() {
+    let seeds = journal_seeds().take(JOURNAL_SEEDS);
+    first_failure(None, seeds).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn clusters_use_the_journal_and_read_from_followers() {
     let totals = first_failure(None, 0..20).unwrap_or_else(|failure| panic!("{failure}"));
+    assert!(totals.counts.journal_checkpoints > 0, "{totals}");
     assert!(totals.counts.follower_reads > 0, "{totals}");
 }
 

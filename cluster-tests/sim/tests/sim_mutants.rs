@@ -4,7 +4,7 @@
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
-    first_failure, seeds_with_compaction, seeds_with_compaction_and_losses,
+    first_failure, journal_seeds, seeds_with_compaction, seeds_with_compaction_and_losses,
     seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
     seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
     seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
@@ -77,6 +77,20 @@ mutants! {
         an_isr_that_fencing_empties: DropLastMember,
         durability_that_stays_established_without_syncs: KeepEstablished,
         a_controller_that_counts_the_heartbeats_of_a_blocked_broker: IgnoreStalls,
+    }
+    journal_seeds() => {
+        a_journal_entry_for_a_name_that_is_not_durable: JournalNewName,
+        a_journal_that_overwrites_needed_frames: OverwriteNeeded,
+        a_journal_checkpoint_that_counts_after_one_frame: RetireEarly,
+        a_journal_without_releases: NoRelease,
+        a_journal_without_releases_of_directories: NoDirectoryRelease,
+        a_journal_release_without_a_sync: ReleaseUnsynced,
+        a_journal_release_without_a_second_frame: ReleaseUnsealed,
+        a_journal_entry_for_a_file_that_was_replaced: StaleHandle,
+        a_journal_that_is_discarded_before_its_replay_is_durable: RekeyBeforeSync,
+        a_journal_that_keeps_its_key: KeepJournalKey,
+        a_journal_checkpoint_that_ignores_a_failed_sync: IgnoreLiveSyncError,
+        a_journal_with_a_gap_that_is_not_reported: SilentGap,
     }
     seeds_with_duplicates() => {
         a_second_process_of_a_running_node_that_is_admitted: AdmitDuplicate,

@@ -383,12 +383,12 @@ fn a_directory_of_another_cluster_is_refused() {
     let other = runs(second.command(&[])).0;
     let words = ["belongs to cluster", "controller 1 at"];
     expect("another cluster's", join(&second), 1, &words);
-    // All but the count of starts and the metadata store's own files, which it had to open.
+    // All but the files that every start renews, and the metadata store's own files, which it had to open.
     let own = |tree: BTreeMap<PathBuf, Option<Vec<u8>>>| {
-        let store = data.join("metadata");
+        let changed = ["metadata", "start-count", "journal-key"].map(|name| data.join(name));
         let kept = tree
             .into_iter()
-            .filter(|(path, _)| !path.starts_with(&store) && *path != data.join("start-count"));
+            .filter(|(path, _)| !changed.iter().any(|changed| path.starts_with(changed)));
         kept.collect::<BTreeMap<_, _>>()
     };
     assert!(whole.contains_key(&data.join("clean-shutdown")));

@@ -115,14 +115,15 @@ mod tests {
     use super::*;
     use crate::replicas::hosted::HostedReplicas;
     use crate::replicas::mailbox::mailbox;
-    use quorate_log::{LogOptions, OsDir, PartitionLog, RecoveryContext, SlowDir};
+    use quorate_log::{DataDirectory, LogOptions, PartitionLog, RecoveryContext};
     use quorate_record::{BatchBuilder, Compression};
-    use quorate_types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicPartition};
+    use quorate_types::{LeaderEpoch, NodeId, PartitionId, Timestamp, TopicId, TopicPartition};
 
     #[tokio::test(start_paused = true)]
     async fn damage_is_reported_once_until_the_replica_loop_has_handled_it() {
         let root = tempfile::tempdir().unwrap();
-        let dir = Arc::new(SlowDir::new(OsDir::new(root.path()), Duration::ZERO));
+        let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
+        let dir = directory.dir();
         let options = LogOptions::default();
         let cx = RecoveryContext::default();
         let open = || PartitionLog::open(Arc::clone(&dir), "p", options, cx).unwrap();

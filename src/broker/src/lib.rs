@@ -43,5 +43,4 @@ pub use transport::{
     ReplicationTransport, TransportError,
 };
 
-/// The operating system's disk, with a sync delay that tests may set.
-pub(crate) type Disk = quorate_log::SlowDir<quorate_log::OsDir>;
+pub(crate) use quorate_log::Disk;

@@ -5,6 +5,7 @@ pub(crate) mod identity;
 mod open_all;
 pub(crate) mod recovered;
 mod removal;
+pub(crate) mod replay;
 pub(crate) mod space;
 pub(crate) mod state;
 pub(crate) mod stopped;
@@ -28,31 +29,41 @@ use uuid::Uuid;
 
 use crate::directory::identity::{META, Meta};
 use crate::directory::removal::RemovalThread;
+use crate::directory::replay::open_journal;
 use crate::directory::space::DiskSpace;
 use crate::directory::state::{DirectoryState, FoundPartition};
 use crate::error::{LogError, at};
 use crate::fs::os::{OsDir, SlowDir};
 use crate::fs::replace_file;
+use crate::journal::dir::JournalDir;
+use crate::journal::key::JOURNAL_FILE;
+use crate::journal::options::JournalOptions;
 use crate::recovery::open::RecoveryContext;
 use crate::recovery::scrub::ScrubProgress;
 
 pub(crate) const LOCK: &str = ".lock";
 
+/// The journal takes at most the disk's size divided by this number.
+const JOURNAL_DIVISOR: u64 = 32;
+
+/// The directory tree of a running node.
+pub type Disk = JournalDir<SlowDir<OsDir>>;
+
 /// An open data directory. The process holds its lock until this is dropped or released.
 pub struct DataDirectory {
-    dir: Arc<SlowDir<OsDir>>,
+    dir: Arc<Disk>,
     root: std::path::PathBuf,
     meta: Mutex<Meta>,
     incarnation: Incarnation,
-    directory_state: DirectoryState<SlowDir<OsDir>>,
+    directory_state: DirectoryState<Disk>,
     space: Arc<DiskSpace>,
     removal: OnceLock<RemovalThread>,
     lock: Mutex<Option<Flock<File>>>,
 }
 
 impl DataDirectory {
-    /// Opens or creates the directory, locks it, and increments its start count. `sync_delay` slows down every sync,
-    /// for tests.
+    /// Opens or creates the directory, locks it, replays its journal, and increments its start count. `sync_delay` slows
+    /// down every sync, for tests.
     ///
     /// # Errors
     /// [`LogError::Directory`] if another process uses the directory, if it belongs to another
@@ -70,14 +81,14 @@ impl DataDirectory {
 
         let files = OsDir::new(root);
         let space = Arc::clone(files.space());
-        let dir = Arc::new(SlowDir::new(files, sync_delay));
+        let dir = SlowDir::new(files, sync_delay);
 
         let meta = match fs::read_to_string(root.join(META)) {
             Ok(text) => {
                 Meta::from_text(&text).map_err(|why| directory_error(format!("{META}: {why}")))?
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                DirectoryState::begin(&*dir)
+                DirectoryState::begin(&dir)
                     .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 let directory = DirectoryId::from(Uuid::new_v4());
                 let meta = Meta {
@@ -85,7 +96,7 @@ impl DataDirectory {
                     directory,
                     cluster: None,
                 };
-                replace_file(&*dir, ".", META, meta.to_text().as_bytes())
+                replace_file(&dir, ".", META, meta.to_text().as_bytes())
                     .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
                 meta
             }
@@ -98,6 +109,14 @@ impl DataDirectory {
                 meta.node
             )));
         }
+
+        let mut options = JournalOptions::default();
+        if let Some(space) = space.measure() {
+            options.capacity_bytes = options.capacity_bytes.min(space.size / JOURNAL_DIVISOR);
+        }
+        let dir = open_journal(dir, options, Uuid::new_v4().as_u128())
+            .map_err(|error| directory_error(format!("cannot be recovered: {error}")))?;
+        let dir = Arc::new(dir);
 
         let directory_state =
             DirectoryState::open(Arc::clone(&dir), boot_id()).map_err(|error| match error {
@@ -128,7 +147,7 @@ impl DataDirectory {
     }
 
     /// The directory tree that contains the logs.
-    pub fn dir(&self) -> Arc<SlowDir<OsDir>> {
+    pub fn dir(&self) -> Arc<Disk> {
         Arc::clone(&self.dir)
     }
 
@@ -261,11 +280,12 @@ impl DataDirectory {
         }
     }
 
-    /// Marks a clean shutdown. Must be called after the last flush.
+    /// Empties the journal and marks a clean shutdown. Must be called after the last flush.
     ///
     /// # Errors
     /// A disk error.
     pub fn mark_clean_shutdown(&self, epoch: BrokerEpoch) -> Result<(), LogError> {
+        self.dir.close().map_err(at(JOURNAL_FILE))?;
         self.directory_state.mark_clean_shutdown(epoch)
     }
 

@@ -1,7 +1,7 @@
 //! The file system abstraction. All file access goes through the [`Dir`] trait, so that the simulator can run the
 //! production log on a simulated disk. Paths are relative to the root of the tree and use `/`.
 
-mod open_files;
+pub(crate) mod open_files;
 pub(crate) mod os;
 
 use std::io;
@@ -86,13 +86,19 @@ pub trait Dir: Send + Sync + 'static {
     /// Syncs the whole file system at once, and with it all files and directories of this tree. `files` are those that
     /// the caller has written to, which then count as synced just as after [`DirFile::sync_data`].
     ///
-    /// Returns `false` if that is not supported, or if an earlier call failed: the kernel reports each error only once,
-    /// so the next call could succeed although files have lost data.
+    /// Returns `false` if that is not supported, would be slow, or has failed (S72). The caller must then sync each
+    /// file, which also shows which of them an error concerns.
+    fn sync_all(&self, _files: &[&Self::File]) -> bool {
+        false
+    }
+
+    /// Does the slow part of renaming or replacing these files and directories in advance, for all of them at once.
+    /// Unless one of the files is flushed again, the renames then do not wait for the disk (J5).
     ///
     /// # Errors
-    /// An I/O error. The caller must treat it as a failed sync of every file (R13).
-    fn sync_all(&self, _files: &[&Self::File]) -> io::Result<bool> {
-        Ok(false)
+    /// An I/O error.
+    fn prepare_renames(&self, _paths: &[&str]) -> io::Result<()> {
+        Ok(())
     }
 
     /// Claims disk space for records before they are written. Other files need no claim, because they may use the
@@ -144,6 +150,12 @@ pub trait DirFile: Send + Sync + 'static {
     /// # Errors
     /// An I/O error. The caller must then treat all content since the last successful sync as lost (R13).
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Announces that this file is about to be replaced, and returns whether that is possible without waiting for the
+    /// disk. If not, it becomes possible within seconds, provided that this is called before every further append (J5).
+    fn prepare_replacement(&self) -> bool {
+        true
+    }
 
     /// Evicts the first `bytes` from the page cache, except for unsynced pages. Later reads of them go to the disk.
     fn forget_cached(&self, _bytes: u64) {}

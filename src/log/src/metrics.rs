@@ -15,6 +15,10 @@ pub fn describe() {
         "Partitions with new records, summed over all group commits"
     );
     describe_counter!(
+        "quorate_log_journaled_partitions_total",
+        "Flushed partitions whose new records were made durable in the journal, without an fsync of their own"
+    );
+    describe_counter!(
         "quorate_log_flush_errors_total",
         "Partitions whose fsync failed"
     );
@@ -28,6 +32,7 @@ pub fn describe() {
 pub(crate) struct FlushMetrics {
     flushes: Counter,
     partitions: Counter,
+    journaled: Counter,
     errors: Counter,
     duration: Histogram,
 }
@@ -37,9 +42,14 @@ impl FlushMetrics {
         Self {
             flushes: counter!("quorate_log_flushes_total"),
             partitions: counter!("quorate_log_flushed_partitions_total"),
+            journaled: counter!("quorate_log_journaled_partitions_total"),
             errors: counter!("quorate_log_flush_errors_total"),
             duration: histogram!("quorate_log_flush_duration_seconds"),
         }
+    }
+
+    pub(crate) fn record_journaled(&self, partitions: usize) {
+        self.journaled.increment(partitions as u64);
     }
 
     pub(crate) fn record(&self, partitions: usize, errors: usize, duration: Duration) {

@@ -4,6 +4,7 @@ pub(crate) mod checkpoint;
 mod due_saves;
 mod eviction;
 pub(crate) mod flush;
+pub(crate) mod flusher;
 pub(crate) mod gaps;
 pub(crate) mod log;
 mod log_start;

@@ -29,6 +29,9 @@ const MAX_TIME_SAVED: Duration = Duration::from_millis(100);
 /// A `syncfs` that was too slow is not tried again for this multiple of its duration.
 const BACKOFF_FACTOR: u32 = 100;
 
+/// How long to wait before trying `syncfs` again if the file system has declined it.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// If syncing one log takes this long, waking more threads is cheap in comparison.
 const SLOW_SYNC: Duration = Duration::from_millis(1);
 
@@ -45,7 +48,10 @@ pub struct SyncRequest<D: Dir> {
 
 impl<D: Dir> SyncRequest<D> {
     /// Syncs the files one after the other, and then the directory.
-    pub(crate) fn run(&self, dir: &D) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// The first failed sync.
+    pub fn run(&self, dir: &D) -> io::Result<()> {
         for file in &self.files {
             file.sync_data()?;
         }
@@ -60,20 +66,14 @@ impl<D: Dir> SyncRequest<D> {
     }
 }
 
-/// Copies an error that several requests share.
-pub(crate) fn copy_error(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), error.to_string())
-}
-
 /// Whether the next large group may use `syncfs`.
 enum Syncfs {
-    From(Instant),
+    NotBefore(Instant),
     /// The last call took too long and is still running. The channel delivers the time at which it ended.
     Running {
         since: Instant,
-        result: mpsc::Receiver<(io::Result<bool>, Instant)>,
+        result: mpsc::Receiver<(bool, Instant)>,
     },
-    Never,
 }
 
 /// Syncs groups of requests, and learns which way is faster on this disk.
@@ -97,7 +97,7 @@ impl<D: Dir> Syncer<D> {
             dir,
             helpers: WorkerPool::new(),
             syncfs_thread: WorkerPool::new(),
-            syncfs: Syncfs::From(Instant::now()),
+            syncfs: Syncfs::NotBefore(Instant::now()),
             time_per_sync: INITIAL_SYNC_TIME,
             time_saved: INITIAL_TIME_SAVED,
             is_slow: false,
@@ -109,11 +109,9 @@ impl<D: Dir> Syncer<D> {
         let sync_count = requests.iter().map(SyncRequest::sync_count).sum();
         if sync_count >= MIN_SYNCFS_FILES
             && self.may_use_syncfs()
-            && let Some(result) = self.try_syncfs(&requests, self.time_per_sync * sync_count)
+            && self.try_syncfs(&requests, self.time_per_sync * sync_count)
         {
-            // After an error, any of the logs may have lost data (R13).
-            let copy_result = |_| result.as_ref().copied().map_err(copy_error);
-            return requests.iter().map(copy_result).collect();
+            return requests.iter().map(|_| Ok(())).collect();
         }
 
         let start = Instant::now();
@@ -129,21 +127,17 @@ impl<D: Dir> Syncer<D> {
             && let Ok((_, end)) = result.try_recv()
         {
             // Its result does not matter, because the files were synced separately.
-            self.syncfs = Syncfs::From(end + (end - *since) * BACKOFF_FACTOR);
+            self.syncfs = Syncfs::NotBefore(end + (end - *since) * BACKOFF_FACTOR);
         }
-        matches!(self.syncfs, Syncfs::From(time) if time <= Instant::now())
+        matches!(self.syncfs, Syncfs::NotBefore(time) if time <= Instant::now())
     }
 
-    /// Syncs the whole file system. Returns `None` if that is not possible, or if it takes longer than syncing each
+    /// Syncs the whole file system. Returns `false` if that is not possible, or if it takes longer than syncing each
     /// file is `expected` to. It also writes the data of other programs, so it can take any time, and therefore runs
     /// on another thread.
-    fn try_syncfs(
-        &mut self,
-        requests: &[SyncRequest<D>],
-        expected: Duration,
-    ) -> Option<io::Result<()>> {
+    fn try_syncfs(&mut self, requests: &[SyncRequest<D>], expected: Duration) -> bool {
         if self.syncfs_thread.reserve(1) == 0 {
-            return None;
+            return false;
         }
 
         let since = Instant::now();
@@ -158,18 +152,18 @@ impl<D: Dir> Syncer<D> {
 
         let allowance = expected + self.time_saved;
         match result.recv_timeout(allowance) {
-            Ok((Ok(true), end)) => {
+            Ok((true, end)) => {
                 self.time_saved = allowance.saturating_sub(end - since).min(MAX_TIME_SAVED);
-                Some(Ok(()))
+                true
             }
-            Ok((result, _)) => {
-                self.syncfs = Syncfs::Never;
-                result.err().map(Err)
+            Ok((false, end)) => {
+                self.syncfs = Syncfs::NotBefore(end + RETRY_DELAY);
+                false
             }
             Err(_) => {
                 self.syncfs = Syncfs::Running { since, result };
                 self.time_saved = INITIAL_TIME_SAVED;
-                None
+                false
             }
         }
     }

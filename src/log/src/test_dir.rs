@@ -11,7 +11,7 @@ use crate::fs::{Dir, Entry, OpenMode};
 pub(crate) struct TestDir {
     inner: OsDir,
     dir_syncs: AtomicUsize,
-    sync_all: Box<dyn Fn() -> io::Result<bool> + Send + Sync>,
+    sync_all: Box<dyn Fn() -> bool + Send + Sync>,
     /// Changes until the process dies.
     changes_left: AtomicUsize,
 }
@@ -21,14 +21,14 @@ impl TestDir {
         Self {
             inner: OsDir::new(root),
             dir_syncs: AtomicUsize::new(0),
-            sync_all: Box::new(|| Ok(false)),
+            sync_all: Box::new(|| false),
             changes_left: AtomicUsize::new(usize::MAX),
         }
     }
 
     pub(crate) fn with_sync_all(
         root: &Path,
-        sync_all: impl Fn() -> io::Result<bool> + Send + Sync + 'static,
+        sync_all: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Self {
         Self {
             sync_all: Box::new(sync_all),
@@ -91,7 +91,7 @@ impl Dir for TestDir {
         self.inner.list(path)
     }
 
-    fn sync_all(&self, _files: &[&OsFile]) -> io::Result<bool> {
+    fn sync_all(&self, _files: &[&OsFile]) -> bool {
         (self.sync_all)()
     }
 }

@@ -271,6 +271,30 @@ pub enum Bug {
     ConversionForgetsOwned,
     /// A conversion records that the members received their partitions at the new epoch (violates G9).
     ConversionRenewsSince,
+    /// A flush goes to the journal although its directory has entries that are not durable (violates J1).
+    JournalNewName,
+    /// A frame overwrites one that is still needed (violates J3).
+    OverwriteNeeded,
+    /// Files stop being live after one frame has said that their entries are not needed, instead of two (violates J4).
+    RetireEarly,
+    /// A live file is truncated, renamed or removed without a release (violates J5).
+    NoRelease,
+    /// A directory with live files is renamed or removed without a release (violates J5).
+    NoDirectoryRelease,
+    /// A file is released without being synced (violates J5).
+    ReleaseUnsynced,
+    /// No second frame follows a release (violates J5).
+    ReleaseUnsealed,
+    /// A file that has lost its name can still be flushed to the journal under that name (violates J5).
+    StaleHandle,
+    /// Replay takes a new key before it syncs the files that it has restored (violates J6).
+    RekeyBeforeSync,
+    /// The key stays the same when the journal starts over (violates J6).
+    KeepJournalKey,
+    /// A failed sync of a live file is ignored (violates J7).
+    IgnoreLiveSyncError,
+    /// A missing frame is not reported (violates J9).
+    SilentGap,
 }
 
 #[cfg(all(test, debug_assertions))]

@@ -7,7 +7,7 @@ use quorate_record::Batch;
 use quorate_replication::Replica;
 use quorate_types::Offset;
 
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 
 /// What a consumer has read of a compacted partition.
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub(crate) struct LatestValues {
 
 impl LatestValues {
     /// Everything that a replica has of the committed records.
-    pub(super) fn all(core: &Replica<SimDisk>, horizon: u64, high_watermark: u64) -> Self {
+    pub(super) fn all(core: &Replica<NodeDisk>, horizon: u64, high_watermark: u64) -> Self {
         let mut values = Self::default();
         while values.read(core, horizon, high_watermark, usize::MAX) {}
         values
@@ -32,7 +32,7 @@ impl LatestValues {
     /// Reads on, below the high watermark. Returns whether there was something to read.
     pub(super) fn read(
         &mut self,
-        core: &Replica<SimDisk>,
+        core: &Replica<NodeDisk>,
         horizon: u64,
         high_watermark: u64,
         max: usize,

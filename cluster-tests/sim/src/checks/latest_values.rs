@@ -8,7 +8,7 @@ use quorate_replication::{Replica, Status};
 use quorate_types::{NodeId, TopicPartition};
 
 use crate::checks::compacted_reader::LatestValues;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::world::World;
 
 const NAME: &str = "I23 a consumer ends with the last values";
@@ -18,13 +18,13 @@ const AT_A_TIME: usize = 500;
 
 /// Whether a leader knows how far its log is committed (R10). Until then, former leaders may have compacted more: records
 /// that replace others can lie above its high watermark.
-fn knows_committed(leader: &Replica<SimDisk>) -> bool {
+fn knows_committed(leader: &Replica<NodeDisk>) -> bool {
     leader.read_view().latest().is_ok()
 }
 
 impl World {
     /// The current leader of a compacted partition, and the tombstone horizon.
-    fn leader_of_compacted(&self, id: TopicPartition) -> Option<(&Replica<SimDisk>, u64)> {
+    fn leader_of_compacted(&self, id: TopicPartition) -> Option<(&Replica<NodeDisk>, u64)> {
         let registration = self.quorum.latest().partition(&id)?;
         let process = self.process(registration.leader?)?;
         let core = &process.replicas.get(&id)?.core;

@@ -12,7 +12,7 @@ use quorate_types::{GroupId, LeaderEpoch, MemberId, NodeId, Offset, TopicPartiti
 use crate::checks::observed_batch::ObservedBatch;
 use crate::checks::originals::Originals;
 use crate::cluster::hosted_replica::HostedReplica;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::{NodeDisk, SimDisk};
 
 /// The part of a log that a power loss would leave, as far as it was read.
 #[derive(Debug, Clone, Default)]
@@ -186,7 +186,7 @@ impl ObservedReplica {
 }
 
 /// Reads the batches from `from` to `end`; stops early if a file is unreadable.
-fn read(log: &LogReader<SimDisk>, mut from: u64, end: u64) -> Vec<Batch> {
+fn read(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
     let mut batches = Vec::new();
     while from < end {
         let Ok(read) = log.read(Offset::new(from), Offset::new(end), 64 << 10) else {
@@ -219,7 +219,7 @@ impl DurablePrefix {
         if from.is_empty() {
             self.end = log_start;
         }
-        disk.look_at_durable(folder, &from, |name, bytes| {
+        disk.look_at_durable_with_journal(folder, &from, |name, bytes| {
             let Some(base) = name.strip_suffix(".log") else {
                 return;
             };

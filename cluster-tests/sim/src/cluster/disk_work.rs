@@ -11,7 +11,7 @@ use rand::Rng;
 
 use crate::cluster::hosted_replica::DiskStep;
 use crate::environment::clock::ms;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::trace::note;
@@ -21,7 +21,7 @@ use crate::world::World;
 const COMPACTED_KEYS: usize = 7;
 
 /// Checks the closed segments of a log.
-fn first_damage(log: &LogReader<SimDisk>) -> Option<Damage> {
+fn first_damage(log: &LogReader<NodeDisk>) -> Option<Damage> {
     let mut last = None;
     loop {
         match log.check_segment_after(last, |_| true) {
@@ -66,7 +66,7 @@ impl World {
         let Some(DiskStep { event, waiting, .. }) = replica.disk_step.take() else {
             return;
         };
-        let has_records = |core: &Replica<SimDisk>| core.log().last_record_epoch().is_some();
+        let has_records = |core: &Replica<NodeDisk>| core.log().last_record_epoch().is_some();
         let may_begin_anew = has_records(&replica.core)
             && matches!(
                 &event,
@@ -120,7 +120,7 @@ impl World {
         &mut self,
         node: NodeId,
         id: TopicPartition,
-        ticket: CompactionTicket<SimDisk>,
+        ticket: CompactionTicket<NodeDisk>,
     ) {
         if self.process(node).is_none() {
             return;
@@ -140,7 +140,7 @@ impl World {
         &mut self,
         node: NodeId,
         id: TopicPartition,
-        ticket: RepairTicket<SimDisk>,
+        ticket: RepairTicket<NodeDisk>,
         sources: &[NodeId],
     ) {
         let result = ticket.run(|range| self.copy(node, id, sources, range));
@@ -220,6 +220,8 @@ impl World {
                 self.kill(node);
                 self.node(node).disk.revive();
                 self.start_later(node);
+            } else if self.node(node).disk_failed {
+                self.notice_journal_failure(node);
             }
         }
     }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use quorate_log::{FlushDone, FlushTicket};
 use quorate_replication::{Event, Replica};
 
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 
 pub(crate) struct HostedReplica {
-    pub(crate) core: Replica<SimDisk>,
+    pub(crate) core: Replica<NodeDisk>,
     /// No other replica of this run has it, not even an earlier one of the same process and partition.
     pub(crate) number: u64,
     pub(crate) path: String,
@@ -21,7 +21,7 @@ pub(crate) struct HostedReplica {
 }
 
 impl HostedReplica {
-    pub(crate) fn new(core: Replica<SimDisk>, path: String) -> Self {
+    pub(crate) fn new(core: Replica<NodeDisk>, path: String) -> Self {
         let number = core.log().instance();
         Self {
             number,
@@ -37,7 +37,7 @@ impl HostedReplica {
 }
 
 pub(crate) enum FlushState {
-    ToRun(FlushTicket<SimDisk>),
+    ToRun(FlushTicket<NodeDisk>),
     Ended(FlushDone),
 }
 

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_log::{DirectoryState, LogError, LogOptions, PartitionLog, ReadError, RecoveryReport};
+use quorate_log::{
+    DirectoryState, LogError, LogOptions, PartitionLog, ReadError, RecoveryReport, open_journal,
+};
 use quorate_metadata::DamagedReplica;
 use quorate_replication::{
     Beats, Event, Hosting, HostingAction, NodeCounters, OpenFailure, Replica,
@@ -17,14 +19,14 @@ use crate::cluster::hosted_replica::HostedReplica;
 use crate::cluster::node::{Process, ProposalPurpose};
 use crate::cluster::pulses::new_pulses;
 use crate::environment::clock::ms;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::events::SimEvent;
 use crate::trace::note;
 use crate::world::World;
 
-type OpenResult = Result<(Replica<SimDisk>, RecoveryReport), LogError>;
+type OpenResult = Result<(Replica<NodeDisk>, RecoveryReport), LogError>;
 
-fn read_through(log: &PartitionLog<SimDisk>) -> Result<(), ReadError> {
+fn read_through(log: &PartitionLog<NodeDisk>) -> Result<(), ReadError> {
     let (mut from, to) = (log.start().batch, log.log_end());
     while from < to {
         let next = log.reader().read(from, to, 64 << 10)?.to;
@@ -56,11 +58,16 @@ impl World {
         let image = image.max(self.quorum.first_image);
         let clock = self.clock_of(node);
         let groups = self.host_groups(node, clock);
+        let options = self.journal;
+        let secret = self.journal_rng.random();
         let state = self.node_mut(node);
         let boot = state.boot(node);
         state.powered_off = false;
         state.disk.fail_syncs(0);
-        let Ok(directory_state) = DirectoryState::open(Arc::new(state.disk.clone()), boot) else {
+        let Ok(disk) = open_journal(state.disk.clone(), options, secret).map(Arc::new) else {
+            return false;
+        };
+        let Ok(directory_state) = DirectoryState::open(Arc::clone(&disk), boot) else {
             return false;
         };
         state.disk_failed = false;
@@ -74,6 +81,9 @@ impl World {
             life,
             incarnation,
             directory: state.directory,
+            disk,
+            is_checkpointing: false,
+            has_journal_failed: false,
             directory_state,
             replicas: BTreeMap::new(),
             beats: Beats::new(self.plan.timing.heartbeat_interval),
@@ -169,7 +179,7 @@ impl World {
     }
 
     fn open(&self, process: &Process, node: NodeId, id: TopicPartition, path: &str) -> OpenResult {
-        let disk = Arc::new(self.node(node).disk.clone());
+        let disk = Arc::clone(&process.disk);
         let recovery = process.directory_state.recovery_context();
         let (log, report) = PartitionLog::open(disk, path, self.log_options(), recovery)?;
         let counters = Arc::clone(&process.counters);

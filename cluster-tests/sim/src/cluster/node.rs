@@ -18,7 +18,7 @@ use crate::cluster::hosted_replica::HostedReplica;
 use crate::cluster::planning::Planning;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::NodeClock;
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::{NodeDisk, SimDisk};
 use crate::events::SimEvent;
 use crate::groups::{GroupHost, GroupProposal};
 
@@ -109,7 +109,11 @@ pub(crate) struct Process {
     pub(crate) life: u64,
     pub(crate) incarnation: Incarnation,
     pub(crate) directory: DirectoryId,
-    pub(crate) directory_state: DirectoryState<SimDisk>,
+    pub(crate) disk: Arc<NodeDisk>,
+    /// Whether a checkpoint of the journal is scheduled or running.
+    pub(crate) is_checkpointing: bool,
+    pub(crate) has_journal_failed: bool,
+    pub(crate) directory_state: DirectoryState<NodeDisk>,
     pub(crate) replicas: BTreeMap<TopicPartition, HostedReplica>,
     pub(crate) beats: Beats,
     pub(crate) hosting: Hosting,

@@ -168,6 +168,7 @@ impl World {
             }
         }
         if let (true, Some(epoch)) = (closed, registered)
+            && process.disk.close().is_ok()
             && let Err(error) = process.directory_state.mark_clean_shutdown(epoch)
         {
             note!(self, None, "node {node}: no clean mark: {error}");

@@ -12,7 +12,7 @@ use rand::Rng;
 
 use crate::cluster::hosted_replica::{DiskStep, FlushState, HostedReplica};
 use crate::environment::clock::{ms, us};
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::environment::network::NodeStreams;
 use crate::events::SimEvent;
 use crate::trace::note;
@@ -181,7 +181,7 @@ impl World {
         &mut self,
         node: NodeId,
         id: TopicPartition,
-        action: Action<SimDisk>,
+        action: Action<NodeDisk>,
     ) {
         if self.is_dying(node) {
             return;
@@ -282,35 +282,6 @@ impl World {
                 let what = format!("node {node} is damaged on a disk that never failed");
                 self.report_violation(Some(id), what);
             }
-        }
-    }
-
-    pub(crate) fn run_flush(&mut self, node: NodeId, id: TopicPartition, flush: u64) {
-        // The disk may have stalled since the flush was scheduled.
-        let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-        let life = self.life(node);
-        if stalled > Duration::ZERO {
-            let runs = SimEvent::RunFlush {
-                node,
-                life,
-                id,
-                flush,
-            };
-            return self.after(stalled, runs);
-        }
-        let Some(replica) = self.replica_mut(node, id).filter(|s| s.flushes == flush) else {
-            return;
-        };
-        if let Some(FlushState::ToRun(ticket)) = replica.flush.take() {
-            replica.flush = Some(FlushState::Ended(ticket.run()));
-            let wait = self.delay();
-            let ends = SimEvent::CompleteFlush {
-                node,
-                life,
-                id,
-                flush,
-            };
-            self.after(wait, ends);
         }
     }
 

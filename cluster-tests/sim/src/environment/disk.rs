@@ -3,14 +3,47 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_log::{Dir, DirFile, DiskFull, Entry, OpenMode};
+use quorate_log::{
+    Dir, DirFile, DiskFull, Entry, JournalCheckpoint, JournalContents, JournalDir, JournalOptions,
+    OpenMode, SyncRequest,
+};
 use rand::Rng;
 use rand::rngs::StdRng;
 
 /// Bytes that reach the disk together or not at all. Smaller than a real page, like the files.
 const PAGE: usize = 64;
+
+/// The size of the blocks of a simulated journal.
+pub(crate) const JOURNAL_BLOCK: usize = PAGE;
+
+/// A disk as a running process uses it.
+pub(crate) type NodeDisk = JournalDir<SimDisk>;
+
+/// Draws limits for a journal that every run reaches.
+pub(crate) fn small_journal(rng: &mut StdRng, capacity_bytes: Range<u64>) -> JournalOptions {
+    JournalOptions {
+        capacity_bytes: rng.random_range(capacity_bytes),
+        block_bytes: JOURNAL_BLOCK as u32,
+        max_file_bytes: rng.random_range(200..1_000),
+        max_copied_bytes: rng.random_range(100..4_000),
+        max_live_files: rng.random_range(2..20),
+        sync_threads: 1,
+    }
+}
+
+/// Syncs the files of a checkpoint on this thread.
+pub(crate) fn sync_checkpoint(
+    disk: &NodeDisk,
+    checkpoint: JournalCheckpoint<SimDisk>,
+) -> io::Result<()> {
+    let run = |request: SyncRequest<NodeDisk>| request.run(disk);
+    disk.sync_checkpoint(checkpoint, |requests| {
+        requests.into_iter().map(run).collect()
+    })
+}
 
 type InodeNumber = usize;
 
@@ -325,6 +358,55 @@ impl SimDisk {
             }
             look(&path[folder.len() + 1..], &state.contents[*inode].durable);
         }
+    }
+
+    /// Like [`Self::look_at_durable`], but with the durable frames of the journal laid over the files.
+    pub(crate) fn look_at_durable_with_journal(
+        &self,
+        folder: &str,
+        from: &str,
+        mut look: impl FnMut(&str, &[u8]),
+    ) {
+        let journal = self.durable_journal();
+        self.look_at_durable(folder, from, |name, bytes| {
+            let Some(extents) = journal.files.get(&format!("{folder}/{name}")) else {
+                return look(name, bytes);
+            };
+            let mut bytes = bytes.to_vec();
+            for extent in extents {
+                apply(
+                    &mut bytes,
+                    &Write::At(extent.position as usize, extent.data.clone()),
+                );
+            }
+            look(name, &bytes);
+        });
+    }
+
+    fn durable_journal(&self) -> JournalContents {
+        let state = self.state();
+        let mut copy = DiskState::default();
+        for name in ["journal", "journal-key"] {
+            if let Some(inode) = state.durable.files.get(name) {
+                copy.cached
+                    .files
+                    .insert(name.to_owned(), copy.contents.len());
+                copy.contents.push(InodeData {
+                    cached: state.contents[*inode].durable.clone(),
+                    ..InodeData::default()
+                });
+            }
+        }
+        JournalContents::read(&Self(Arc::new(Mutex::new(copy)))).expect("reads do not fail")
+    }
+
+    /// Whether a power loss would leave this file as it is.
+    pub(crate) fn is_synced(&self, path: &str) -> bool {
+        let state = self.state();
+        state.cached.files.get(path).is_some_and(|inode| {
+            let content = &state.contents[*inode];
+            content.pending.is_empty() && content.cached == content.durable
+        })
     }
 
     /// The files of [`Self::look_at_durable`], copied.

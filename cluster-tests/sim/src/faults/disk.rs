@@ -18,7 +18,7 @@ use crate::world::World;
 
 impl World {
     /// Flips a bit in a log, if other replicas have the data: in a closed segment while the process runs, or anywhere while it
-    /// is down. Spares the length of a batch: a wrong one in the last batch looks like a torn write.
+    /// is down, also in the journal. Spares the length of a batch: a wrong one in the last batch looks like a torn write.
     pub(crate) fn flip_bit(&mut self, node: NodeId) {
         if self.node(node).powered_off || !self.others_hold_all(node) || self.node(node).flipped {
             return;
@@ -43,6 +43,20 @@ impl World {
             self.start_later(node);
         }
         let disk = self.node(node).disk.clone();
+        let journal_len = disk.bytes_of("journal").len();
+        if !runs && journal_len > 0 && self.journal_rng.random_bool(0.5) {
+            let byte = self.journal_rng.random_range(0..journal_len);
+            note!(
+                self,
+                None,
+                "node {node}: a bit flips in its journal at {byte}"
+            );
+            disk.flip("journal", byte, self.journal_rng.random_range(0..8));
+            disk.forget_rot();
+            self.node_mut(node).flipped = true;
+            return;
+        }
+
         let names = disk.list(&folder).unwrap_or_default();
         let mut logs: Vec<String> = names.into_iter().map(|entry| entry.name).collect();
         logs.retain(|name| name.ends_with(".log"));

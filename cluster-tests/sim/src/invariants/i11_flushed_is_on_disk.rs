@@ -1,4 +1,5 @@
-//! I11: records that a replica reports as flushed survive a power loss, by the content of its files.
+//! I11: records that a replica reports as flushed survive a power loss, by the content of its files and
+//! of the journal.
 //!
 //! Not verified: disks that lie about a sync.
 

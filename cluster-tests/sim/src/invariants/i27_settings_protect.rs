@@ -12,7 +12,7 @@ use quorate_record::Batch;
 use quorate_replication::{Replica, Status};
 use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp};
 
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::plan::SESSION;
 
 pub(crate) const NAME: &str = "I27 only the settings remove records";
@@ -81,7 +81,7 @@ impl SettingsProtect {
     pub(crate) fn check(
         &mut self,
         node: NodeId,
-        replica: &Replica<SimDisk>,
+        replica: &Replica<NodeDisk>,
         settings: &TopicSettings,
         now: Timestamp,
     ) -> Result<(), String> {
@@ -121,7 +121,7 @@ impl SettingsProtect {
     fn read_unchecked(
         &mut self,
         node: NodeId,
-        log: &PartitionLog<SimDisk>,
+        log: &PartitionLog<NodeDisk>,
     ) -> (Range<Offset>, Vec<Batch>) {
         let reader = log.reader();
         let version = (log.instance(), log.generation(), reader.rewrites());

@@ -14,7 +14,7 @@ use quorate_types::{
     GroupId, LeaderEpoch, Offset, TopicPartition, TransactionKey, TransactionalId,
 };
 
-use crate::environment::disk::SimDisk;
+use crate::environment::disk::NodeDisk;
 use crate::invariants::committed_offset;
 
 /// The group that reads the input of the chain.
@@ -187,7 +187,7 @@ impl Oracle {
     /// Reads a replica's log as a committed reader. Returns the records of transactions by their offsets.
     pub(super) fn read(
         &self,
-        replica: &Replica<SimDisk>,
+        replica: &Replica<NodeDisk>,
     ) -> Result<BTreeMap<Offset, Bytes>, String> {
         let view = replica.read_view();
         let reader = replica.log().reader();

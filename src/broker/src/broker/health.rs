@@ -271,7 +271,7 @@ impl Broker {
         Ok(if is_clean { epoch } else { None })
     }
 
-    /// Waits until log recovery, the replica loop or a background task fails, and returns the reason.
+    /// Waits until log recovery, the journal, the replica loop or a background task fails, and returns the reason.
     #[boxed]
     pub async fn wait_for_failure(&self) -> String {
         let mut check = aligned_interval(CHECK_INTERVAL);
@@ -279,6 +279,9 @@ impl Broker {
             check.tick().await;
             if let Some(failure) = self.inner.failure.borrow().clone() {
                 return failure;
+            }
+            if let Some(failure) = self.inner.directory.dir().failure() {
+                return failure.to_owned();
             }
 
             let replica_loop = self.inner.replica_loop.lock();

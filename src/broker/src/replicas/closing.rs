@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use quorate_log::{FlushDone, LogError, PartitionLog};
 use quorate_replication::ProduceError;
-use quorate_types::TopicPartition;
 use tracing::error;
 
 use crate::Disk;
@@ -24,7 +23,7 @@ impl ReplicaLoop {
         self.flusher.finish();
         self.saver.finish();
         let notices = std::iter::from_fn(|| inbox.notices.try_recv().ok());
-        let mut flushes: BTreeMap<TopicPartition, FlushDone> = remaining
+        let mut flushes: BTreeMap<u64, FlushDone> = remaining
             .into_iter()
             .chain(notices)
             .filter_map(|mail| match mail {
@@ -32,13 +31,17 @@ impl ReplicaLoop {
                 _ => None,
             })
             .flatten()
+            // A partition that was removed and added again may also have a result for its earlier log.
+            .map(|(_, flush)| (flush.log, flush))
             .collect();
 
         let mut logs = Vec::with_capacity(self.slots.len());
         for (id, slot) in std::mem::take(&mut self.slots) {
             self.hosted.remove(&id);
             slot.hosted.retire();
-            logs.push((slot.replica.into_log(), flushes.remove(&id)));
+            let log = slot.replica.into_log();
+            let last_flush = flushes.remove(&log.instance());
+            logs.push((log, last_flush));
         }
         self.close_all(logs)
     }

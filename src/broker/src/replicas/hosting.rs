@@ -46,7 +46,7 @@ fn open_new(
         log_options(&TopicSettings::default()),
         directory.recovery_context(),
         || {},
-    )?;
+    );
     assert_eq!(logs.len(), ids.len(), "every new log must have a result");
 
     let open_logs = ids.iter().zip(&logs).filter(|(_, log)| log.is_ok());
@@ -82,7 +82,7 @@ impl ReplicaLoop {
             log_options(&TopicSettings::default()),
             self.directory.recovery_context(),
             || self.progress.on_log_opened(),
-        )?;
+        );
         assert_eq!(
             logs.len(),
             partitions.len(),

@@ -4,8 +4,8 @@
 //! Each affected replica then *settles* once, which means that it decides what follows from all those events together.
 //! The loop carries out the resulting actions, publishes the new state to readers, and responds to produce requests.
 //!
-//! The loop must never wait for a disk (S1), so it only appends to the page cache. The flusher thread calls fsync and
-//! reports back through the mailbox. Between turns, the loop's thread also drives the replication streams (S25).
+//! The loop must never wait for a disk (S1), so it only appends to the page cache. The flusher's threads call fsync and
+//! report back through the mailbox. Between turns, the loop's thread also drives the replication streams (S25).
 //!
 //! A *beat* is one heartbeat that covers all partitions on a replication stream. A *view* is the metadata of one
 //! partition, taken from the image.
@@ -16,7 +16,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_log::{Damage, DataDirectory, Flusher, Saver, TailBudget};
+use quorate_log::{Damage, DataDirectory, Flusher, OsDir, Saver, SlowDir, TailBudget};
 use quorate_metadata::{DamagedReplica, MetadataImage};
 use quorate_net::SharedPermit;
 use quorate_quorum::QuorumHandle;
@@ -94,7 +94,7 @@ pub(crate) struct ReplicaLoop {
     pub(crate) hosted: HostedReplicas,
     pub(crate) tails: Arc<TailBudget>,
     pub(crate) links: LeaderLinks,
-    pub(crate) flusher: Flusher<Disk>,
+    pub(crate) flusher: Flusher<SlowDir<OsDir>>,
     pub(crate) saver: Saver<Disk>,
     pub(crate) proposals: Proposals,
     pub(crate) clock: Clock,

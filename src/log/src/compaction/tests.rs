@@ -12,7 +12,7 @@ use quorate_types::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, Ti
 use tempfile::TempDir;
 
 use crate::compaction::merge::{MERGED_FILE, Merge};
-use crate::partition::log::CHECKPOINT_FILE;
+use crate::partition::checkpoint::CHECKPOINT_FILE;
 use crate::segment::walk::segments;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, flush, open, read_all, save, segment,

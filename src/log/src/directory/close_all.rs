@@ -1,9 +1,8 @@
 //! Closes all logs of a node at shutdown.
 
-use std::io;
 use std::sync::Arc;
 
-use crate::error::{LogError, at};
+use crate::error::LogError;
 use crate::fs::Dir;
 use crate::parallel::parallel_map;
 use crate::partition::log::PartitionLog;
@@ -18,23 +17,16 @@ type Closing<D> = Result<PartitionLog<D>, LogError>;
 /// Syncs the logs. If many need a sync, syncs the whole file system instead.
 fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
     let unsynced = logs.iter().flatten().filter(|log| log.must_sync());
-    let sync_all_result = if unsynced.count() > SYNC_ALL_ABOVE {
-        let files = logs.iter().flatten().flat_map(PartitionLog::dirty_files);
-        dir.sync_all(&files.collect::<Vec<_>>())
-    } else {
-        Ok(false)
-    };
+    let files = logs.iter().flatten().flat_map(PartitionLog::dirty_files);
+    let files: Vec<_> = files.collect();
+    let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files);
 
     parallel_map(logs, THREADS, |log| {
         let mut log = log?;
-        match &sync_all_result {
-            Ok(true) => log.on_synced(),
-            Ok(false) => log.sync_now()?,
-            // Any of the logs may have lost data (R13).
-            Err(error) => {
-                let error = io::Error::new(error.kind(), error.to_string());
-                return Err(at(&log.path)(error));
-            }
+        if is_synced {
+            log.on_synced();
+        } else {
+            log.sync_now()?;
         }
         Ok(log)
     })

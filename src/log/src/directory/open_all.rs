@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::error::{LogError, at};
+use crate::error::LogError;
 use crate::fs::Dir;
 use crate::options::LogOptions;
 use crate::parallel::parallel_map;
@@ -16,17 +16,13 @@ const THREADS: usize = 8;
 impl<D: Dir> PartitionLog<D> {
     /// Opens the logs in these directories on several threads, like [`Self::open`]. If many need a sync, they are
     /// synced together. Calls `on_opened` after each log. The results are in the order of the paths.
-    ///
-    /// # Errors
-    /// A failed sync of the whole disk.
-    #[allow(clippy::type_complexity)]
     pub fn open_all(
         dir: &Arc<D>,
         paths: Vec<String>,
         options: LogOptions,
         cx: RecoveryContext,
         on_opened: impl Fn() + Sync,
-    ) -> Result<Vec<Result<(Self, RecoveryReport), LogError>>, LogError> {
+    ) -> Vec<Result<(Self, RecoveryReport), LogError>> {
         let logs = parallel_map(paths, THREADS, |path| {
             let log = Self::recover(Arc::clone(dir), &path, options, cx);
             on_opened();
@@ -36,13 +32,12 @@ impl<D: Dir> PartitionLog<D> {
         let opened = || logs.iter().flatten().map(|(log, _)| log);
         let unsynced = opened().filter(|log| log.must_sync());
         let files: Vec<_> = opened().flat_map(Self::dirty_files).collect();
-        let is_synced =
-            unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files).map_err(at("."))?;
+        let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files);
 
-        Ok(parallel_map(logs, THREADS, |result| {
+        parallel_map(logs, THREADS, |result| {
             let (mut log, report) = result?;
             log.sync_recovered(is_synced)?;
             Ok((log, report))
-        }))
+        })
     }
 }

@@ -7,6 +7,7 @@
 use quorate_types::{ClusterId, TopicPartition};
 
 use crate::directory::identity::{HOSTED, read_hosted, write_hosted};
+use crate::directory::replay::replay;
 use crate::directory::state::{LOGS, RECOVERED, list_if_exists, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
@@ -21,6 +22,10 @@ pub fn set_aside_logs<D: Dir>(
     former_cluster: ClusterId,
     keeps: impl Fn(&TopicPartition) -> bool,
 ) -> Result<Vec<String>, LogError> {
+    // Replay finds a log by its path, so it would skip those that have been moved.
+    let threads = 1;
+    replay(dir, threads)?;
+
     // The list changes first, because a listed partition without a directory counts as damage (R9).
     if let Some(mut hosted) = read_hosted(dir).map_err(at(HOSTED))? {
         hosted.retain(&keeps);

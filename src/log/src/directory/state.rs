@@ -25,6 +25,7 @@ use crate::directory::identity::{
 };
 use crate::error::{LogError, at};
 use crate::fs::{Dir, Entry};
+use crate::journal::key::create_journal_file;
 use crate::recovery::open::RecoveryContext;
 
 pub(crate) const LOGS: &str = "logs";
@@ -71,6 +72,7 @@ impl<D: Dir> DirectoryState<D> {
     /// # Errors
     /// A disk error.
     pub fn begin(dir: &D) -> io::Result<()> {
+        create_journal_file(dir)?;
         begin_directory(dir)
     }
 
@@ -261,13 +263,18 @@ impl<D: Dir> DirectoryState<D> {
             *hosted = new_hosted;
         }
 
+        let mut folders = Vec::new();
+        for entry in self.dir.list(LOGS).map_err(at(LOGS))? {
+            if let Some((_, id)) = parse_name(&entry.name).filter(|(_, id)| ids.contains(id)) {
+                folders.push((id, format!("{LOGS}/{}", entry.name)));
+            }
+        }
+        let paths: Vec<_> = folders.iter().map(|(_, path)| path.as_str()).collect();
+        self.dir.prepare_renames(&paths).map_err(at(LOGS))?;
+
         let mut result = Ok(());
         let mut has_renamed = false;
-        for entry in self.dir.list(LOGS).map_err(at(LOGS))? {
-            let Some((_, id)) = parse_name(&entry.name).filter(|(_, id)| ids.contains(id)) else {
-                continue;
-            };
-            let path = format!("{LOGS}/{}", entry.name);
+        for (id, path) in folders {
             let new_path = format!("{LOGS}/{}", deleted_name(&id));
             match self.dir.rename(&path, &new_path).map_err(at(&path)) {
                 Ok(()) => has_renamed = true,

@@ -18,8 +18,15 @@ use quick_cache::sync::Cache;
 
 use crate::fs::OpenMode;
 
-/// The percentage of the process's open-file limit that logs may use. The rest is for connections.
-const LIMIT_PERCENT: u64 = 80;
+/// The percentage of the process's open-file limit that the cache may use. The journal's live files may use another 20%,
+/// and the rest is for connections.
+const LIMIT_PERCENT: usize = 60;
+
+/// How many files the process may have open.
+pub(crate) fn open_file_limit() -> usize {
+    let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
 
 /// The open files without unsynced content.
 pub(crate) struct OpenFiles {
@@ -40,8 +47,7 @@ impl OpenFiles {
 
     /// Creates a cache that is as large as the process's current limit allows.
     pub(crate) fn within_limit() -> Self {
-        let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-        Self::new(usize::try_from(limit / 100 * LIMIT_PERCENT).unwrap_or(usize::MAX))
+        Self::new(open_file_limit() / 100 * LIMIT_PERCENT)
     }
 
     /// Opens a file. If the process has run out of file descriptors, closes all cached files and tries again.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
+use tracing::warn;
 
 use crate::directory::space::{DiskFull, DiskSpace};
 use crate::fs::open_files::{OpenFiles, ReopenedFile};
@@ -20,7 +21,7 @@ use crate::fs::{Dir, DirFile, Entry, OpenMode};
 pub struct OsDir {
     root: PathBuf,
     /// The root, kept open for `syncfs`. The kernel reports a failed write once to each file that was open at the time,
-    /// so a file that is opened later may never see the error. For the same reason, calls take turns, and this becomes
+    /// so a file that is opened later may never see the error. For the same reason, calls must not overlap, and this becomes
     /// `None` after a failure. It is also `None` if `syncfs` is not reliable here.
     syncfs_root: Arc<Mutex<Option<Arc<File>>>>,
     space: Arc<DiskSpace>,
@@ -81,13 +82,25 @@ fn is_syncfs_reliable(root: &File) -> bool {
         && fstatfs(root).is_ok_and(|stat| reliable.contains(&stat.filesystem_type()))
 }
 
-/// Whether `syncfs` reports failed writes in this release of Linux, such as `6.1.0-13-amd64`. It does since 5.8.
+/// Whether `syncfs` reports all errors in this version of Linux, such as `6.1.0-13-amd64`. It has reported failed writes
+/// since 5.8, but a failed commit of the file system only since 5.17.
 fn syncfs_reports_errors(release: &str) -> bool {
     let mut numbers = release
         .split(|character: char| !character.is_ascii_digit())
         .map(|number| number.parse::<u32>().ok());
     let version = numbers.next().flatten().zip(numbers.next().flatten());
-    version >= Some((5, 8))
+    version >= Some((5, 17))
+}
+
+/// Whether the machine has so much unsynced data, according to the text of `/proc/meminfo`, that writing all of it would
+/// take longer than syncing this many files. It would also keep the disk busy while other flushes wait.
+fn has_much_unsynced_data(meminfo: &str, files: usize) -> bool {
+    const BASE_KIB: usize = 16 << 10;
+    const KIB_PER_FILE: usize = 128;
+
+    let dirty = meminfo.lines().find_map(|line| line.strip_prefix("Dirty:"));
+    let kib = dirty.and_then(|text| text.split_whitespace().next()?.parse().ok());
+    kib > Some(BASE_KIB + KIB_PER_FILE * files)
 }
 
 /// Adds the path to an I/O error.
@@ -147,20 +160,28 @@ impl Dir for OsDir {
         Ok(entries)
     }
 
-    fn sync_all(&self, files: &[&OsFile]) -> io::Result<bool> {
-        let mut syncfs_root = self.syncfs_root.lock();
-        let Some(root) = syncfs_root.take() else {
-            return Ok(false);
+    fn sync_all(&self, files: &[&OsFile]) -> bool {
+        let Some(mut syncfs_root) = self.syncfs_root.try_lock() else {
+            return false;
         };
+        let Some(root) = &*syncfs_root else {
+            return false;
+        };
+        let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        if has_much_unsynced_data(&meminfo, files.len()) {
+            return false;
+        }
 
         let sync = self.files.begin_sync();
-        nix::unistd::syncfs(&root)?;
-        *syncfs_root = Some(root);
-
+        if let Err(error) = nix::unistd::syncfs(root) {
+            warn!(%error, "syncfs has failed, so each file is synced separately from now on");
+            *syncfs_root = None;
+            return false;
+        }
         for file in files {
             file.0.on_synced(sync);
         }
-        Ok(true)
+        true
     }
 
     fn claim_space(&self, bytes: u64) -> Result<(), DiskFull> {
@@ -288,10 +309,13 @@ impl<D: Dir> Dir for SlowDir<D> {
         self.inner.list(path)
     }
 
-    fn sync_all(&self, files: &[&Self::File]) -> io::Result<bool> {
-        self.wait();
+    fn sync_all(&self, files: &[&Self::File]) -> bool {
         let files: Vec<_> = files.iter().map(|file| &file.inner).collect();
-        self.inner.sync_all(&files)
+        let is_synced = self.inner.sync_all(&files);
+        if is_synced {
+            self.wait();
+        }
+        is_synced
     }
 
     fn claim_space(&self, bytes: u64) -> Result<(), DiskFull> {
@@ -346,16 +370,25 @@ mod tests {
 
     #[test]
     fn syncfs_is_not_used_on_kernels_that_hide_its_errors() {
-        for release in ["5.8.0", "5.15.0-91-generic", "6.1-rc1", "10.0\n"] {
+        for release in ["5.17.0", "5.19.0-91-generic", "6.1-rc1", "10.0\n"] {
             assert!(syncfs_reports_errors(release), "{release}");
         }
-        for release in ["5.7.19", "4.18.0-553.el8", "6", ""] {
+        for release in ["5.8.19", "4.18.0-553.el8", "6", ""] {
             assert!(!syncfs_reports_errors(release), "{release}");
         }
     }
 
     #[test]
     fn syncfs_is_not_used_on_an_unknown_file_system() {
-        assert!(!OsDir::new("/proc").sync_all(&[]).unwrap());
+        assert!(!OsDir::new("/proc").sync_all(&[]));
+    }
+
+    #[test]
+    fn syncfs_is_not_used_if_it_would_write_much_more_than_the_files() {
+        let meminfo =
+            "MemTotal:       24000000 kB\nDirty:            100000 kB\nWriteback:  0 kB\n";
+        assert!(has_much_unsynced_data(meminfo, 24));
+        assert!(!has_much_unsynced_data(meminfo, 1_000));
+        assert!(!has_much_unsynced_data("", 24));
     }
 }

@@ -10,10 +10,15 @@ use quorate_types::TopicPartition;
 
 use crate::directory::LOCK;
 use crate::directory::identity::META;
+use crate::directory::replay::read_journal;
 use crate::directory::state::{LOGS, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::fs::os::OsDir;
+use crate::inspect::finding::{Findings, Severity};
+use crate::journal::contents::JournalContents;
+use crate::journal::key::JOURNAL_FILE;
+use crate::journal::restored::RestoredDir;
 use crate::segment::file::SegmentFile;
 
 /// What a path refers to.
@@ -41,7 +46,9 @@ pub struct OfflinePartition {
 #[derive(Debug)]
 pub struct Offline {
     root: PathBuf,
-    dir: OsDir,
+    dir: RestoredDir<OsDir>,
+    /// The damage to the journal, if the target is a data directory.
+    journal_loss: Option<String>,
     target: OfflineTarget,
     _lock: Option<Flock<File>>,
 }
@@ -95,7 +102,13 @@ impl Offline {
 
         if segment.is_none() && is_data_directory(&canonical) {
             let lock = lock(path)?;
-            return Ok(Self::new(folder, OfflineTarget::DataDirectory, lock));
+            let journal = read_journal(&OsDir::new(path))?;
+            return Ok(Self::new(
+                folder,
+                OfflineTarget::DataDirectory,
+                journal,
+                lock,
+            ));
         }
         if segment.is_none() && !is_partition(&canonical).map_err(unreadable)? {
             return Err(directory_error(
@@ -112,17 +125,27 @@ impl Offline {
             .and_then(Path::parent)
             .filter(|data_dir| is_data_directory(data_dir));
         let lock = data_dir.map(lock).transpose()?.flatten();
+        let journal = match data_dir {
+            Some(data_dir) => read_journal_of_partition(data_dir, &canonical)?,
+            None => JournalContents::default(),
+        };
 
         let target = match segment {
             Some(base) => OfflineTarget::Segment(".".to_owned(), base),
             None => OfflineTarget::Partition(".".to_owned()),
         };
-        Ok(Self::new(folder, target, lock))
+        Ok(Self::new(folder, target, journal, lock))
     }
 
-    fn new(root: PathBuf, target: OfflineTarget, lock: Option<Flock<File>>) -> Self {
+    fn new(
+        root: PathBuf,
+        target: OfflineTarget,
+        journal: JournalContents,
+        lock: Option<Flock<File>>,
+    ) -> Self {
         Self {
-            dir: OsDir::new(&root),
+            dir: RestoredDir::new(OsDir::new(&root), journal.files.into_iter()),
+            journal_loss: journal.loss,
             root,
             target,
             _lock: lock,
@@ -134,9 +157,23 @@ impl Offline {
         &self.root
     }
 
-    /// The directory tree. Only read from it.
-    pub fn dir(&self) -> &OsDir {
+    /// The directory tree, as the next start will find it once it has replayed the journal.
+    pub fn dir(&self) -> &RestoredDir<OsDir> {
         &self.dir
+    }
+
+    /// Reports damage to the journal, and notes the files that the next start restores from it (J10).
+    pub fn verify_journal(&self, findings: &mut Findings) {
+        if let Some(loss) = &self.journal_loss {
+            let message = format!(
+                "{loss}: the next start marks all replicas as damaged, and they catch up from the other replicas"
+            );
+            findings.add(Severity::Corruption, JOURNAL_FILE, None, None, message);
+        }
+        for (path, position) in self.dir.incomplete_files() {
+            let message = "lacks bytes that are in the journal: the next start restores them";
+            findings.add(Severity::Note, path, position, None, message);
+        }
     }
 
     /// What the path refers to.
@@ -173,6 +210,21 @@ impl Offline {
             id: parse_name(&name),
         }])
     }
+}
+
+/// What the journal of `data_dir` has for the partition in `folder`, with paths that are relative to that folder.
+fn read_journal_of_partition(data_dir: &Path, folder: &Path) -> Result<JournalContents, LogError> {
+    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    let prefix = format!("{LOGS}/{name}/");
+    let files = read_journal(&OsDir::new(data_dir))?.files.into_iter();
+    let files = files.filter_map(|(path, extents)| {
+        let name = path.strip_prefix(&prefix)?;
+        Some((format!("./{name}"), extents))
+    });
+    Ok(JournalContents {
+        files: files.collect(),
+        loss: None,
+    })
 }
 
 /// Whether the directory contains a segment or has a partition's name.

@@ -17,11 +17,11 @@ use tempfile::TempDir;
 
 use crate::inspect::verify_directory::verify_directory;
 use crate::{
-    CheckTotals, DataDirectory, Finding, Findings, LogOptions, Offline, OfflineTarget,
-    PartitionLog, RecoveryContext, Severity, SlowDir, verify_partition,
+    CheckTotals, DataDirectory, Disk, Finding, Findings, LogOptions, Offline, OfflineTarget,
+    PartitionLog, RecoveryContext, Severity, verify_partition,
 };
 
-type Log = PartitionLog<SlowDir<crate::OsDir>>;
+type Log = PartitionLog<Disk>;
 
 /// How the last run of the log ended.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -205,7 +205,14 @@ fn a_flipped_bit_or_a_missing_half_is_reported_for_every_file() {
             }
             fs::write(&file, &content).unwrap();
         }
-        let mut all = vec!["boot-id", "checkpoint", "hosted", "index", "log"];
+        let mut all = vec![
+            "boot-id",
+            "checkpoint",
+            "hosted",
+            "index",
+            "journal-key",
+            "log",
+        ];
         all.extend(["properties", "seen-index", "snapshot", "start-count"]);
         all.extend((ended == Ended::Closed).then_some("clean-shutdown"));
         all.sort_unstable();

@@ -16,8 +16,7 @@ use crate::inspect::verify_files::{
     CheckpointFiles, check_snapshots, read_checkpoint_files, report_other_files,
 };
 use crate::inspect::verify_segment::{CheckTotals, CheckedEnd, SegmentCheck};
-use crate::partition::checkpoint::POSITIONS_LEN;
-use crate::partition::log::CHECKPOINT_FILE;
+use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN};
 use crate::segment::file::SegmentFile;
 use crate::segment::walk::segments;
 

@@ -14,6 +14,7 @@ use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::inspect::finding::{Findings, Severity};
 use crate::inspect::verify_files::read_or_report;
+use crate::journal::key::{JOURNAL_FILE, KEY_FILE, KEY_LEN};
 use crate::partition::checkpoint::{frame_defect, unframe};
 use crate::recovery::scrub::{SCRUBBED, SCRUBBED_LEN};
 
@@ -102,6 +103,12 @@ pub fn verify_directory<D: Dir>(
         "The next start checks all closed segments again",
     );
 
+    read_framed(
+        KEY_FILE,
+        KEY_LEN,
+        "Any records in the journal cannot be restored",
+    );
+
     let hosted = read_or_report(dir, HOSTED, findings).map(|file| check_hosted(&file, findings));
     let partitions = check_entries(dir, findings)?;
     for partition in hosted.unwrap_or_default().difference(&partitions) {
@@ -135,7 +142,18 @@ fn check_entries<D: Dir>(
     dir: &D,
     findings: &mut Findings,
 ) -> Result<BTreeSet<TopicPartition>, LogError> {
-    const FILES: [&str; 8] = [LOCK, META, STARTS, SEEN, CLEAN, BOOT, HOSTED, SCRUBBED];
+    const FILES: [&str; 10] = [
+        LOCK,
+        META,
+        STARTS,
+        SEEN,
+        CLEAN,
+        BOOT,
+        HOSTED,
+        SCRUBBED,
+        JOURNAL_FILE,
+        KEY_FILE,
+    ];
     let mut has_starts = false;
     let mut has_logs = false;
     let mut has_hosted = false;

@@ -8,9 +8,10 @@ use crate::compaction::merge::MERGED_FILE;
 use crate::error::{LogError, at};
 use crate::fs::{Dir, DirFile, OpenMode, read_file};
 use crate::inspect::finding::{Findings, Severity};
-use crate::partition::checkpoint::{POSITIONS_LEN, Positions, frame_defect, unframe};
+use crate::partition::checkpoint::{
+    CHECKPOINT_FILE, POSITIONS_LEN, Positions, frame_defect, unframe,
+};
 use crate::partition::gaps::GAPS_FILE;
-use crate::partition::log::CHECKPOINT_FILE;
 use crate::recovery::damage::DAMAGED_FILE;
 use crate::recovery::set_aside::SET_ASIDE;
 use crate::segment::file::{NEW, SegmentFile};

@@ -7,8 +7,7 @@ use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::inspect::finding::Findings;
 use crate::inspect::verify_files::read_or_report;
-use crate::partition::checkpoint::{POSITIONS_LEN, Positions, unframe};
-use crate::partition::log::CHECKPOINT_FILE;
+use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN, Positions, unframe};
 use crate::segment::file::SegmentFile;
 use crate::segment::index::StoredIndex;
 

@@ -6,6 +6,8 @@
 
 use quorate_types::Offset;
 
+pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
+
 const VERSION: u8 = 1;
 
 /// The size in bytes of one record in the `checkpoint` file.

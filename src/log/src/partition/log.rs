@@ -16,15 +16,13 @@ use crate::directory::space::DiskFull;
 use crate::error::{LogError, at};
 use crate::fs::{Dir, DirFile, OpenMode, replace_file, write_temp_file};
 use crate::options::LogOptions;
-use crate::partition::checkpoint::Positions;
+use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::flush::{FlushDone, FlushTicket};
 use crate::partition::save::{EvictionMark, SaveGate, SaveTicket};
 use crate::reader::tail::TailBudget;
 use crate::reader::{LogReader, LogShared};
 use crate::segment::{LogStart, Segment};
 use crate::sync::SyncRequest;
-
-pub(crate) const CHECKPOINT_FILE: &str = "checkpoint";
 
 /// The checkpoint file is rewritten when it exceeds this size, in bytes.
 const MAX_CHECKPOINT_FILE_BYTES: u64 = 64 << 10;
@@ -558,10 +556,7 @@ impl<D: Dir> PartitionLog<D> {
             self.on_start_flushed(flight.start);
         }
 
-        // At shutdown, the caller may pass the result for an earlier log of the same partition.
-        if flush.log == self.instance {
-            self.assert_positions_ordered();
-        }
+        self.assert_positions_ordered();
 
         let files = in_flight.map_or_else(Vec::new, |flight| flight.files);
         self.install_next_checkpoint_file(&files)
@@ -616,13 +611,15 @@ impl<D: Dir> PartitionLog<D> {
         self.checkpoint_file = Arc::downgrade(&file);
 
         let size = file.len().map_err(at(&self.path))?;
+        // The replica loop renames the new file over this one, and must not wait for the disk to do so (S1).
+        let is_replaceable = size > MAX_CHECKPOINT_FILE_BYTES && file.prepare_replacement();
         file.append(&[&positions.encode()])
             .map_err(at(&self.path))?;
         self.mark_dirty(&file);
         self.checkpointed = positions;
         self.bytes_since_checkpoint = 0;
 
-        if size > MAX_CHECKPOINT_FILE_BYTES && self.next_checkpoint_file.is_none() {
+        if is_replaceable && self.next_checkpoint_file.is_none() {
             let (next_file, _) =
                 write_temp_file(&*self.dir, &self.path, CHECKPOINT_FILE, &positions.encode())
                     .map_err(at(&self.path))?;

@@ -266,6 +266,10 @@ impl<D: Dir> Rewriter<D> {
             merge.write(&*self.dir, &self.folder)?;
         }
 
+        // The replica loop needs the following lock too, so the rename must not wait for the disk (S1).
+        let result = self.dir.prepare_renames(&[&old.path]);
+        result.map_err(at(&old.path))?;
+
         let mut segments = self.shared.segments.write();
         let position = segments.iter().position(|entry| Arc::ptr_eq(entry, old));
         let Some(first) = position else {

@@ -27,7 +27,7 @@ fn failures<D: Dir>(syncer: &mut Syncer<D>, logs: usize) -> Vec<usize> {
 }
 
 /// A syncer that waits for `syncfs` however busy the machine is.
-fn patient<D: Dir>(dir: D) -> Syncer<D> {
+fn syncer_without_timeout<D: Dir>(dir: D) -> Syncer<D> {
     Syncer {
         time_per_sync: Duration::from_secs(60),
         ..Syncer::new(Arc::new(dir))
@@ -37,17 +37,15 @@ fn patient<D: Dir>(dir: D) -> Syncer<D> {
 #[test]
 fn only_groups_of_several_files_use_syncfs() {
     let root = tempfile::tempdir().unwrap();
-    let mut syncer = patient(TestDir::with_sync_all(root.path(), || Ok(true)));
+    let mut syncer = syncer_without_timeout(TestDir::with_sync_all(root.path(), || true));
     assert_eq!(failures(&mut syncer, 2), [1]);
     assert_eq!(failures(&mut syncer, 4), [0; 0]);
 }
 
 #[test]
-fn after_a_failed_syncfs_each_file_is_synced_on_its_own() {
+fn without_syncfs_each_file_is_synced_separately() {
     let root = tempfile::tempdir().unwrap();
-    let fail = || Err(io::Error::other("some file"));
-    let mut syncer = patient(TestDir::with_sync_all(root.path(), fail));
-    assert_eq!(failures(&mut syncer, 4), [0, 1, 2, 3]);
+    let mut syncer = syncer_without_timeout(TestDir::new(root.path()));
     assert_eq!(failures(&mut syncer, 4), [1]);
 }
 
@@ -56,7 +54,7 @@ fn a_slow_syncfs_delays_no_flush_and_is_avoided_afterward() {
     let root = tempfile::tempdir().unwrap();
     let (finish, blocked) = mpsc::channel();
     let blocked = Mutex::new(blocked);
-    let block = move || Ok(blocked.lock().recv().is_ok());
+    let block = move || blocked.lock().recv().is_ok();
     let mut syncer = Syncer::new(Arc::new(TestDir::with_sync_all(root.path(), block)));
 
     assert_eq!(failures(&mut syncer, 4), [1]);
@@ -69,7 +67,7 @@ fn a_slow_syncfs_delays_no_flush_and_is_avoided_afterward() {
         syncer.may_use_syncfs();
     }
     let earliest = finished_at + INITIAL_TIME_SAVED * BACKOFF_FACTOR;
-    assert!(matches!(syncer.syncfs, Syncfs::From(time) if time >= earliest));
+    assert!(matches!(syncer.syncfs, Syncfs::NotBefore(time) if time >= earliest));
 }
 
 #[test]
@@ -77,7 +75,7 @@ fn the_logs_of_a_slow_disk_do_not_wait_for_each_other() {
     const DELAY: Duration = Duration::from_millis(40);
     let root = tempfile::tempdir().unwrap();
     let mut syncer = Syncer::new(Arc::new(SlowDir::new(OsDir::new(root.path()), DELAY)));
-    syncer.syncfs = Syncfs::Never;
+    syncer.syncfs = Syncfs::NotBefore(Instant::now() + Duration::from_secs(3_600));
     failures(&mut syncer, 2);
     assert!(syncer.is_slow);
 

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
-use crate::partition::checkpoint::POSITIONS_LEN;
-use crate::partition::log::CHECKPOINT_FILE;
+use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN};
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, open, read_all, save,
     segment, segment_bases, snapshots,

@@ -24,6 +24,7 @@ pub(crate) fn run(offline: &Offline, path: &Path, format: OutputFormat) -> Outco
     let mut totals = CheckTotals::default();
     let mut entries = 0;
     let mut only_segment = None;
+    offline.verify_journal(&mut findings);
     match offline.target() {
         OfflineTarget::DataDirectory => {
             let facts = verify_directory(offline.dir(), &mut findings)

@@ -1,0 +1,125 @@
+//! Runs that test the journal alone, on one disk (J1 to J9).
+//!
+//! The journal's rules guard against coincidences, such as a release, a power loss and damage to one particular frame.
+//! Runs of a whole cluster rarely have these, whereas a run here takes a fraction of a millisecond. Its processes append
+//! to, flush, truncate and replace a few files until they are killed, a sync fails or the power is lost. After each
+//! restart, the files must have all flushed bytes and no wrong ones, unless the journal has reported a loss.
+
+mod corruption;
+mod files;
+mod process;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_log::{Dir, DirectoryState, JournalOptions, open_journal};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use crate::environment::disk::{NodeDisk, SimDisk, small_journal};
+use crate::storage::corruption::{Corruption, flip_bit};
+use crate::storage::files::{ExpectedFiles, folder_paths};
+use crate::storage::process::StorageProcess;
+use crate::trace::Trace;
+
+/// The runs of these seeds test the journal alone.
+pub(crate) const STORAGE_SEEDS: Range<u64> = 2_000_000_000..3_000_000_000;
+
+const PROCESSES: usize = 4;
+
+pub(crate) struct StorageRun {
+    rng: StdRng,
+    disk: SimDisk,
+    options: JournalOptions,
+    expected: ExpectedFiles,
+    pub(crate) trace: Trace,
+}
+
+impl StorageRun {
+    pub(crate) fn new(seed: u64, traced: bool) -> Self {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let disk = SimDisk::default();
+        DirectoryState::begin(&disk).expect("the disk works");
+        Self {
+            options: JournalOptions {
+                max_file_bytes: 60,
+                ..small_journal(&mut rng, 600..3_000)
+            },
+            rng,
+            disk,
+            expected: ExpectedFiles::default(),
+            trace: Trace::new(traced),
+        }
+    }
+
+    fn note(&mut self, text: String) {
+        self.trace.push(Duration::ZERO, None, text);
+    }
+
+    /// Returns the violation, if there is one.
+    pub(crate) fn run(&mut self) -> Result<(), String> {
+        let mut corruption = None;
+        for _ in 0..PROCESSES {
+            let dir = self.start(corruption)?;
+            self.disk.kill_after(self.rng.random_range(0..120));
+            let mut process = StorageProcess::new(dir, &self.disk, &mut self.expected);
+            let error = loop {
+                match process.step(&mut self.rng) {
+                    Ok(step) if self.trace.is_kept() => {
+                        self.trace.push(Duration::ZERO, None, format!("{step:?}"));
+                    }
+                    Ok(_) => {}
+                    Err(error) => break error,
+                }
+            };
+            drop(process);
+            self.note(format!("the process ends: {error}"));
+
+            corruption = None;
+            if self.rng.random_bool(0.7) {
+                let may_corrupt = self.disk.is_synced("journal");
+                self.disk.lose_power(&mut self.rng);
+                if may_corrupt && self.rng.random_bool(0.5) {
+                    corruption = flip_bit(&self.disk, &mut self.rng);
+                }
+                self.note(format!("the power is lost; damage: {corruption:?}"));
+            }
+        }
+        self.start(corruption).map(drop)
+    }
+
+    /// Replays the journal, which may be interrupted several times, and checks the result.
+    fn start(&mut self, corruption: Option<Corruption>) -> Result<NodeDisk, String> {
+        let dir = loop {
+            self.disk.revive();
+            self.disk.fail_syncs(self.rng.random_bool(0.1).into());
+            if self.rng.random_bool(0.4) {
+                self.disk.kill_after(self.rng.random_range(0..16));
+            }
+
+            match open_journal(self.disk.clone(), self.options, self.rng.random()) {
+                Ok(dir) => break dir,
+                Err(error) => self.note(format!("the start is interrupted: {error}")),
+            }
+            if self.rng.random_bool(0.5) {
+                self.disk.lose_power(&mut self.rng);
+                self.note("the power is lost".to_owned());
+            }
+        };
+        self.disk.revive();
+        self.disk.fail_syncs(0);
+
+        for folder in folder_paths() {
+            let is_damaged = self.disk.remove_file(&format!("{folder}/damaged")).is_ok();
+            if is_damaged && corruption.is_none() {
+                return Err(format!(
+                    "J9 {folder} is marked as damaged on an intact disk"
+                ));
+            }
+            let may_lack_bytes = is_damaged || corruption == Some(Corruption::NewestAppends);
+            self.expected.check(&self.disk, &folder, may_lack_bytes)?;
+        }
+        self.expected.settle(&self.disk).expect("the disk works");
+        Ok(dir)
+    }
+}
