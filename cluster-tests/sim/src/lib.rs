@@ -23,6 +23,7 @@ mod groups;
 mod invariants;
 mod outcomes;
 mod plan;
+mod queues;
 mod recovery;
 mod run;
 mod seeds;
@@ -35,7 +36,7 @@ mod world;
 pub use counts::Counts;
 pub use environment::disk::SimDisk;
 pub use seeds::{
-    Failure, Run, Totals, first_failure, journal_seeds, run, seeds_from_environment,
+    Failure, Run, Totals, first_failure, journal_seeds, queue_seeds, run, seeds_from_environment,
     seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_duplicates, seeds_with_fixed_policies, seeds_with_groups,
     seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses, seeds_with_recoveries,

@@ -14,9 +14,10 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::GroupsPlan;
 use super::plan::{Fault, Plan};
+use super::queues::{QUEUE_SEEDS, QueueRun};
 use super::recovery::state::RECOVERY_SEEDS;
 use super::storage::{STORAGE_SEEDS, StorageRun};
-use super::trace::{Line, excerpt, short_name};
+use super::trace::{Line, Trace, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
 use crate::workload::settings_plan::has_setting_changes;
@@ -71,7 +72,14 @@ pub fn seeds_from_environment(default: Range<u64>) -> Range<u64> {
 pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
     let _bug_guard = bug.map(Bug::inject);
     if STORAGE_SEEDS.contains(&seed) {
-        return run_storage(seed, traced);
+        let mut storage = StorageRun::new(seed, traced);
+        let result = catch_panic(|| storage.run());
+        return run_without_cluster(result, storage.trace);
+    }
+    if QUEUE_SEEDS.contains(&seed) {
+        let mut queue = QueueRun::new(seed, traced);
+        let result = catch_panic(|| queue.run());
+        return run_without_cluster(result, queue.trace);
     }
 
     let steps = number("STEPS").unwrap_or(STEPS);
@@ -87,14 +95,14 @@ pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
     }
 }
 
-fn run_storage(seed: u64, traced: bool) -> Run {
-    let mut storage = StorageRun::new(seed, traced);
-    let result = catch_panic(|| storage.run()).and_then(|result| result);
+/// The result of a run that tests one component, which has either panicked or returned its violation.
+fn run_without_cluster(result: Result<Result<(), String>, String>, trace: Trace) -> Run {
+    let violation = result.and_then(|result| result).err();
     Run {
-        violation: result.err().map(|violation| (None, violation)),
-        hash: storage.trace.hash(),
+        violation: violation.map(|violation| (None, violation)),
+        hash: trace.hash(),
         counts: Counts::default(),
-        lines: storage.trace.into_lines(),
+        lines: trace.into_lines(),
     }
 }
 
@@ -165,6 +173,11 @@ pub fn seeds_with_recoveries() -> impl Iterator<Item = u64> {
 /// The seeds whose runs test the journal alone, without a cluster. No other function returns them.
 pub fn journal_seeds() -> impl Iterator<Item = u64> {
     STORAGE_SEEDS
+}
+
+/// The seeds whose runs test one partition of a queue, without a cluster. No other function returns them.
+pub fn queue_seeds() -> impl Iterator<Item = u64> {
+    QUEUE_SEEDS
 }
 
 /// The seeds whose runs have recoveries and consumer groups.

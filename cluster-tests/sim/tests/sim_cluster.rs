@@ -5,8 +5,8 @@
 use std::time::Instant;
 
 use quorate_sim::{
-    first_failure, journal_seeds, run, seeds_from_environment, seeds_with_kafka_consumers,
-    seeds_with_moves, seeds_with_recoveries,
+    first_failure, journal_seeds, queue_seeds, run, seeds_from_environment,
+    seeds_with_kafka_consumers, seeds_with_moves, seeds_with_recoveries,
 };
 
 /// Seeds in a normal run.
@@ -17,6 +17,8 @@ const RECOVERIES: usize = 300;
 const KAFKA_CONSUMERS: usize = 150;
 /// Seeds that test the journal alone in a normal run.
 const JOURNAL_SEEDS: usize = 10_000;
+/// Seeds that test a queue in a normal run.
+const QUEUE_SEEDS: usize = 1_000;
 
 #[test]
 fn seeds_hold() {
@@ -73,6 +75,12 @@ fn seeds_with_kafka_consumers_hold() {
 #[test]
 fn journal_seeds_hold() {
     let seeds = journal_seeds().take(JOURNAL_SEEDS);
+    first_failure(None, seeds).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn queue_seeds_hold() {
+    let seeds = queue_seeds().take(QUEUE_SEEDS);
     first_failure(None, seeds).unwrap_or_else(|failure| panic!("{failure}"));
 }
 

@@ -4,11 +4,12 @@
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
-    first_failure, journal_seeds, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
-    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
-    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_transactions,
+    first_failure, journal_seeds, queue_seeds, seeds_with_compaction,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves, seeds_with_duplicates,
+    seeds_with_fixed_policies, seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves,
+    seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
+    seeds_with_recoveries_of_transactions, seeds_with_setting_changes, seeds_with_shutdowns,
+    seeds_with_transactions,
 };
 use quorate_types::Bug;
 
@@ -91,6 +92,22 @@ mutants! {
         a_journal_that_keeps_its_key: KeepJournalKey,
         a_journal_checkpoint_that_ignores_a_failed_sync: IgnoreLiveSyncError,
         a_journal_with_a_gap_that_is_not_reported: SilentGap,
+    }
+    queue_seeds() => {
+        an_acknowledgment_that_is_answered_before_it_is_stored: AnswerBeforeStored,
+        a_queue_update_of_a_replaced_leader: AnyQueueLeaderEpoch,
+        a_queue_update_of_an_old_version: AnyQueueVersion,
+        a_queue_that_ignores_lost_records: NoQueueTruncation,
+        a_queue_that_delivers_before_its_start_is_stored: UnstoredQueueStart,
+        an_unread_record_that_counts_as_deleted: UnreadIsGone,
+        an_acknowledgment_of_another_workers_record: AnyLockHolder,
+        a_backoff_that_a_new_leader_forgets: ForgetBackoff,
+        a_successor_that_is_delivered_early: SuccessorBeforeStored,
+        a_finished_key_that_is_forgotten: ForgetFinishedKey,
+        held_back_records_that_are_not_stored: NoSuccessorFlag,
+        held_back_records_that_a_new_leader_does_not_find: NoRescan,
+        a_record_that_is_finished_before_its_successor_is_found: FinishBeforeRescan,
+        a_queue_that_stops_behind_a_stuck_record: LimitOffsetRange,
     }
     seeds_with_duplicates() => {
         a_second_process_of_a_running_node_that_is_admitted: AdmitDuplicate,

@@ -7,7 +7,7 @@ use std::fs;
 use crate::files;
 
 /// The letters of rules. Those of the console are cited as `console T4` and may have any letter.
-const LETTERS: &str = "GIJMRSTU";
+const LETTERS: &str = "GIJMQRSTU";
 
 /// The rules that a line names.
 fn rules(line: &str) -> Vec<String> {

@@ -16,6 +16,7 @@ mod groups;
 mod marks;
 mod partitions;
 mod placement;
+mod queues;
 pub(crate) mod recovery;
 mod replicas;
 mod security;
@@ -133,6 +134,7 @@ impl<'a> PendingImage<'a> {
             Command::AlterGroups { changes } => self.alter_groups(changes),
             Command::AlterGroupSettings(alter) => self.alter_group_settings(alter),
             Command::CommitOffsets { commits } => self.commit_offsets(commits),
+            Command::UpdateQueues { updates } => self.update_queues(updates),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(*count),
             Command::BumpProducerEpoch { id, epoch } => self.bump_producer_epoch(*id, *epoch),
             Command::ReportDisk {

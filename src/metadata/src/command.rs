@@ -2,6 +2,7 @@
 //! their outcomes. The names of types and fields are part of the log's format.
 
 pub(crate) mod group;
+pub(crate) mod queue;
 pub(crate) mod transaction;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::code_by_name;
 use crate::command::group::{AlterGroup, AlterGroupSettings, OffsetCommit, RefusedItem};
+use crate::command::queue::QueueUpdate;
 use crate::command::transaction::{TransactionChange, TransactionResult};
 use crate::features::{MAX_LEVEL, MIN_LEVEL};
 use crate::image::broker::{BrokerMark, DiskState, is_zero};
@@ -390,6 +392,12 @@ pub enum Command {
     CommitOffsets {
         /// The commits, in order.
         commits: Vec<OffsetCommit>,
+    },
+    /// Stores the progress of queues in partitions that the proposer leads (Q2). A refused update does not affect the
+    /// others.
+    UpdateQueues {
+        /// The updates, in order.
+        updates: Vec<QueueUpdate>,
     },
     /// Allocates a block of producer IDs, which the proposing node hands out to its clients (M9).
     AllocateProducerIds {

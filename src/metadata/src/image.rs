@@ -15,6 +15,7 @@ pub(crate) mod offset_stability;
 pub(crate) mod origins;
 pub(crate) mod partition;
 pub(crate) mod producers;
+pub(crate) mod queue;
 pub(crate) mod shared_address;
 pub(crate) mod staged_offsets;
 pub(crate) mod topic;

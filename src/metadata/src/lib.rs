@@ -23,6 +23,7 @@ pub use command::group::{
     AlterGroup, AlterGroupSettings, ClassicChange, Committer, GroupClaim, MemberChange,
     OffsetCommit, OffsetToCommit, RefusedItem,
 };
+pub use command::queue::{OpenRecordChanges, QueueBase, QueueUpdate};
 pub use command::transaction::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
 };
@@ -51,6 +52,7 @@ pub use image::group::{
 pub use image::moves::{Move, MoveReason, ReplicaChange};
 pub use image::offset_stability::OffsetStability;
 pub use image::partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
+pub use image::queue::{KeyHash, MAX_OPEN_RECORDS, OpenRecord, QueueState, QueueUpdateId};
 pub use image::shared_address::SharedAddress;
 pub use image::staged_offsets::StagedOffsets;
 pub use image::topic::Topic;

@@ -295,6 +295,34 @@ pub enum Bug {
     IgnoreLiveSyncError,
     /// A missing frame is not reported (violates J9).
     SilentGap,
+    /// An acknowledgment is answered before the image shows it (violates Q2).
+    AnswerBeforeStored,
+    /// A queue accepts the update of a replaced leader (violates Q2).
+    AnyQueueLeaderEpoch,
+    /// A queue accepts an update that is based on another version (violates Q2).
+    AnyQueueVersion,
+    /// After an unclean election, new records count as done because their offsets were (violates Q3).
+    NoQueueTruncation,
+    /// A queue delivers records before its start is stored (violates Q3).
+    UnstoredQueueStart,
+    /// An open record counts as deleted although no read has covered its offset (violates Q4).
+    UnreadIsGone,
+    /// A worker can acknowledge another worker's record (violates Q5).
+    AnyLockHolder,
+    /// A new leader forgets when delayed records are due (violates Q6).
+    ForgetBackoff,
+    /// The next record of a key is delivered before the image shows the previous one as done (violates Q7).
+    SuccessorBeforeStored,
+    /// A key's record is delivered too early if it is read only after the previous one was finished (violates Q7).
+    ForgetFinishedKey,
+    /// The stored state does not say that a key has held-back records (violates Q7).
+    NoSuccessorFlag,
+    /// A new leader does not look for held-back records (violates Q8).
+    NoRescan,
+    /// A new leader finishes a record before it has found the next one of its key (violates Q8).
+    FinishBeforeRescan,
+    /// The distance between open records is limited instead of their number (violates Q11).
+    LimitOffsetRange,
 }
 
 #[cfg(all(test, debug_assertions))]

@@ -24,6 +24,7 @@ impl PendingImage<'_> {
                     return Err(ErrorCode::InconsistentGroupProtocol);
                 }
                 group.members = GroupMembers::Classic(generation.clone().into());
+                group.is_queue = false;
                 bump_epoch(group)
             }
             ClassicChange::Assignments(assignments) => classic_mut(group)?.assign(assignments),

@@ -11,7 +11,10 @@ use quorate_types::{ErrorCode, GroupEpoch, GroupId, TopicPartition};
 use crate::command::group::GroupClaim;
 use crate::image::MetadataImage;
 use crate::image::group::{CommittedOffset, Group, Offsets};
-use crate::limits::stored_size::{MAX_GROUP_BYTES, offset_bytes};
+use crate::limits::stored_size::{
+    MAX_GROUP_BYTES, MAX_TOTAL_OPEN_RECORDS, OPEN_RECORD_BYTES, committed_offset_bytes,
+    offset_bytes,
+};
 
 /// New groups start above the epochs of all deleted groups (M22). A deleted group that has used at least half of all
 /// epochs is ignored, because it would leave too few epochs for new groups.
@@ -23,6 +26,7 @@ pub(crate) struct OffsetsEdit {
     bytes: u64,
     /// The size up to which the offsets may grow within the tenant's share.
     max_bytes: u64,
+    open_records: u64,
 }
 
 impl OffsetsEdit {
@@ -45,20 +49,23 @@ impl OffsetsEdit {
         offset: CommittedOffset,
     ) -> Result<(), ErrorCode> {
         let old = self.get(&partition);
-        let old_bytes = old.map_or(0, |old| offset_bytes(&old.metadata));
-        let bytes = self.bytes - old_bytes + offset_bytes(&offset.metadata);
+        let old_bytes = old.map_or(0, committed_offset_bytes);
+        let old_open_records = old.map_or(0, CommittedOffset::open_records);
+        let bytes = self.bytes - old_bytes + committed_offset_bytes(&offset);
         if bytes > self.max_bytes {
             return Err(ErrorCode::GroupMaxSizeReached);
         }
 
         self.bytes = bytes;
+        self.open_records = self.open_records - old_open_records + offset.open_records();
         self.offsets.insert(partition, offset);
         Ok(())
     }
 
     pub(crate) fn remove(&mut self, partition: &TopicPartition) {
         if let Some(old) = self.offsets.remove(partition) {
-            self.bytes -= offset_bytes(&old.metadata);
+            self.bytes -= committed_offset_bytes(&old);
+            self.open_records -= old.open_records();
         }
     }
 }
@@ -68,6 +75,19 @@ impl MetadataImage {
     pub fn has_room_for_group(&self, claim: &GroupClaim) -> bool {
         let accounts = &self.group_accounts;
         accounts.has_free_slot(claim) || accounts.eviction_candidate(claim).is_some()
+    }
+
+    /// How many more open records a queue should have in all of its partitions together (Q11), or 0 if there is no such
+    /// group. Leaders open records concurrently, so this leaves a margin before an update would be refused.
+    pub fn room_for_open_records(&self, id: &GroupId) -> u64 {
+        let accounts = &self.group_accounts;
+        accounts.accounts.get(id).map_or(0, |account| {
+            let records = accounts
+                .open_records
+                .headroom(&account.tenant, MAX_TOTAL_OPEN_RECORDS);
+            let bytes = accounts.bytes.headroom(&account.tenant, MAX_GROUP_BYTES);
+            records.min(bytes / OPEN_RECORD_BYTES / 2)
+        })
     }
 
     /// Stores a new or changed group. A new group may evict idle ones. On an error, the image is unchanged.
@@ -170,16 +190,18 @@ impl MetadataImage {
             offsets: self.offsets(id),
             bytes,
             max_bytes: bytes + headroom,
+            open_records: account.map_or(0, |account| account.open_records),
         }
     }
 
     /// Replaces the committed offsets of a group.
     pub(crate) fn store_offsets(&mut self, id: &GroupId, edit: OffsetsEdit) {
         if let Some(account) = self.group_accounts.accounts.get(id)
-            && account.offset_bytes != edit.bytes
+            && (account.offset_bytes != edit.bytes || account.open_records != edit.open_records)
         {
             let mut account = account.clone();
             account.offset_bytes = edit.bytes;
+            account.open_records = edit.open_records;
             self.group_accounts.set(id, Some(account));
         }
 

@@ -143,6 +143,10 @@ impl PendingImage<'_> {
             bump_epoch(group)?;
         }
 
+        if !alter.members.is_empty() {
+            set_group_type(group, alter)?;
+        }
+
         let epoch = group.epoch;
         let members = group.members.consumer_mut()?;
         for member in &alter.gone {
@@ -354,6 +358,9 @@ impl PendingImage<'_> {
         let group = self.image.group(&commit.group);
         if group.is_none_or(|group| group.members.is_empty()) {
             self.renew_empty_group(&commit.group, commit.claim.as_ref())?;
+        } else if group.is_some_and(|group| group.is_queue) {
+            // The commit would reset the queue while its workers run.
+            return Err(ErrorCode::InconsistentGroupProtocol);
         } else {
             self.claim_group(&commit.group, commit.claim.as_ref())?;
         }
@@ -427,6 +434,7 @@ impl PendingImage<'_> {
             time: self.time,
             by: ordering_key,
             arrived,
+            queue: None,
         };
         offsets.insert(partition, committed)?;
         Ok(true)
@@ -444,6 +452,7 @@ impl PendingImage<'_> {
             time: self.time,
             by: None,
             arrived: None,
+            queue: None,
         };
 
         let first_partition = TopicPartition::new(topic, PartitionId::ZERO);
@@ -525,6 +534,9 @@ impl MetadataImage {
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
         let group = self.groups.get(id).ok_or(ErrorCode::GroupIdNotFound)?;
         match &group.members {
+            GroupMembers::Consumer(workers) if group.is_queue && !workers.members.is_empty() => {
+                Err(ErrorCode::InconsistentGroupProtocol)
+            }
             GroupMembers::Classic(classic) if !classic.members.contains_key(&by.member) => {
                 Err(ErrorCode::UnknownMemberId)
             }
@@ -602,6 +614,18 @@ impl MetadataImage {
 pub(super) fn bump_epoch(group: &mut Group) -> Result<(), ErrorCode> {
     let next = group.epoch.checked_next();
     group.epoch = next.ok_or(ErrorCode::InvalidRequest)?;
+    Ok(())
+}
+
+/// Checks that the members of a change match the group's type, which an empty group takes from them (Q1).
+fn set_group_type(group: &mut Group, alter: &AlterGroup) -> Result<(), ErrorCode> {
+    if group.is_queue != alter.is_queue && !group.members.is_empty() {
+        return Err(ErrorCode::InconsistentGroupProtocol);
+    }
+    if alter.is_queue && alter.members.iter().any(|change| !change.assign.is_empty()) {
+        return Err(ErrorCode::InvalidRequest);
+    }
+    group.is_queue = alter.is_queue;
     Ok(())
 }
 

@@ -8,6 +8,7 @@ pub(crate) mod group_settings;
 pub(crate) mod groups;
 mod limits;
 pub(crate) mod moves;
+pub(crate) mod queues;
 mod random;
 pub(crate) mod recovery;
 mod topics;

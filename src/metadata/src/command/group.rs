@@ -144,6 +144,9 @@ pub struct AlterGroup {
     /// New and changed members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberChange>,
+    /// Whether `members` are workers of a queue, as opposed to consumers (Q1). A group cannot have both.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_queue: bool,
     /// A change to a classic group, which is used instead of `gone` and `members`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classic: Option<ClassicChange>,
@@ -168,6 +171,7 @@ impl AlterGroup {
             version,
             gone: Vec::new(),
             members: Vec::new(),
+            is_queue: false,
             classic: None,
             delete: false,
             claim: None,
@@ -246,7 +250,8 @@ pub struct OffsetCommit {
     pub claim: Option<GroupClaim>,
 }
 
-/// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity` or `CommitOffsets` command.
+/// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity`, `CommitOffsets` or
+/// `UpdateQueues` command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RefusedItem {

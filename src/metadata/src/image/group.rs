@@ -21,6 +21,7 @@ use crate::codec::offset_metadata;
 use crate::image::classic_members::{ClassicMembers, StoredClassicMembers};
 use crate::image::cluster_uptime::ClusterUptime;
 use crate::image::committed_position::CommittedPosition;
+use crate::image::queue::QueueState;
 use crate::image::topic::Topic;
 use crate::limits::ledger::is_privileged;
 
@@ -242,6 +243,9 @@ pub struct Group {
     pub used_at: RaftIndex,
     /// The principal whose share of the cluster's limits is charged for the group (SEC-36).
     pub tenant: Tenant,
+    /// Whether the members are workers of a queue, which own no partitions. A group that becomes empty keeps its type
+    /// until other members join (Q1).
+    pub is_queue: bool,
     /// The members.
     pub members: GroupMembers,
 }
@@ -346,6 +350,18 @@ pub struct CommittedOffset {
     /// coordinator. A commit that arrived earlier but is applied later has no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub arrived: Option<(CoordinatorEpoch, u64)>,
+    /// Which records from `offset` on are done, if a queue has stored this (Q2). An ordinary commit removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<Arc<QueueState>>,
+}
+
+impl CommittedOffset {
+    /// The number of a queue's open records.
+    pub(crate) fn open_records(&self) -> u64 {
+        self.queue
+            .as_ref()
+            .map_or(0, |state| state.open.len() as u64)
+    }
 }
 
 /// The offsets of one group.
@@ -431,6 +447,8 @@ pub(crate) struct StoredGroup {
     used_at: RaftIndex,
     #[serde(default, skip_serializing_if = "is_privileged")]
     tenant: Tenant,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_queue: bool,
     members: Vec<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     classic: Option<StoredClassicMembers>,
@@ -478,6 +496,7 @@ impl StoredGroup {
             empty_since: group.empty_since,
             used_at: group.used_at,
             tenant: group.tenant.clone(),
+            is_queue: group.is_queue,
             members: members
                 .map(|(id, member)| StoredMember::new(id, member))
                 .collect(),
@@ -516,6 +535,7 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             empty_since: stored.empty_since,
             used_at: stored.used_at,
             tenant: stored.tenant,
+            is_queue: stored.is_queue,
             members: match stored.classic {
                 Some(classic) => GroupMembers::Classic(classic.into()),
                 None => GroupMembers::Consumer(members),

@@ -11,10 +11,10 @@ use quorate_auth::Tenant;
 use quorate_types::{GroupId, RaftIndex};
 
 use crate::command::group::GroupClaim;
-use crate::image::group::{Group, GroupMembers, Offsets};
+use crate::image::group::{CommittedOffset, Group, GroupMembers, Offsets};
 use crate::limits::ledger::{Ledger, is_privileged};
 use crate::limits::stored_size::{
-    MAX_GROUP_BYTES, classic_bytes, group_bytes, member_bytes, offset_bytes,
+    MAX_GROUP_BYTES, classic_bytes, committed_offset_bytes, group_bytes, member_bytes,
 };
 
 /// The bytes that should be available to a new group: enough to consume a topic with 10,000 partitions.
@@ -27,6 +27,8 @@ pub(crate) struct Account {
     pub(crate) group_bytes: u64,
     member_bytes: u64,
     pub(crate) offset_bytes: u64,
+    /// The open records of a queue. Their size is part of `offset_bytes`.
+    pub(crate) open_records: u64,
     is_classic: bool,
     /// The log index at which the group was last used. `None` while it has members.
     idle_since: Option<RaftIndex>,
@@ -61,6 +63,7 @@ pub(crate) struct GroupAccounts {
     pub(crate) accounts: OrdMap<GroupId, Account>,
     pub(crate) counts: Ledger,
     pub(crate) bytes: Ledger,
+    pub(crate) open_records: Ledger,
     /// The groups without members, in eviction order. A tenant that has none has no entry.
     idle: OrdMap<Tenant, OrdSet<IdleGroup>>,
 }
@@ -73,9 +76,10 @@ impl GroupAccounts {
     ) -> Self {
         let mut accounts = Self::default();
         for (id, group) in groups {
-            let offsets = offsets.get(id).into_iter().flat_map(Offsets::values);
+            let offsets = || offsets.get(id).into_iter().flat_map(Offsets::values);
             let account = Account {
-                offset_bytes: offsets.map(|offset| offset_bytes(&offset.metadata)).sum(),
+                offset_bytes: offsets().map(committed_offset_bytes).sum(),
+                open_records: offsets().map(CommittedOffset::open_records).sum(),
                 ..accounts.account_after(id, None, group)
             };
             accounts.set(id, Some(account));
@@ -109,6 +113,7 @@ impl GroupAccounts {
             group_bytes: group_bytes(id, &new.tenant),
             member_bytes,
             offset_bytes: old_account.offset_bytes,
+            open_records: old_account.open_records,
             is_classic: new.members.classic().is_some(),
             idle_since: new.members.is_empty().then_some(new.used_at),
         }
@@ -128,6 +133,10 @@ impl GroupAccounts {
         self.bytes.replace(
             old.as_ref().map(|old| (&old.tenant, old.bytes())),
             new.as_ref().map(|new| (&new.tenant, new.bytes())),
+        );
+        self.open_records.replace(
+            old.as_ref().map(|old| (&old.tenant, old.open_records)),
+            new.as_ref().map(|new| (&new.tenant, new.open_records)),
         );
 
         if let Some(old) = old

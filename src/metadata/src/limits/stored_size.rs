@@ -9,7 +9,7 @@ use quorate_auth::Tenant;
 use quorate_types::{GroupId, InstanceId, MemberId};
 
 use crate::image::classic_members::ClassicMembers;
-use crate::image::group::Member;
+use crate::image::group::{CommittedOffset, Member};
 use crate::image::topic::Topic;
 
 /// The largest snapshot that a node accepts, in bytes.
@@ -26,6 +26,9 @@ pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
+/// The number of open records of all queues at which leaders stop reading new ones. They take a quarter of
+/// [`MAX_GROUP_BYTES`].
+pub(crate) const MAX_TOTAL_OPEN_RECORDS: u64 = 1_000_000;
 /// The maximum number of aborted transactions that are kept in the metadata.
 pub(crate) const MAX_ABORTS: u64 = 1_000_000;
 
@@ -47,6 +50,8 @@ const GROUP_CONFIG_BYTES: u64 = 64;
 const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
+const QUEUE_STATE_BYTES: u64 = 160;
+pub(crate) const OPEN_RECORD_BYTES: u64 = 128;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 /// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;
@@ -89,6 +94,12 @@ pub fn offset_bytes(metadata: &str) -> u64 {
     } else {
         OFFSET_BYTES + string_bytes(metadata)
     }
+}
+
+/// An upper bound on the size of a committed offset in a snapshot, including the state of a queue.
+pub(crate) fn committed_offset_bytes(offset: &CommittedOffset) -> u64 {
+    let queue_bytes = offset.queue.as_ref().map_or(0, |_| QUEUE_STATE_BYTES);
+    offset_bytes(&offset.metadata) + queue_bytes + offset.open_records() * OPEN_RECORD_BYTES
 }
 
 /// The size of a group without its members and offsets. The ID is added twice, because the offsets also store it.

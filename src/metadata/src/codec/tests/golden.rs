@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 36;
+const COMMANDS: usize = 37;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -60,6 +60,7 @@ fn number(command: &Command) -> usize {
         Command::ForgetBroker { .. } => 31,
         Command::AlterCluster { .. } => 32,
         Command::AlterGroupSettings(_) => 35,
+        Command::UpdateQueues { .. } => 36,
     }
 }
 

@@ -17,11 +17,12 @@ use quorate_types::{
 
 use crate::apply::tests::group_settings::{HEARTBEAT, SESSION, alter_as};
 use crate::apply::tests::groups::{alter, assigns, commit, conversion, generation, joins, member};
+use crate::apply::tests::queues;
 use crate::test_cluster::{P0, TOPIC, create, node, register, settings};
 use crate::{
     AddPartitions, AlterGroup, AlterPartition, AlterTopic, Command, CommittedPosition,
-    DamagedReplica, DiskReport, DiskState, Envelope, LogId, MemberChange, MetadataImage, Origin,
-    RegisterBroker, ReportDataLoss,
+    DamagedReplica, DiskReport, DiskState, Envelope, KeyHash, LogId, MemberChange, MetadataImage,
+    OpenRecord, OpenRecordChanges, Origin, QueueBase, QueueUpdate, RegisterBroker, ReportDataLoss,
 };
 
 const OTHER: TopicId = TopicId::from_bytes([8; 16]);
@@ -178,6 +179,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     transactions::transactions(&mut life);
     moves::moves_and_marks(&mut life);
     group_settings(&mut life);
+    queue(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {
@@ -408,6 +410,39 @@ fn groups(life: &mut Life) {
     }
     alter(life, vec![joins("c", &[P0])], &[]);
     commit(life, Some(("c", 1, 1)), 9);
+}
+
+/// Another group is a queue, and has open records in the last image.
+fn queue(life: &mut Life) {
+    let group = GroupId::new("jobs").unwrap();
+    let changes = vec![AlterGroup {
+        members: vec![joins("w", &[])],
+        is_queue: true,
+        ..AlterGroup::of(group.clone(), life.image.coordinator(&group).epoch, None)
+    }];
+    life.run(Command::AlterGroups { changes });
+
+    let mut first = QueueUpdate {
+        group,
+        base: QueueBase::Uncommitted,
+        ..queues::update(&life.image, 9, &[3, 4, 7])
+    };
+    first.open.changed[1].1 = OpenRecord {
+        failures: 2,
+        due: Some(Timestamp::from_millis(60_000)),
+        key: Some(KeyHash::of(b"key")),
+        has_successors: true,
+    };
+    let mut second = first.clone();
+    let updates = vec![first.clone(), first];
+    life.run(Command::UpdateQueues { updates });
+
+    second.id.number += 1;
+    second.base = QueueBase::Version(RaftIndex::new(life.index));
+    second.open = OpenRecordChanges::default();
+    second.open.removed.push(Offset::new(3)..Offset::new(4));
+    let updates = vec![second];
+    life.run(Command::UpdateQueues { updates });
 }
 
 fn the_end(life: &mut Life) {

@@ -1,0 +1,339 @@
+//! The records of a queue that the leader has read and that are not done yet, and which of them may be delivered.
+//!
+//! An open record that is not locked is in exactly one of three sets: ready, delayed or blocked.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use imbl::OrdMap;
+use quorate_metadata::{KeyHash, MAX_OPEN_RECORDS, OpenRecord};
+use quorate_types::{Bug, Offset, Timestamp, is_injected};
+
+use crate::queue::reads::{BacklogLimits, QueueRead, QueueRecord};
+
+/// The unfinished records with one key (Q7).
+#[derive(Debug)]
+struct KeyBacklog {
+    /// The first one, which is open.
+    head: Offset,
+    /// The later ones, each with the time before which it must not be delivered.
+    held: VecDeque<(Offset, Option<Timestamp>)>,
+    /// Set while `held` is incomplete, because the rescan is still finding the records above this offset (Q8).
+    rescan_above: Option<Offset>,
+}
+
+impl KeyBacklog {
+    fn new(head: Offset) -> Self {
+        Self {
+            head,
+            held: VecDeque::new(),
+            rescan_above: None,
+        }
+    }
+
+    /// Whether the head must stay open, because without it nothing would show that its successors are not done.
+    fn lacks_successor(&self) -> bool {
+        self.rescan_above.is_some() && self.held.is_empty() && !is_injected(Bug::FinishBeforeRescan)
+    }
+
+    fn has_successors(&self) -> bool {
+        (self.rescan_above.is_some() || !self.held.is_empty()) && !is_injected(Bug::NoSuccessorFlag)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// The first offset that has not been read.
+    next: Offset,
+    open: OrdMap<Offset, OpenRecord>,
+    keys: BTreeMap<KeyHash, KeyBacklog>,
+    held_count: usize,
+    /// The next offset that the rescan needs, until it has reached `next` (Q8).
+    rescan_offset: Option<Offset>,
+    ready: BTreeSet<Offset>,
+    delayed: BTreeSet<(Timestamp, Offset)>,
+    /// Waiting for the rescan, or for the image to show that the previous record of their key is done.
+    blocked: BTreeSet<Offset>,
+    /// The keys of records that have been finished since the last update was made, and of those in that update while
+    /// the image does not show it.
+    unstored_keys: BTreeSet<KeyHash>,
+    storing_keys: BTreeSet<KeyHash>,
+}
+
+impl Backlog {
+    pub(super) fn load(next: Offset, open: OrdMap<Offset, OpenRecord>) -> Self {
+        let mut backlog = Self {
+            next,
+            open: open.clone(),
+            ..Self::default()
+        };
+        for (offset, record) in open {
+            if is_injected(Bug::ForgetBackoff) {
+                backlog.open[&offset].due = None;
+            }
+            if let Some(key) = record.key {
+                let mut key_backlog = KeyBacklog::new(offset);
+                if record.has_successors && !is_injected(Bug::NoRescan) {
+                    key_backlog.rescan_above = Some(offset);
+                    backlog.rescan_offset.get_or_insert(offset.next());
+                }
+                backlog.keys.insert(key, key_backlog);
+            }
+            backlog.schedule(offset);
+        }
+        backlog.end_rescan_if_complete();
+        backlog
+    }
+
+    pub(super) fn next(&self) -> Offset {
+        self.next
+    }
+
+    pub(super) fn open(&self) -> &OrdMap<Offset, OpenRecord> {
+        &self.open
+    }
+
+    pub(super) fn rescan_offset(&self) -> Option<Offset> {
+        self.rescan_offset
+    }
+
+    pub(super) fn ready(&self) -> &BTreeSet<Offset> {
+        &self.ready
+    }
+
+    pub(super) fn next_due(&self) -> Option<Timestamp> {
+        self.delayed.first().map(|(due, _)| *due)
+    }
+
+    /// Puts an open record that is not locked into its set.
+    pub(super) fn schedule(&mut self, offset: Offset) {
+        let record = self.open[&offset];
+        let is_blocked = |key| {
+            self.unstored_keys.contains(&key)
+                || self.storing_keys.contains(&key)
+                || self.keys[&key].lacks_successor()
+        };
+        if record.key.is_some_and(is_blocked) {
+            self.blocked.insert(offset);
+        } else if let Some(due) = record.due {
+            self.delayed.insert((due, offset));
+        } else {
+            self.ready.insert(offset);
+        }
+    }
+
+    /// Takes an open record out of its set.
+    pub(super) fn unschedule(&mut self, offset: Offset) {
+        self.ready.remove(&offset);
+        self.blocked.remove(&offset);
+        if let Some(due) = self.open[&offset].due {
+            self.delayed.remove(&(due, offset));
+        }
+    }
+
+    /// Updates the open record of a key after its successors or its stored state have changed.
+    fn refresh(&mut self, key: KeyHash) {
+        let Some(key_backlog) = self.keys.get(&key) else {
+            return;
+        };
+        let head = key_backlog.head;
+        // Writing to the map would copy the part that it shares with the stored state.
+        if self.open[&head].has_successors != key_backlog.has_successors() {
+            self.open[&head].has_successors = key_backlog.has_successors();
+        }
+        if self.blocked.remove(&head) {
+            self.schedule(head);
+        }
+    }
+
+    /// Makes the delayed records ready whose time has come.
+    pub(super) fn release_due(&mut self, now: Timestamp) {
+        while let Some(&(due, offset)) = self.delayed.first()
+            && due <= now
+        {
+            self.delayed.pop_first();
+            self.ready.insert(offset);
+        }
+    }
+
+    pub(super) fn is_full(&self, limits: BacklogLimits) -> bool {
+        let open_count = match self.open.get_min() {
+            Some((first, _)) if is_injected(Bug::LimitOffsetRange) => {
+                self.next.since(*first) as usize
+            }
+            _ => self.open.len(),
+        };
+        // Any offset that the rescan has not reached may be held back.
+        let unscanned = self
+            .rescan_offset
+            .map_or(0, |offset| self.next.since(offset));
+        open_count >= limits.max_open.min(MAX_OPEN_RECORDS)
+            || self.held_count + unscanned as usize >= limits.max_held
+    }
+
+    /// Takes new records from `read` until `wanted` records are ready or a limit is reached.
+    pub(super) fn read_on(
+        &mut self,
+        read: &QueueRead<'_>,
+        wanted: usize,
+        limits: BacklogLimits,
+        has_key_order: bool,
+    ) {
+        if !read.range.contains(&self.next) {
+            return;
+        }
+        for record in read.records_from(self.next) {
+            if self.ready.len() >= wanted || self.is_full(limits) {
+                self.next = record.offset;
+                return;
+            }
+            self.add(record, has_key_order);
+            self.next = record.offset.next();
+        }
+        self.next = read.range.end;
+    }
+
+    fn add(&mut self, record: &QueueRecord, has_key_order: bool) {
+        // An open key holds back its records even if the setting has been turned off, because its stored flag says so.
+        if let Some(key) = record.key
+            && let Some(key_backlog) = self.keys.get(&key)
+        {
+            // Otherwise the rescan will get here.
+            if key_backlog.rescan_above.is_none() {
+                self.hold_back(key, record);
+            }
+            return;
+        }
+
+        let key = if has_key_order { record.key } else { None };
+        if let Some(key) = key {
+            self.keys.insert(key, KeyBacklog::new(record.offset));
+        }
+        self.open_record(record.offset, key, record.deliver_at);
+    }
+
+    fn open_record(&mut self, offset: Offset, key: Option<KeyHash>, due: Option<Timestamp>) {
+        let record = OpenRecord {
+            failures: 0,
+            due,
+            key,
+            has_successors: key.is_some_and(|key| self.keys[&key].has_successors()),
+        };
+        self.open.insert(offset, record);
+        self.schedule(offset);
+    }
+
+    fn hold_back(&mut self, key: KeyHash, record: &QueueRecord) {
+        if let Some(key_backlog) = self.keys.get_mut(&key) {
+            key_backlog
+                .held
+                .push_back((record.offset, record.deliver_at));
+            self.held_count += 1;
+            self.refresh(key);
+        }
+    }
+
+    /// Finds the records that an earlier leader had held back (Q8).
+    pub(super) fn rescan(&mut self, read: &QueueRead<'_>) {
+        let Some(start) = self
+            .rescan_offset
+            .filter(|start| read.range.contains(start))
+        else {
+            return;
+        };
+
+        let end = read.range.end.min(self.next);
+        let records = read.records_from(start).iter();
+        for record in records.take_while(|record| record.offset < end) {
+            if let Some(key) = record.key
+                && let Some(above) = self.keys.get(&key).and_then(|key| key.rescan_above)
+                && record.offset > above
+            {
+                self.hold_back(key, record);
+            }
+        }
+        self.rescan_offset = Some(end);
+        self.end_rescan_if_complete();
+    }
+
+    fn end_rescan_if_complete(&mut self) {
+        if self
+            .rescan_offset
+            .take_if(|offset| *offset >= self.next)
+            .is_none()
+        {
+            return;
+        }
+
+        let keys = self.keys.iter_mut();
+        let completed = keys.filter_map(|(key, backlog)| backlog.rescan_above.take().map(|_| *key));
+        for key in completed.collect::<Vec<_>>() {
+            self.refresh(key);
+        }
+    }
+
+    /// The first open record at or above `from` that `read` shows to be gone, and that may be finished (Q4).
+    pub(super) fn next_missing(&self, read: &QueueRead<'_>, from: Offset) -> Option<Offset> {
+        let is_covered = |offset: Offset| offset < read.range.end || is_injected(Bug::UnreadIsGone);
+        let covered = self
+            .open
+            .range(from..)
+            .take_while(|(offset, _)| is_covered(**offset));
+        let mut missing = covered.filter(|(offset, _)| !read.has_record(**offset));
+        let can_finish = |record: &OpenRecord| {
+            record
+                .key
+                .is_none_or(|key| !self.keys[&key].lacks_successor())
+        };
+        missing
+            .find(|(_, record)| can_finish(record))
+            .map(|(offset, _)| *offset)
+    }
+
+    /// Records a failed delivery, and schedules the next one.
+    pub(super) fn retry(&mut self, offset: Offset, failures: u16, due: Option<Timestamp>) {
+        let record = &mut self.open[&offset];
+        record.failures = failures;
+        record.due = due;
+        self.schedule(offset);
+    }
+
+    /// Removes a record that is done, and opens the next one with its key.
+    pub(super) fn finish(&mut self, offset: Offset) {
+        self.unschedule(offset);
+        let Some(key) = self.open.remove(&offset).and_then(|record| record.key) else {
+            return;
+        };
+        let key_backlog = self.keys.get_mut(&key).expect("an open key has a backlog");
+        let successor = key_backlog.held.pop_front();
+        if key_backlog.held.len() < key_backlog.held.capacity() / 4 {
+            key_backlog.held.shrink_to_fit();
+        }
+
+        // Until the image shows this record as done, a new leader would deliver it again. The next record of the key
+        // must wait for that, even if it has not been read yet.
+        let skips_wait = is_injected(Bug::SuccessorBeforeStored)
+            || (successor.is_none() && is_injected(Bug::ForgetFinishedKey));
+        if !skips_wait {
+            self.unstored_keys.insert(key);
+        }
+
+        match successor {
+            Some((offset, due)) => {
+                key_backlog.head = offset;
+                self.held_count -= 1;
+                self.open_record(offset, Some(key), due);
+            }
+            None => drop(self.keys.remove(&key)),
+        }
+    }
+
+    pub(super) fn on_update_made(&mut self) {
+        self.storing_keys.append(&mut self.unstored_keys);
+    }
+
+    pub(super) fn on_update_stored(&mut self) {
+        for key in std::mem::take(&mut self.storing_keys) {
+            self.refresh(key);
+        }
+    }
+}

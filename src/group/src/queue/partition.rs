@@ -1,0 +1,456 @@
+//! A queue in one partition, as the partition's leader runs it.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use imbl::OrdMap;
+use quorate_metadata::{
+    CommittedOffset, CommittedPosition, OpenRecord, OpenRecordChanges, QueueBase, QueueUpdate,
+    QueueUpdateId,
+};
+use quorate_types::{Bug, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected};
+
+use crate::queue::backlog::Backlog;
+use crate::queue::locks::Locks;
+use crate::queue::reads::{BacklogLimits, QueueRead};
+use crate::queue::settings::QueueSettings;
+
+pub use crate::queue::locks::WorkerSession;
+
+/// A leader hands out nothing while an update has been undecided for this long (Q5).
+const MAX_UNDECIDED: Duration = Duration::from_secs(5);
+
+/// The facts that a [`SharePartition`] decides by.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueContext<'a> {
+    /// The monotonic clock, which locks use.
+    pub now: Duration,
+    /// The cluster time (R15), which delays use, because they outlast the leader.
+    pub cluster_time: Timestamp,
+    /// The group's current settings.
+    pub settings: &'a QueueSettings,
+    /// Whether the node holds its lease (M29).
+    pub has_lease: bool,
+    /// The end of the records that can be read. On a new leader, it may be below records that are open (R10).
+    pub readable_end: Offset,
+}
+
+/// What a leader knows about its log when it loads a queue.
+pub struct LeaderLog<'a> {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The leader's epoch.
+    pub leader_epoch: LeaderEpoch,
+    /// From the log start to the latest readable offset. Unless the image has a queue state, the caller must wait until
+    /// that offset is known (R10).
+    pub bounds: Range<Offset>,
+    /// The end of the records with this leader epoch or an older one.
+    pub end_of_epoch: &'a dyn Fn(LeaderEpoch) -> Offset,
+}
+
+/// A worker's request for records.
+#[derive(Debug, Clone, Copy)]
+pub struct Demand {
+    /// The worker's session.
+    pub session: WorkerSession,
+    /// The most records that it wants.
+    pub max_records: usize,
+    /// The sessions that fetch from this partition, including this one. They share the locks.
+    pub workers: usize,
+    /// Those of them that are waiting for records now. They share the records that are ready.
+    pub waiting: usize,
+    /// Whether the response has no records of other partitions yet.
+    pub is_response_empty: bool,
+}
+
+/// The records that a worker has been given.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Acquisition {
+    /// Their offsets in ascending order, each with the number of this delivery, counted from 1.
+    pub records: Vec<(Offset, u16)>,
+    /// Whether the response must have no other record (Q6).
+    pub is_isolated: bool,
+}
+
+/// What a worker says about a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AcknowledgeType {
+    /// It has been processed.
+    Accept,
+    /// It should be delivered again, after this delay or else after the queue's backoff.
+    Release(Option<Duration>),
+    /// It cannot be processed.
+    Reject,
+    /// The worker needs more time.
+    Renew,
+}
+
+/// Why a list of acknowledgments was refused as a whole. Kafka's code for both is `INVALID_RECORD_STATE`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AcknowledgeError {
+    /// The session has no lock on this record.
+    #[error(
+        "this worker has no lock on the record at offset {0}: the lock has expired, or the record was already \
+         acknowledged or was not delivered to it"
+    )]
+    NotLocked(Offset),
+    /// The ranges are empty, overlap or are out of order.
+    #[error("acknowledgments must list each offset once, in ascending order")]
+    Unordered,
+}
+
+/// Tells when acknowledgments may be answered. See [`SharePartition::is_stored`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AcknowledgeTicket(u64);
+
+/// Why a record is done although no worker has accepted it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiscardCause {
+    /// A worker has rejected it.
+    Rejected,
+    /// It has reached the delivery limit.
+    DeliveryLimit,
+    /// Retention or compaction has removed it.
+    Deleted,
+}
+
+/// An update that the image does not show yet.
+#[derive(Debug)]
+struct PendingUpdate {
+    update: QueueUpdate,
+    /// The open records after it.
+    open: OrdMap<Offset, OpenRecord>,
+    since: Duration,
+}
+
+/// The state of one queue in one partition. It is valid for one leader epoch.
+///
+/// Handing out records stores nothing. An outcome changes this state at once, and is stored by the next update.
+#[derive(Debug)]
+pub struct SharePartition {
+    group: GroupId,
+    partition: TopicPartition,
+    leader_epoch: LeaderEpoch,
+    backlog: Backlog,
+    locks: Locks,
+    /// What the image shows.
+    base: QueueBase,
+    stored_next: Offset,
+    stored_open: OrdMap<Offset, OpenRecord>,
+    pending: Option<PendingUpdate>,
+    /// Whether there are outcomes that no update has yet.
+    has_outcomes: bool,
+    stored_updates: u64,
+    discarded: Vec<(Offset, DiscardCause)>,
+}
+
+impl SharePartition {
+    /// Loads the group's committed offset (Q3). Without one, the queue starts at `reset`.
+    pub fn load(
+        group: GroupId,
+        committed: Option<&CommittedOffset>,
+        reset: CommittedPosition,
+        log: &LeaderLog<'_>,
+    ) -> Self {
+        let state = committed.and_then(|committed| committed.queue.as_ref());
+        let stored_open = state.map(|state| state.open.clone()).unwrap_or_default();
+        let mut open = stored_open.clone();
+        let next = match state {
+            Some(state) if is_injected(Bug::NoQueueTruncation) => state.next,
+            // After an unclean election, new records have offsets that the earlier leader had read.
+            Some(state) => state
+                .next
+                .min((log.end_of_epoch)(state.update.leader_epoch)),
+            None => {
+                let position = committed.map_or(reset, |committed| committed.offset);
+                // A consumer's offset, too, may be from records that were lost (KIP-320).
+                let epoch = committed.and_then(|committed| committed.leader_epoch);
+                let end = epoch.map_or(log.bounds.end, log.end_of_epoch);
+                position.next_in(&log.bounds).min(end).min(log.bounds.end)
+            }
+        };
+        for (offset, _) in stored_open.range(next..) {
+            open.remove(offset);
+        }
+
+        Self {
+            group,
+            partition: log.partition,
+            leader_epoch: log.leader_epoch,
+            backlog: Backlog::load(next, open),
+            locks: Locks::default(),
+            base: QueueBase::of(committed),
+            stored_next: state.map_or(next, |state| state.next),
+            stored_open,
+            pending: None,
+            has_outcomes: false,
+            stored_updates: 0,
+            discarded: Vec::new(),
+        }
+    }
+
+    /// Whether the image has a queue state. Otherwise the next leader might start above records that this one has
+    /// delivered (Q3).
+    fn has_started(&self) -> bool {
+        matches!(self.base, QueueBase::Version(_)) || is_injected(Bug::UnstoredQueueStart)
+    }
+
+    /// The offset at which to read new records for [`Self::read_on`], unless the backlog is full.
+    pub fn next_offset(&self, limits: BacklogLimits) -> Option<Offset> {
+        (self.has_started() && !self.backlog.is_full(limits)).then(|| self.backlog.next())
+    }
+
+    /// The offset at which to read for [`Self::on_read`] while held-back records are still being found (Q8).
+    pub fn rescan_offset(&self) -> Option<Offset> {
+        self.backlog.rescan_offset()
+    }
+
+    /// Takes new records from `read` until `wanted` records are ready, which should be as many as the waiting workers
+    /// want (Q4). Does nothing unless the read covers [`Self::next_offset`].
+    pub fn read_on(
+        &mut self,
+        cx: &QueueContext<'_>,
+        read: &QueueRead<'_>,
+        wanted: usize,
+        limits: BacklogLimits,
+    ) {
+        if self.has_started() {
+            self.backlog.release_due(cx.cluster_time);
+            self.backlog
+                .read_on(read, wanted, limits, cx.settings.has_key_order);
+        }
+    }
+
+    /// Learns from any read: continues the rescan, and finishes the open records that are no longer in the log, unless
+    /// they are locked. For an acquired record that turns out to be gone, call [`Self::return_unsent`] first. Pass the offsets below the log start as a read without records.
+    pub fn on_read(&mut self, read: &QueueRead<'_>) {
+        self.backlog.rescan(read);
+
+        let mut from = read.range.start;
+        while let Some(offset) = self.backlog.next_missing(read, from) {
+            // A worker may still be processing it, and the next record of its key must wait for that.
+            if self.locks.holder(offset).is_none() {
+                self.discard(offset, DiscardCause::Deleted);
+            }
+            from = offset.next();
+        }
+    }
+
+    /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5).
+    pub fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Acquisition {
+        self.tick(cx);
+        let pending_since = self.pending.as_ref().map(|pending| pending.since);
+        if !cx.has_lease || pending_since.is_some_and(|since| cx.now >= since + MAX_UNDECIDED) {
+            return Acquisition::default();
+        }
+
+        let settings = cx.settings;
+        let lock_share = (settings.max_locks / demand.workers.max(1)).max(1);
+        let count = demand
+            .max_records
+            .min(lock_share.saturating_sub(self.locks.count_of(demand.session)))
+            .min(settings.max_locks.saturating_sub(self.locks.len()))
+            .min(self.backlog.ready().len().div_ceil(demand.waiting.max(1)));
+
+        // A record that kills its workers must not take other records with it to the delivery limit (Q6).
+        let isolate_from = settings.delivery_limit.saturating_sub(2).max(1);
+        let mut acquisition = Acquisition::default();
+        for &offset in self.backlog.ready().range(..cx.readable_end) {
+            if acquisition.records.len() == count || acquisition.is_isolated {
+                break;
+            }
+
+            let failures = self.backlog.open()[&offset].failures;
+            if failures >= isolate_from {
+                if !demand.is_response_empty || !acquisition.records.is_empty() {
+                    continue;
+                }
+                acquisition.is_isolated = true;
+            }
+            acquisition
+                .records
+                .push((offset, failures.saturating_add(1)));
+        }
+
+        for &(offset, _) in &acquisition.records {
+            self.backlog.unschedule(offset);
+            self.locks
+                .insert(offset, demand.session, cx.now + settings.lock_duration);
+        }
+        acquisition
+    }
+
+    /// Takes back a record that was acquired but never sent to the worker. That does not count as a delivery.
+    pub fn return_unsent(&mut self, session: WorkerSession, offset: Offset) {
+        if self.locks.holder(offset) == Some(session) {
+            self.locks.remove(offset);
+            self.backlog.schedule(offset);
+        }
+    }
+
+    /// Applies a worker's acknowledgments. They must not be answered before the returned ticket [is
+    /// stored](Self::is_stored). The time that this takes depends on the session's locks, not on the size of the ranges.
+    ///
+    /// # Errors
+    /// [`AcknowledgeError`], in which case none of them counts.
+    pub fn acknowledge(
+        &mut self,
+        cx: &QueueContext<'_>,
+        session: WorkerSession,
+        acknowledgments: &[(Range<Offset>, AcknowledgeType)],
+    ) -> Result<AcknowledgeTicket, AcknowledgeError> {
+        self.tick(cx);
+        let mut records = Vec::new();
+        let mut previous_end = Offset::ZERO;
+        for (range, kind) in acknowledgments {
+            if range.start < previous_end || range.is_empty() {
+                return Err(AcknowledgeError::Unordered);
+            }
+            previous_end = range.end;
+
+            for offset in (range.start.get()..range.end.get()).map(Offset::new) {
+                match self.locks.holder(offset) {
+                    Some(holder) if holder == session || is_injected(Bug::AnyLockHolder) => {}
+                    _ => return Err(AcknowledgeError::NotLocked(offset)),
+                }
+                records.push((offset, *kind));
+            }
+        }
+
+        let only_renews = records
+            .iter()
+            .all(|(_, kind)| *kind == AcknowledgeType::Renew);
+        for (offset, kind) in records {
+            match kind {
+                AcknowledgeType::Accept => self.finish(offset),
+                AcknowledgeType::Release(delay) => self.fail(cx, offset, delay),
+                AcknowledgeType::Reject => self.discard(offset, DiscardCause::Rejected),
+                AcknowledgeType::Renew => {
+                    self.locks
+                        .insert(offset, session, cx.now + cx.settings.lock_duration);
+                }
+            }
+        }
+
+        if only_renews || is_injected(Bug::AnswerBeforeStored) {
+            return Ok(AcknowledgeTicket(0));
+        }
+        let next_update = self.stored_updates + u64::from(self.pending.is_some()) + 1;
+        Ok(AcknowledgeTicket(next_update))
+    }
+
+    /// Whether the image shows the outcomes for which this partition has returned `ticket`.
+    pub fn is_stored(&self, ticket: AcknowledgeTicket) -> bool {
+        ticket.0 <= self.stored_updates
+    }
+
+    /// Ends a session's locks. Each counts as a failed delivery.
+    pub fn end_session(&mut self, cx: &QueueContext<'_>, session: WorkerSession) {
+        while let Some(offset) = self.locks.first_of(session) {
+            self.fail(cx, offset, None);
+        }
+    }
+
+    /// Ends the locks that have expired, and makes the delayed records ready that are due.
+    pub fn tick(&mut self, cx: &QueueContext<'_>) {
+        while let Some((expires_at, offset)) = self.locks.next_expiry()
+            && expires_at <= cx.now
+        {
+            self.fail(cx, offset, None);
+        }
+        self.backlog.release_due(cx.cluster_time);
+    }
+
+    /// When [`Self::tick`] next has something to do, by the monotonic clock. `None` for an idle partition.
+    pub fn next_deadline(&self, cx: &QueueContext<'_>) -> Option<Duration> {
+        let expiry = self.locks.next_expiry().map(|(expires_at, _)| expires_at);
+        let due = self.backlog.next_due().map(|due| {
+            let millis = due.millis().saturating_sub(cx.cluster_time.millis());
+            cx.now + Duration::from_millis(millis.try_into().unwrap_or(0))
+        });
+        expiry.into_iter().chain(due).min()
+    }
+
+    fn finish(&mut self, offset: Offset) {
+        self.locks.remove(offset);
+        self.backlog.finish(offset);
+        self.has_outcomes = true;
+    }
+
+    fn discard(&mut self, offset: Offset, cause: DiscardCause) {
+        self.finish(offset);
+        self.discarded.push((offset, cause));
+    }
+
+    /// Counts a failed delivery of a locked record (Q6).
+    fn fail(&mut self, cx: &QueueContext<'_>, offset: Offset, delay: Option<Duration>) {
+        let failures = self.backlog.open()[&offset].failures.saturating_add(1);
+        if failures >= cx.settings.delivery_limit {
+            return self.discard(offset, DiscardCause::DeliveryLimit);
+        }
+
+        let delay = delay.unwrap_or_else(|| cx.settings.backoff.after(failures));
+        let millis = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
+        let due = Timestamp::from_millis(cx.cluster_time.millis().saturating_add(millis));
+        self.locks.remove(offset);
+        self.backlog
+            .retry(offset, failures, (millis > 0).then_some(due));
+        self.has_outcomes = true;
+    }
+
+    /// The records that were given up or found deleted since the last call. The caller must take them regularly.
+    pub fn take_discarded(&mut self) -> Vec<(Offset, DiscardCause)> {
+        std::mem::take(&mut self.discarded)
+    }
+
+    /// The update to propose, if there is one (Q2). It stays the same until the image shows it, and must be proposed
+    /// again if its outcome is unknown. A new update gets `number`, which must not have been used in this leader epoch.
+    ///
+    /// If the update is refused for another reason than that it has already been applied, the queue must be loaded again.
+    pub fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
+        let backlog = &mut self.backlog;
+        // Skipped offsets need no update for safety, but the group would seem to lag forever without one.
+        let has_skipped = backlog.open().is_empty() && backlog.next() != self.stored_next;
+        let is_stored = matches!(self.base, QueueBase::Version(_));
+        if self.pending.is_none() && (self.has_outcomes || has_skipped || !is_stored) {
+            self.has_outcomes = false;
+            backlog.on_update_made();
+            let update = QueueUpdate {
+                group: self.group.clone(),
+                partition: self.partition,
+                id: QueueUpdateId {
+                    leader_epoch: self.leader_epoch,
+                    number,
+                },
+                base: self.base,
+                next: backlog.next(),
+                open: OpenRecordChanges::between(&self.stored_open, backlog.open()),
+            };
+            self.pending = Some(PendingUpdate {
+                update,
+                open: backlog.open().clone(),
+                since: now,
+            });
+        }
+        self.pending.as_ref().map(|pending| &pending.update)
+    }
+
+    /// Takes the group's committed offset in a newer image. Returns `false` if something else has changed it, such as a
+    /// reset. The queue must then be loaded again, and the outcome of the unanswered acknowledgments is unknown.
+    #[must_use]
+    pub fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
+        let state = committed.and_then(|committed| committed.queue.as_ref());
+        let last_update = state.map(|state| state.update);
+        let is_shown = |pending: &mut PendingUpdate| Some(pending.update.id) == last_update;
+        let Some(pending) = self.pending.take_if(is_shown) else {
+            return QueueBase::of(committed) == self.base;
+        };
+
+        self.base = QueueBase::of(committed);
+        self.stored_next = pending.update.next;
+        self.stored_open = pending.open;
+        self.stored_updates += 1;
+        self.backlog.on_update_stored();
+        true
+    }
+}

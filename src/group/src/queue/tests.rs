@@ -1,0 +1,334 @@
+//! Tests of a queue's decisions. The simulator tests them together with failovers and the metadata.
+#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_metadata::{CommittedOffset, CommittedPosition, KeyHash, QueueState, QueueUpdate};
+use quorate_types::{
+    GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId, TopicPartition,
+};
+
+use crate::{
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, BacklogLimits, Demand, DiscardCause,
+    LeaderLog, QueueContext, QueueRead, QueueRecord, QueueSettings, ReleaseBackoff, SharePartition,
+    WorkerSession,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct TestQueue {
+    queue: SharePartition,
+    log: Vec<QueueRecord>,
+    settings: QueueSettings,
+    now: Duration,
+    workers: usize,
+    has_lease: bool,
+    updates: u64,
+}
+
+fn offsets(range: Range<u64>) -> Range<Offset> {
+    Offset::new(range.start)..Offset::new(range.end)
+}
+
+impl TestQueue {
+    /// A queue whose start is stored, over a log with these keys.
+    fn new(settings: QueueSettings, keys: impl IntoIterator<Item = u64>) -> Self {
+        let record = |(offset, key): (u64, u64)| QueueRecord {
+            offset: Offset::new(offset),
+            key: Some(KeyHash::of(&key.to_be_bytes())),
+            deliver_at: None,
+        };
+        let log: Vec<_> = (0..).zip(keys).map(record).collect();
+        let leader_log = LeaderLog {
+            partition: TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO),
+            leader_epoch: LeaderEpoch::ZERO,
+            bounds: offsets(0..log.len() as u64),
+            end_of_epoch: &|_| unreachable!("there is no stored state"),
+        };
+        let group = GroupId::new("g").unwrap();
+        let mut test = Self {
+            queue: SharePartition::load(group, None, CommittedPosition::Earliest, &leader_log),
+            log,
+            settings,
+            now: Duration::ZERO,
+            workers: 1,
+            has_lease: true,
+            updates: 0,
+        };
+        assert!(test.fetch(0, 1).is_empty());
+        test.store().unwrap();
+        test
+    }
+
+    fn with<T>(
+        &mut self,
+        act: impl FnOnce(&mut SharePartition, &QueueContext<'_>, &QueueRead<'_>) -> T,
+    ) -> T {
+        let read = QueueRead {
+            range: offsets(0..self.log.len() as u64),
+            records: &self.log,
+        };
+        let cx = QueueContext {
+            now: self.now,
+            cluster_time: Timestamp::from_millis(self.now.as_millis() as i64),
+            settings: &self.settings,
+            has_lease: self.has_lease,
+            readable_end: read.range.end,
+        };
+        act(&mut self.queue, &cx, &read)
+    }
+
+    fn fetch(&mut self, session: u64, max_records: usize) -> Vec<u64> {
+        let demand = Demand {
+            session: WorkerSession(session),
+            max_records,
+            workers: self.workers,
+            waiting: 1,
+            is_response_empty: true,
+        };
+        let acquisition = self.with(|queue, cx, read| {
+            queue.read_on(cx, read, max_records, BacklogLimits::default());
+            queue.acquire(cx, demand)
+        });
+        acquisition
+            .records
+            .iter()
+            .map(|(offset, _)| offset.get())
+            .collect()
+    }
+
+    fn acknowledge(
+        &mut self,
+        session: u64,
+        range: Range<u64>,
+        kind: AcknowledgeType,
+    ) -> Result<AcknowledgeTicket, AcknowledgeError> {
+        self.with(|queue, cx, _| {
+            queue.acknowledge(cx, WorkerSession(session), &[(offsets(range), kind)])
+        })
+    }
+
+    /// Makes an update, if one is due, and shows it in the image.
+    fn store(&mut self) -> Option<QueueUpdate> {
+        self.updates += 1;
+        let update = self.queue.update(self.now, self.updates)?.clone();
+        let state = QueueState {
+            version: RaftIndex::new(self.updates),
+            update: update.id,
+            next: update.next,
+            open: Default::default(),
+        };
+        let committed = CommittedOffset {
+            offset: update.next.into(),
+            leader_epoch: None,
+            metadata: String::new(),
+            time: Timestamp::default(),
+            by: None,
+            arrived: None,
+            queue: Some(state.into()),
+        };
+        assert!(self.queue.on_image(Some(&committed)));
+        Some(update)
+    }
+}
+
+#[test]
+fn handing_out_stores_nothing_and_an_outcome_is_answered_once_it_is_stored() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..1_000);
+    assert_eq!(test.fetch(1, 500).len(), 500);
+    assert_eq!(test.store(), None);
+
+    let ticket = test
+        .acknowledge(1, 0..100, AcknowledgeType::Accept)
+        .unwrap();
+    assert!(!test.queue.is_stored(ticket));
+    let update = test.store().unwrap();
+    assert!(test.queue.is_stored(ticket));
+    assert_eq!(update.next.get(), 500);
+    assert_eq!(
+        update.open.changed,
+        [(offsets(100..500), Default::default())]
+    );
+
+    test.acknowledge(1, 100..500, AcknowledgeType::Accept)
+        .unwrap();
+    assert_eq!(test.store().unwrap().open.removed, [offsets(100..500)]);
+    assert_eq!(test.with(|queue, cx, _| queue.next_deadline(cx)), None);
+}
+
+#[test]
+fn a_hundred_greedy_workers_all_get_records() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..10_000);
+    test.workers = 100;
+    for session in 0..100 {
+        assert_eq!(test.fetch(session, 500).len(), 20);
+        assert!(test.fetch(session, 500).is_empty());
+    }
+}
+
+#[test]
+fn invalid_acknowledgments_change_nothing() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    test.fetch(1, 2);
+    test.fetch(2, 1);
+    let accept = AcknowledgeType::Accept;
+    let not_locked = |offset| Err(AcknowledgeError::NotLocked(Offset::new(offset)));
+    assert_eq!(test.acknowledge(1, 0..u64::MAX, accept), not_locked(2));
+    assert_eq!(test.acknowledge(1, 7..8, accept), not_locked(7));
+    let twice = [(offsets(0..2), accept), (offsets(1..2), accept)];
+    let result = test.with(|queue, cx, _| queue.acknowledge(cx, WorkerSession(1), &twice));
+    assert_eq!(result, Err(AcknowledgeError::Unordered));
+    assert_eq!(test.store(), None);
+
+    test.now += SECOND * 20;
+    let ticket = test.acknowledge(1, 0..1, AcknowledgeType::Renew).unwrap();
+    assert!(test.queue.is_stored(ticket));
+    test.now += SECOND * 20;
+    assert_eq!(test.acknowledge(1, 1..2, accept), not_locked(1));
+    assert!(test.acknowledge(1, 0..1, accept).is_ok());
+    assert_eq!(test.acknowledge(1, 0..1, accept), not_locked(0));
+}
+
+#[test]
+fn a_record_that_kills_its_workers_is_given_up_alone() {
+    const POISON: u64 = 250;
+    let mut test = TestQueue::new(QueueSettings::default(), 0..500);
+    let mut accepted = 0;
+    for session in 0..600 {
+        let records = test.fetch(session, 500);
+        if records.contains(&POISON) {
+            test.with(|queue, cx, _| queue.end_session(cx, WorkerSession(session)));
+            continue;
+        }
+        for offset in records {
+            test.acknowledge(session, offset..offset + 1, AcknowledgeType::Accept)
+                .unwrap();
+            accepted += 1;
+        }
+    }
+
+    assert_eq!(accepted, 499);
+    let discarded = [(Offset::new(POISON), DiscardCause::DeliveryLimit)];
+    assert_eq!(test.queue.take_discarded(), discarded);
+}
+
+#[test]
+fn the_backoff_doubles_up_to_its_maximum() {
+    let settings = QueueSettings {
+        backoff: ReleaseBackoff::Exponential {
+            initial: SECOND * 2,
+            max: SECOND * 5,
+        },
+        ..QueueSettings::default()
+    };
+    let mut test = TestQueue::new(settings, [0]);
+    for seconds in [2, 4, 5] {
+        assert_eq!(test.fetch(1, 1), [0]);
+        test.acknowledge(1, 0..1, AcknowledgeType::Release(None))
+            .unwrap();
+        let due = test.now + SECOND * seconds;
+        assert_eq!(test.with(|queue, cx, _| queue.next_deadline(cx)), Some(due));
+
+        test.now = due - Duration::from_millis(1);
+        assert!(test.fetch(1, 1).is_empty());
+        test.now = due;
+    }
+}
+
+#[test]
+fn a_record_that_was_never_sent_does_not_count_as_delivered() {
+    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    for session in 0..10 {
+        assert_eq!(test.fetch(session, 1), [0]);
+        test.queue
+            .return_unsent(WorkerSession(session), Offset::ZERO);
+    }
+    assert_eq!(test.store(), None);
+}
+
+#[test]
+fn a_stuck_key_holds_back_only_its_own_records() {
+    let settings = QueueSettings {
+        has_key_order: true,
+        ..QueueSettings::default()
+    };
+    let keys = (0..50_000).map(|offset| if offset % 10 == 0 { 0 } else { offset });
+    let mut test = TestQueue::new(settings, keys);
+    assert_eq!(test.fetch(1, 1), [0]);
+
+    let mut accepted = 0;
+    while let records @ [_, ..] = &test.fetch(2, 500)[..] {
+        for &offset in records {
+            test.acknowledge(2, offset..offset + 1, AcknowledgeType::Accept)
+                .unwrap();
+            accepted += 1;
+        }
+        assert!(test.store().unwrap().open.changed.len() <= 1);
+    }
+    assert_eq!(accepted, 45_000);
+
+    test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+    assert!(test.fetch(1, 500).is_empty());
+    test.store();
+    assert_eq!(test.fetch(1, 500), [10]);
+}
+
+#[test]
+fn a_record_that_is_deleted_while_a_worker_has_it_keeps_its_lock() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..2);
+    assert_eq!(test.fetch(1, 2), [0, 1]);
+    test.acknowledge(1, 1..2, AcknowledgeType::Release(None))
+        .unwrap();
+    test.queue.on_read(&QueueRead {
+        range: offsets(0..2),
+        records: &[],
+    });
+
+    assert_eq!(
+        test.queue.take_discarded(),
+        [(Offset::new(1), DiscardCause::Deleted)]
+    );
+    assert!(test.acknowledge(1, 0..1, AcknowledgeType::Accept).is_ok());
+}
+
+#[test]
+fn a_queue_does_not_skip_records_that_have_replaced_those_which_a_consumer_had_read() {
+    let committed = CommittedOffset {
+        offset: Offset::new(100).into(),
+        leader_epoch: Some(LeaderEpoch::ZERO),
+        metadata: String::new(),
+        time: Timestamp::default(),
+        by: None,
+        arrived: None,
+        queue: None,
+    };
+    let log = LeaderLog {
+        partition: TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO),
+        leader_epoch: LeaderEpoch::new(1),
+        bounds: offsets(0..120),
+        end_of_epoch: &|_| Offset::new(50),
+    };
+    let group = GroupId::new("g").unwrap();
+    let mut queue = SharePartition::load(group, Some(&committed), CommittedPosition::Latest, &log);
+    assert_eq!(queue.update(Duration::ZERO, 1).unwrap().next.get(), 50);
+}
+
+#[test]
+fn a_leader_that_may_have_been_replaced_hands_out_nothing() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    test.has_lease = false;
+    assert!(test.fetch(1, 1).is_empty());
+
+    test.has_lease = true;
+    assert_eq!(test.fetch(1, 1), [0]);
+    test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+    assert!(test.queue.update(test.now, 100).is_some());
+    test.now += SECOND * 5;
+    assert!(test.fetch(1, 1).is_empty());
+
+    test.store();
+    assert_eq!(test.fetch(1, 1), [1]);
+    // The group has been deleted.
+    assert!(!test.queue.on_image(None));
+}

@@ -1,0 +1,250 @@
+//! Groups that are queues, and the updates of their progress.
+
+use imbl::OrdMap;
+use proptest::prelude::*;
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, RaftIndex, Timestamp};
+
+use crate::apply::tests::groups::{alter, commit, generation, group, joins};
+use crate::limits::stored_size::committed_offset_bytes;
+use crate::test_cluster::{Cluster, P0, TOPIC};
+use crate::{
+    AlterGroup, Command, KeyHash, MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges,
+    Outcome, QueueBase, QueueState, QueueUpdate, QueueUpdateId,
+};
+
+/// An update from the current leader of [`P0`] that leaves these records open.
+pub(crate) fn update(image: &MetadataImage, next: u64, open: &[u64]) -> QueueUpdate {
+    let offsets = image.offsets(&group());
+    let committed = offsets.get(&P0);
+    let old_state = committed.and_then(|committed| committed.queue.as_ref());
+    let old_open = old_state.map(|state| state.open.clone());
+    let open = open
+        .iter()
+        .map(|offset| (Offset::new(*offset), OpenRecord::default()));
+    QueueUpdate {
+        group: group(),
+        partition: P0,
+        id: QueueUpdateId {
+            leader_epoch: image.partition(&P0).unwrap().leader_epoch,
+            number: image.applied().index.get(),
+        },
+        base: QueueBase::of(committed),
+        next: Offset::new(next),
+        open: OpenRecordChanges::between(&old_open.unwrap_or_default(), &open.collect()),
+    }
+}
+
+pub(crate) fn worker_joins(image: &MetadataImage, name: &str) -> AlterGroup {
+    AlterGroup {
+        is_queue: true,
+        ..alter(image, vec![joins(name, &[])], &[])
+    }
+}
+
+fn refusal(cluster: &mut Cluster, command: Command) -> Option<ErrorCode> {
+    match cluster.run(command) {
+        Outcome::Judged { refused } => refused.first().map(|item| item.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn change(
+    cluster: &mut Cluster,
+    change: impl FnOnce(&MetadataImage) -> AlterGroup,
+) -> Option<ErrorCode> {
+    let changes = vec![change(&cluster.image)];
+    refusal(cluster, Command::AlterGroups { changes })
+}
+
+fn propose(cluster: &mut Cluster, update: QueueUpdate) -> Option<ErrorCode> {
+    let updates = vec![update];
+    refusal(cluster, Command::UpdateQueues { updates })
+}
+
+fn advance(cluster: &mut Cluster, next: u64, open: &[u64]) -> Option<ErrorCode> {
+    propose(cluster, update(&cluster.image, next, open))
+}
+
+fn with_queue() -> Cluster {
+    let mut cluster = Cluster::of_three();
+    assert_eq!(change(&mut cluster, |image| worker_joins(image, "w")), None);
+    cluster
+}
+
+fn committed_offset(cluster: &Cluster) -> u64 {
+    let position = cluster.image.offsets(&group())[&P0].offset;
+    position.next_in(&(Offset::ZERO..Offset::ZERO)).get()
+}
+
+#[test]
+fn the_committed_offset_of_a_queue_is_its_first_open_record() {
+    let mut cluster = with_queue();
+    assert_eq!(advance(&mut cluster, 10, &[3, 4, 8]), None);
+    assert_eq!(committed_offset(&cluster), 3);
+
+    let restored = MetadataImage::decode(&cluster.image.encode()).unwrap();
+    assert_eq!(restored, cluster.image);
+
+    assert_eq!(advance(&mut cluster, 12, &[]), None);
+    assert_eq!(committed_offset(&cluster), 12);
+}
+
+#[test]
+fn an_update_needs_the_current_leader_epoch_and_version() {
+    let mut cluster = with_queue();
+    let first = update(&cluster.image, 5, &[]);
+    assert_eq!(propose(&mut cluster, first.clone()), None);
+    assert_eq!(
+        propose(&mut cluster, first),
+        Some(ErrorCode::InvalidUpdateVersion)
+    );
+
+    let of_old_leader = update(&cluster.image, 9, &[]);
+    cluster.fence(cluster.p0().leader.unwrap().get());
+    assert_eq!(
+        propose(&mut cluster, of_old_leader),
+        Some(ErrorCode::FencedLeaderEpoch)
+    );
+
+    let of_deleted_topic = update(&cluster.image, 9, &[]);
+    cluster.run(Command::DeleteTopic { topic_id: TOPIC });
+    assert_eq!(
+        propose(&mut cluster, of_deleted_topic),
+        Some(ErrorCode::UnknownTopicOrPartition)
+    );
+    assert!(cluster.image.offsets(&group()).is_empty());
+}
+
+#[test]
+fn an_invalid_update_changes_nothing() {
+    let mut cluster = with_queue();
+    let invalid = Some(ErrorCode::InvalidRequest);
+    assert_eq!(advance(&mut cluster, 5, &[5]), invalid);
+
+    let too_many: Vec<_> = (0..=MAX_OPEN_RECORDS as u64).collect();
+    assert_eq!(advance(&mut cluster, u64::MAX, &too_many), invalid);
+
+    let mut endless = update(&cluster.image, 5, &[]);
+    endless
+        .open
+        .removed
+        .push(Offset::ZERO..Offset::new(u64::MAX));
+    assert_eq!(propose(&mut cluster, endless), invalid);
+    assert!(cluster.image.offsets(&group()).is_empty());
+}
+
+#[test]
+fn a_group_changes_its_type_only_while_it_is_empty() {
+    let mismatch = Some(ErrorCode::InconsistentGroupProtocol);
+    let consumer_joins = |image: &MetadataImage| alter(image, vec![joins("c", &[P0])], &[]);
+    let mut cluster = with_queue();
+    assert_eq!(change(&mut cluster, consumer_joins), mismatch);
+    let worker_owns = |image: &MetadataImage| AlterGroup {
+        is_queue: true,
+        ..consumer_joins(image)
+    };
+    assert_eq!(
+        change(&mut cluster, worker_owns),
+        Some(ErrorCode::InvalidRequest)
+    );
+
+    // The last worker's outcomes may be stored after it has left.
+    change(&mut cluster, |image| alter(image, Vec::new(), &["w"]));
+    assert_eq!(advance(&mut cluster, 7, &[2]), None);
+
+    assert_eq!(change(&mut cluster, consumer_joins), None);
+    assert_eq!(committed_offset(&cluster), 2);
+    assert_eq!(advance(&mut cluster, 8, &[]), mismatch);
+    assert_eq!(
+        change(&mut cluster, |image| worker_joins(image, "w")),
+        mismatch
+    );
+
+    let mut cluster = with_queue();
+    change(&mut cluster, |image| alter(image, Vec::new(), &["w"]));
+    change(&mut cluster, |image| AlterGroup {
+        classic: Some(generation(&["c"])),
+        ..alter(image, Vec::new(), &[])
+    });
+    assert_eq!(advance(&mut cluster, 8, &[]), mismatch);
+}
+
+#[test]
+fn a_commit_resets_a_queue_but_not_while_it_has_workers() {
+    let mut cluster = with_queue();
+    advance(&mut cluster, 10, &[3]);
+    let reset = |cluster: &mut Cluster, by| {
+        let commits = vec![commit(&cluster.image, by, P0, 1)];
+        refusal(cluster, Command::CommitOffsets { commits })
+    };
+    assert_eq!(reset(&mut cluster, None), Some(ErrorCode::NonEmptyGroup));
+    let by_worker = Some(("w", 1, 1));
+    assert_eq!(
+        reset(&mut cluster, by_worker),
+        Some(ErrorCode::InconsistentGroupProtocol)
+    );
+
+    let delayed = update(&cluster.image, 12, &[]);
+    change(&mut cluster, |image| alter(image, Vec::new(), &["w"]));
+    assert_eq!(reset(&mut cluster, None), None);
+    assert_eq!(
+        propose(&mut cluster, delayed),
+        Some(ErrorCode::InvalidUpdateVersion)
+    );
+    assert_eq!(cluster.image.offsets(&group())[&P0].queue, None);
+}
+
+#[test]
+fn open_records_are_charged_to_the_group_at_their_largest_size() {
+    let mut cluster = with_queue();
+    advance(&mut cluster, 0, &[]);
+    let room = cluster.image.room_for_open_records(&group());
+    advance(&mut cluster, 100, &(0..100).collect::<Vec<_>>());
+    assert_eq!(cluster.image.room_for_open_records(&group()), room - 100);
+    assert!(room <= 1_000_000);
+
+    let largest = OpenRecord {
+        failures: u16::MAX,
+        due: Some(Timestamp::from_millis(i64::MIN)),
+        key: Some(KeyHash::of(b"")),
+        has_successors: true,
+    };
+    let mut committed = cluster.image.offsets(&group())[&P0].clone();
+    for count in [0, 100] {
+        let open = (0..count).map(|index| (Offset::new(u64::MAX - index), largest));
+        let state = QueueState {
+            version: RaftIndex::new(u64::MAX),
+            update: QueueUpdateId {
+                leader_epoch: LeaderEpoch::new(u32::MAX),
+                number: u64::MAX,
+            },
+            next: Offset::new(u64::MAX),
+            open: open.collect(),
+        };
+        committed.queue = Some(state.into());
+        let size = serde_json::to_vec(&(P0, &committed)).unwrap().len();
+        assert!(size as u64 <= committed_offset_bytes(&committed), "{size}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn changes_turn_the_old_records_into_the_new_ones(
+        old in prop::collection::btree_map(0..400_u64, 0..2_u16, 0..300),
+        edits in prop::collection::vec((0..400_u64, prop::option::of(0..2_u16)), 0..200),
+    ) {
+        let record = |failures| OpenRecord { failures, ..OpenRecord::default() };
+        let old = old.into_iter().map(|(offset, failures)| (Offset::new(offset), record(failures)));
+        let old: OrdMap<Offset, OpenRecord> = old.collect();
+        let mut new = old.clone();
+        for (offset, failures) in edits {
+            match failures {
+                Some(failures) => new.insert(Offset::new(offset), record(failures)),
+                None => new.remove(&Offset::new(offset)),
+            };
+        }
+
+        let result = OpenRecordChanges::between(&old, &new).apply(old).unwrap();
+        prop_assert!(result.iter().eq(new.iter()));
+    }
+}

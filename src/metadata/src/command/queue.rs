@@ -1,0 +1,115 @@
+//! The item of the command with which partition leaders store the progress of queues (Q2).
+
+use std::ops::Range;
+
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use quorate_types::{GroupId, Offset, RaftIndex, TopicPartition};
+use serde::{Deserialize, Serialize};
+
+use crate::image::committed_position::CommittedPosition;
+use crate::image::group::CommittedOffset;
+use crate::image::queue::{MAX_OPEN_RECORDS, OpenRecord, QueueUpdateId};
+
+/// The committed offset that an update replaces (compare-and-set).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "snake_case")]
+pub enum QueueBase {
+    /// The group has no offset for the partition.
+    Uncommitted,
+    /// An ordinary commit, such as a reset.
+    Position(CommittedPosition),
+    /// The queue state with this version.
+    Version(RaftIndex),
+}
+
+impl QueueBase {
+    /// The base that matches this committed offset.
+    pub fn of(committed: Option<&CommittedOffset>) -> Self {
+        let Some(committed) = committed else {
+            return Self::Uncommitted;
+        };
+        match &committed.queue {
+            Some(state) => Self::Version(state.version),
+            None => Self::Position(committed.offset),
+        }
+    }
+}
+
+/// A change to the open records of a queue. Consecutive offsets are listed as one range.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct OpenRecordChanges {
+    /// The records that are no longer open.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<Range<Offset>>,
+    /// The records that are new or have changed. All records of a range have the same state.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub changed: Vec<(Range<Offset>, OpenRecord)>,
+}
+
+impl OpenRecordChanges {
+    /// The changes that turn `old` into `new`. If one is a modified clone of the other, the parts that they share cost
+    /// nothing.
+    pub fn between(old: &OrdMap<Offset, OpenRecord>, new: &OrdMap<Offset, OpenRecord>) -> Self {
+        let mut changes = Self::default();
+        for item in old.diff(new) {
+            match item {
+                DiffItem::Remove(&offset, _) => match changes.removed.last_mut() {
+                    Some(range) if range.end == offset => range.end = offset.next(),
+                    _ => changes.removed.push(offset..offset.next()),
+                },
+                DiffItem::Add(&offset, record)
+                | DiffItem::Update {
+                    new: (&offset, record),
+                    ..
+                } => match changes.changed.last_mut() {
+                    Some((range, last)) if range.end == offset && last == record => {
+                        range.end = offset.next();
+                    }
+                    _ => changes.changed.push((offset..offset.next(), *record)),
+                },
+            }
+        }
+        changes
+    }
+
+    /// Applies the changes. Returns `None` if they list or would leave more than [`MAX_OPEN_RECORDS`].
+    pub(crate) fn apply(
+        &self,
+        mut open: OrdMap<Offset, OpenRecord>,
+    ) -> Option<OrdMap<Offset, OpenRecord>> {
+        let offsets = |range: &Range<Offset>| (range.start.get()..range.end.get()).map(Offset::new);
+
+        let mut removed = self.removed.iter().flat_map(offsets);
+        for offset in removed.by_ref().take(MAX_OPEN_RECORDS) {
+            open.remove(&offset);
+        }
+        let mut changed = self
+            .changed
+            .iter()
+            .flat_map(|(range, record)| offsets(range).map(|offset| (offset, *record)));
+        open.extend(changed.by_ref().take(MAX_OPEN_RECORDS));
+
+        let is_complete = removed.next().is_none() && changed.next().is_none();
+        (is_complete && open.len() <= MAX_OPEN_RECORDS).then_some(open)
+    }
+}
+
+/// The difference between a leader's state of a queue in one partition and the state in its image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QueueUpdate {
+    /// The group, which must be a queue.
+    pub group: GroupId,
+    /// The partition.
+    pub partition: TopicPartition,
+    /// Its leader epoch must be the partition's current one.
+    pub id: QueueUpdateId,
+    /// What the leader's image showed.
+    pub base: QueueBase,
+    /// The first offset that the leader has not read.
+    pub next: Offset,
+    /// The changes to the open records.
+    pub open: OpenRecordChanges,
+}

@@ -1,0 +1,98 @@
+//! The stored progress of a queue (a share group, KIP-932) in one partition. It is part of the group's committed offset.
+//!
+//! A record is *done* when it has been accepted or given up, or is no longer in the log. Every record below
+//! [`QueueState::next`] is done, unless it is *open* or *held back*. Only the open records are stored (Q2, Q7).
+
+use imbl::OrdMap;
+use quorate_types::{LeaderEpoch, Offset, RaftIndex, Timestamp};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The maximum number of open records of a queue in one partition (Q11).
+pub const MAX_OPEN_RECORDS: usize = 10_000;
+
+/// The hash of a record's key. Keys with the same hash are ordered together, which is harmless (Q7).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct KeyHash(u64);
+
+impl KeyHash {
+    /// Hashes a key. The function is part of the metadata format, because every leader must get the same result.
+    pub fn of(key: &[u8]) -> Self {
+        Self(xxh3_64(key))
+    }
+}
+
+/// A record that the leader has read and that is not done yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct OpenRecord {
+    /// The number of deliveries that have ended without an acceptance (Q6).
+    #[serde(skip_serializing_if = "is_zero")]
+    pub failures: u16,
+    /// The cluster time before which the record must not be delivered (Q6, Q9).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub due: Option<Timestamp>,
+    /// The record's key, if later records with that key must wait for it (Q7).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyHash>,
+    /// Whether later records with that key may be held back. None of them below [`QueueState::next`] is then done.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_successors: bool,
+}
+
+fn is_zero(count: &u16) -> bool {
+    *count == 0
+}
+
+/// Identifies an update, so that its leader can recognize it in the image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QueueUpdateId {
+    /// The leader epoch in which the update was made.
+    pub leader_epoch: LeaderEpoch,
+    /// A number that the leader uses only once in that epoch.
+    pub number: u64,
+}
+
+/// The progress of a queue in one partition.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct QueueState {
+    /// The log index of the last update. The next one must name it.
+    pub version: RaftIndex,
+    /// The last update.
+    pub update: QueueUpdateId,
+    /// The first offset that the leader has not read.
+    pub next: Offset,
+    /// The open records, all of which are below `next`.
+    #[serde(with = "as_pairs")]
+    pub open: OrdMap<Offset, OpenRecord>,
+}
+
+impl QueueState {
+    /// The offset below which every record is done. It is the group's committed offset.
+    pub fn start(&self) -> Offset {
+        self.open.get_min().map_or(self.next, |(offset, _)| *offset)
+    }
+}
+
+mod as_pairs {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::{Offset, OpenRecord, OrdMap};
+
+    pub(super) fn serialize<S: Serializer>(
+        open: &OrdMap<Offset, OpenRecord>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(open)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<OrdMap<Offset, OpenRecord>, D::Error> {
+        let pairs = Vec::<(Offset, OpenRecord)>::deserialize(deserializer)?;
+        Ok(pairs.into_iter().collect())
+    }
+}
