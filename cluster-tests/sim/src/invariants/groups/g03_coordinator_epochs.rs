@@ -49,7 +49,12 @@ impl EntryChecker for CoordinatorEpochs {
                 .all(|(group, epoch)| group != id || *epoch != present);
             let same = entry.before.group(id) == entry.after.group(id)
                 && entry.before.offsets(id) == entry.after.offsets(id);
-            if fenced && !same {
+            // At `max-groups`, another item of the command may have evicted the group to create its own.
+            let is_created = |(group, _): &(&GroupId, _)| {
+                entry.before.group(group).is_none() && entry.after.group(group).is_some()
+            };
+            let is_evicted = entry.after.group(id).is_none() && items.iter().any(is_created);
+            if fenced && !same && !is_evicted {
                 return Err((None, format!("{id}: changed by a former coordinator")));
             }
         }
