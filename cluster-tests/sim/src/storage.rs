@@ -123,3 +123,34 @@ impl StorageRun {
         Ok(dir)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_log::{DirFile, OpenMode, SyncRequest};
+
+    use super::*;
+
+    #[test]
+    fn the_bytes_of_a_lost_frame_that_are_still_in_the_page_cache_become_durable() {
+        let mut run = StorageRun::new(0, false);
+        run.options.max_copied_bytes = usize::MAX;
+        let dir = run.start(None).expect("the disk is intact");
+        let paths = folder_paths().map(|folder| format!("{folder}/checkpoint"));
+        for path in &paths {
+            let file = dir.open(path, OpenMode::Append).expect("the file exists");
+            file.append(&[b"flushed"]).expect("the disk works");
+            let request = SyncRequest {
+                files: vec![Arc::new(file)],
+                folder: None,
+            };
+            assert!(dir.sync_files(&[&request])[0].is_ok());
+            assert!(!run.disk.is_synced(path));
+        }
+
+        run.disk.flip("journal", 40, 0);
+        open_journal(run.disk.clone(), run.options, 1).expect("the disk works");
+        assert!(paths.iter().all(|path| run.disk.is_synced(path)));
+    }
+}

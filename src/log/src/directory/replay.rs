@@ -6,9 +6,9 @@ use tracing::{error, info};
 use crate::directory::identity::{CLEAN, read_clean_mark};
 use crate::directory::state::{LOGS, list_if_exists, parse_name};
 use crate::error::{LogError, at};
-use crate::fs::Dir;
+use crate::fs::{Dir, DirFile, OpenMode};
 use crate::journal::contents::JournalContents;
-use crate::journal::dir::JournalDir;
+use crate::journal::dir::{JournalDir, is_journaled};
 use crate::journal::key::JOURNAL_FILE;
 use crate::journal::options::JournalOptions;
 use crate::parallel::parallel_map;
@@ -47,10 +47,24 @@ fn mark_all_damaged<D: Dir>(dir: &D, why: &str, threads: usize) -> Result<(), Lo
 
     let results = parallel_map(entries, threads, |entry| {
         let folder = format!("{LOGS}/{}", entry.name);
+        sync_files_in(dir, &folder)?;
         let previous_end = damage_mark(dir, &folder)?.and_then(|mark| mark.previous_end);
         mark_damaged(dir, &folder, why, previous_end)
     });
     results.into_iter().collect()
+}
+
+/// Syncs every file of a log. After a process crash, the bytes of lost frames may still be in the page cache, where
+/// recovery would take those below the recovery point for durable.
+fn sync_files_in<D: Dir>(dir: &D, folder: &str) -> Result<(), LogError> {
+    for entry in dir.list(folder).map_err(at(folder))? {
+        let path = format!("{folder}/{}", entry.name);
+        if is_journaled(&path) {
+            let file = dir.open(&path, OpenMode::Read).map_err(at(&path))?;
+            file.sync_data().map_err(at(&path))?;
+        }
+    }
+    Ok(())
 }
 
 /// Replays the journal of the data directory `dir`, and starts a new one. `secret` must be random.

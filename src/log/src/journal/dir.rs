@@ -17,7 +17,7 @@ use crate::sync::SyncRequest;
 pub use crate::journal::writer::CheckpointNeed;
 
 /// Whether appends to this file may go to the journal: it is a segment or a checkpoint file, inside the tree.
-pub(super) fn is_journaled(path: &str) -> bool {
+pub(crate) fn is_journaled(path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     (name == CHECKPOINT_FILE || SegmentFile::Log.offset_in(name).is_some())
         && path.split('/').all(|part| !matches!(part, "" | "." | ".."))
