@@ -158,7 +158,7 @@ def keyed_records_with_neighbor(trial):
             file.write(block)
 
     with tempfile.TemporaryFile(buffering=0) as file, in_background(write):
-        # Unsynced data accumulates before the first record is written.
+        # This is part of the load: 100 MB of unsynced data accumulate before the first record is written.
         time.sleep(2)
         return keyed_records(trial)
 

@@ -12,7 +12,7 @@ use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use crate::queues::metadata::{PARTITION, QueueImage, group};
 use crate::queues::oracle::{LoggedRecord, QueueOracle};
 
-/// What a worker is told once its acknowledgment is stored.
+/// The guarantee that a worker gets once its acknowledgment is stored.
 pub(super) enum Promise {
     Accepted,
     NotBefore(Timestamp),

@@ -33,7 +33,7 @@ impl<F: DirFile> FileTable<F> {
     }
 
     /// The tracked file at `path`. If there is none, tracks the one that `open` returns. Its current content counts as
-    /// durable: whoever wrote it has either flushed it or must sync it directly (R13).
+    /// durable, because the previous writer has flushed it, or else recovery syncs it directly (R13).
     pub(super) fn get_or_open(
         self: &Arc<Self>,
         path: &str,
