@@ -1,10 +1,12 @@
 //! I7: no producer's sequence is in a log twice.
 //!
-//! Not verified: producers whose state was evicted (a run has too few), and batches that retention has
-//! deleted: a replica that restarted at the log's start (R15) does not know of them.
+//! Not verified: producers whose state was evicted (a run has too few), batches that retention has deleted, and batches
+//! below the start of a leader whose log was empty after an unclean election (TS-20). That leader knows no producer, but a
+//! follower may still have their batches.
 
 use std::collections::BTreeMap;
 
+use quorate_replication::Status;
 use quorate_types::NodeId;
 
 use super::checker::Checker;
@@ -16,6 +18,8 @@ type SequenceStart = (u64, u16, u32);
 #[derive(Default)]
 pub(super) struct SequencesOnce {
     logs: BTreeMap<NodeId, ScannedLog>,
+    /// The highest offset at which a leader has started with an empty log after an unclean election.
+    forgotten_below: u64,
 }
 
 /// The part of a log that was checked.
@@ -37,6 +41,17 @@ impl Checker for SequencesOnce {
         let Some((node, replica)) = observed.stepped() else {
             return Ok(());
         };
+        if let Status::Leader {
+            epoch, epoch_start, ..
+        } = replica.status
+            && observed
+                .unclean
+                .is_some_and(|unclean| unclean.epoch <= epoch)
+            && epoch_start.get() == replica.log_start
+        {
+            self.forgotten_below = self.forgotten_below.max(replica.log_start);
+        }
+
         let identity = (replica.life, replica.generation);
         let scanned = self.logs.entry(node).or_default();
         if scanned.identity != identity {
@@ -51,7 +66,7 @@ impl Checker for SequencesOnce {
         for batch in new {
             if let Some(producer) = batch.producer
                 && let Some(first) = scanned.has.insert(producer, batch.base)
-                && first >= replica.log_start
+                && first >= replica.log_start.max(self.forgotten_below)
             {
                 return Err(format!("node {node} has it again: {batch:?}"));
             }
