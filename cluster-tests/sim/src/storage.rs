@@ -128,9 +128,56 @@ impl StorageRun {
 mod tests {
     use std::sync::Arc;
 
-    use quorate_log::{DirFile, OpenMode, SyncRequest};
+    use quorate_log::{
+        DirFile, FlushTicket, LogOptions, OpenMode, PartitionLog, RecoveryContext, SyncRequest,
+    };
+    use quorate_record::{BatchBuilder, Compression};
+    use quorate_types::{LeaderEpoch, Timestamp};
 
     use super::*;
+
+    const FIRST_SEGMENT: &str = "logs/t-0/00000000000000000000.log";
+
+    /// Starts a process after a kill, and opens a log that has one batch in each segment.
+    fn open_log(disk: &SimDisk, secret: u128) -> (Arc<NodeDisk>, PartitionLog<NodeDisk>) {
+        let dir = open_journal(disk.clone(), JournalOptions::default(), secret);
+        let dir = Arc::new(dir.expect("the disk works"));
+        let options = LogOptions {
+            segment_bytes: 1,
+            ..LogOptions::default()
+        };
+        let cx = RecoveryContext {
+            same_boot: true,
+            was_clean: false,
+        };
+        let opened = PartitionLog::open(Arc::clone(&dir), "logs/t-0", options, cx);
+        let (log, _) = opened.expect("the disk works");
+        (dir, log)
+    }
+
+    fn append_and_flush(dir: &NodeDisk, log: &mut PartitionLog<NodeDisk>) {
+        let now = Timestamp::from_millis(0);
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(now, None, Some(b"v"), &[]);
+        let batch = builder.build().stamped(log.log_end(), LeaderEpoch::new(1));
+        log.append(&batch, now).expect("the disk works");
+
+        let ticket = log.start_flush().expect("the log is dirty");
+        let flush = FlushTicket::run_group(dir, vec![ticket]).remove(0);
+        log.complete_flush(flush).expect("the disk works");
+    }
+
+    #[test]
+    fn the_flush_after_a_roll_syncs_a_segment_that_was_flushed_to_the_journal() {
+        let disk = SimDisk::default();
+        DirectoryState::begin(&disk).expect("the disk works");
+        let (dir, mut log) = open_log(&disk, 1);
+        append_and_flush(&dir, &mut log);
+        assert!(!disk.is_synced(FIRST_SEGMENT));
+
+        append_and_flush(&dir, &mut log);
+        assert!(disk.is_synced(FIRST_SEGMENT));
+    }
 
     #[test]
     fn the_bytes_of_a_lost_frame_that_are_still_in_the_page_cache_become_durable() {

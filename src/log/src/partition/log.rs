@@ -436,6 +436,11 @@ impl<D: Dir> PartitionLog<D> {
         let save = self.save_ticket();
         self.closed_saves.push(save);
 
+        // Even if all its records are flushed, they may be durable only in the journal. Recovery relies on the file
+        // itself once the recovery point has passed it (J9).
+        let closed_file = Arc::clone(&self.active.file);
+        self.mark_dirty(&closed_file);
+
         let segment = Arc::new(Segment::open(&*self.dir, &self.path, self.log_end)?);
         self.shared.segments.write().push(Arc::clone(&segment));
         self.active = segment;
