@@ -132,7 +132,7 @@ mod tests {
         DirFile, FlushTicket, LogOptions, OpenMode, PartitionLog, RecoveryContext, SyncRequest,
     };
     use quorate_record::{BatchBuilder, Compression};
-    use quorate_types::{LeaderEpoch, Timestamp};
+    use quorate_types::{LeaderEpoch, Offset, Timestamp};
 
     use super::*;
 
@@ -176,6 +176,27 @@ mod tests {
         assert!(!disk.is_synced(FIRST_SEGMENT));
 
         append_and_flush(&dir, &mut log);
+        assert!(disk.is_synced(FIRST_SEGMENT));
+    }
+
+    #[test]
+    fn recovery_syncs_the_records_of_a_damaged_newest_frame_before_empty_segments() {
+        let disk = SimDisk::default();
+        DirectoryState::begin(&disk).expect("the disk works");
+        let (dir, mut log) = open_log(&disk, 1);
+        append_and_flush(&dir, &mut log);
+        log.checkpoint().expect("the disk works");
+        for end in [2, 3] {
+            let gap = log.log_end()..Offset::new(end);
+            let result = log.append_range(gap, &[], Timestamp::from_millis(0));
+            result.expect("the disk works");
+        }
+        drop(log);
+        assert!(!disk.is_synced(FIRST_SEGMENT));
+
+        disk.flip("journal", 40, 0);
+        let (_, log) = open_log(&disk, 2);
+        assert_eq!(log.flushed_end(), Offset::new(3));
         assert!(disk.is_synced(FIRST_SEGMENT));
     }
 

@@ -55,14 +55,14 @@ impl<D: Dir> Recovery<'_, D> {
         let mut files = std::mem::take(&mut self.rewritten);
 
         if self.unsynced || may_have_unsynced_truncation {
-            let last = self.segments.len() - 1;
-            // A truncation that was interrupted by a crash may have started a new segment after the one that it
-            // truncated.
-            let is_new = self.segments[last].size() == 0;
+            // The last segment with records may have been truncated, or have bytes whose frame the journal has lost
+            // (J9). Any number of empty segments may have been started after it since the last flush (S34).
+            let mut segments = self.segments.iter();
+            let last_with_records = segments.rposition(|segment| segment.size() > 0);
             let first = if self.unsynced {
                 0
             } else {
-                last.saturating_sub(usize::from(is_new))
+                last_with_records.unwrap_or(0)
             };
             let segments = self.segments[first..].iter();
             files.extend(segments.map(|segment| Arc::clone(&segment.file)));
