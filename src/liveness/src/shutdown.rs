@@ -27,8 +27,8 @@ impl ShutdownCheck<'_> {
     /// all partitions.
     pub(crate) fn partitions(&self) -> Result<(), ShutdownDelay> {
         for (id, registration) in self.image.partitions() {
-            // Without a leader, no replica can catch up.
-            if registration.leader.is_none() || !registration.isr.contains(&self.node) {
+            // A partition without a leader counts too, because this broker can be elected again at any time (M20).
+            if !registration.isr.contains(&self.node) {
                 continue;
             }
 

@@ -165,6 +165,23 @@ fn a_shutdown_waits_for_a_replica_that_is_needed_until_the_broker_insists() {
 }
 
 #[test]
+fn the_last_in_sync_replica_waits_even_while_it_does_not_lead() {
+    let mut controller = Controller::with_restarted_replica(1);
+    controller.fence(2);
+    let (&partition, _) = controller.image.partitions().iter().next().unwrap();
+    controller.apply(Command::ReportReplicaDamaged {
+        partition,
+        node: NodeId::new(1),
+        broker_epoch: controller.epoch(1),
+        found: "test".to_owned(),
+        had: None,
+    });
+    assert_eq!(controller.image.partition(&partition).unwrap().leader, None);
+
+    assert_eq!(controller.stop(1), Err(ShutdownDelay::Replica(NODE_3)));
+}
+
+#[test]
 fn a_shutdown_does_not_wait_for_a_broker_that_is_down_or_has_a_full_disk() {
     let mut controller = Controller::with_restarted_replica(2);
     controller.fence(3);
