@@ -22,7 +22,7 @@ use tracing::{debug, info, warn};
 use crate::copying::{CopyPace, CopyReport};
 use crate::events::{Action, Context, Peer, Timing};
 use crate::follower::checks::{
-    drop_uncompared_records, source_clean_end_to_record, starts_inside_batch,
+    has_uncompared_records, source_clean_end_to_record, starts_inside_batch,
 };
 use crate::messages::{Accepted, Ack, Batches, FollowerMessage, LeaderMessage, Subscribe};
 use crate::view::PartitionView;
@@ -284,9 +284,13 @@ impl ReplicaFollower {
             return self.reset_log(cx, log, leader_start);
         }
 
-        // Delete the records that the leader could not compare with its own, because they lie before its log start. This
-        // must happen before the first ack, which would count them as replicated.
-        if let Err(error) = drop_uncompared_records(log, leader_start) {
+        // Delete the records and epochs that the leader could not compare with its own. This must happen before the
+        // first ack, which would count them as replicated.
+        let log_end = log.log_end();
+        if (has_uncompared_records(log, leader_start)
+            || self.has_uncompared_epochs(log, leader_start))
+            && let Err(error) = log.truncate_fully_and_start_at(log_end)
+        {
             return MessageOutcome::DiskFailed(error.to_string());
         }
         if log.producers().lacks_any_of(&accepted.producers)

@@ -2,27 +2,16 @@
 
 use std::ops::Range;
 
-use quorate_log::{Dir, LogError, PartitionLog};
+use quorate_log::{Dir, PartitionLog};
 use quorate_types::Offset;
 
 use crate::divergence::source_clean_end;
 
-/// Resets the log if it has records that the leader could not compare with its own (R15).
+/// Whether the log must be reset because it has records that the leader could not compare with its own (R15).
 ///
 /// That is the case if the leader's log starts exactly at this log's end. Any records here that are not known to be
 /// committed may then belong to another history, so they must be deleted before the follower acknowledges or appends
 /// anything.
-pub(crate) fn drop_uncompared_records<D: Dir>(
-    log: &mut PartitionLog<D>,
-    leader_start: Offset,
-) -> Result<(), LogError> {
-    if has_uncompared_records(log, leader_start) {
-        return log.truncate_fully_and_start_at(leader_start);
-    }
-    Ok(())
-}
-
-/// Whether [`drop_uncompared_records`] would reset the log.
 pub(crate) fn has_uncompared_records<D: Dir>(log: &PartitionLog<D>, leader_start: Offset) -> bool {
     log.log_end() == leader_start && log.high_watermark() < leader_start
 }

@@ -94,6 +94,24 @@ impl ReplicaFollower {
             && log.log_end() > accepted.log_start.batch.max(accepted.remote_end)
     }
 
+    /// Whether this log has leader epochs that an unclean election may have lost, and that the leader could not compare
+    /// because it or this replica has deleted their records (R15).
+    ///
+    /// If this replica kept them and became the leader, it would tell correct followers to truncate committed records.
+    pub(crate) fn has_uncompared_epochs<D: Dir>(
+        &self,
+        log: &PartitionLog<D>,
+        leader_start: Offset,
+    ) -> bool {
+        let registration = &self.view.registration;
+        let last_offset = log.log_end().get().checked_sub(1).map(Offset::new);
+        let last_epoch = last_offset.and_then(|offset| log.epochs().epoch_at(offset));
+
+        last_epoch.is_some_and(|epoch| Some(epoch) < registration.unclean_epoch)
+            && !registration.is_electable(self.view.me)
+            && (log.last_record_epoch().is_none() || log.log_end() == leader_start)
+    }
+
     /// Discards all records, starts the empty log at `start`, and resubscribes.
     pub(crate) fn reset_log<D: Dir>(
         &mut self,

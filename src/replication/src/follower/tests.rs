@@ -172,6 +172,27 @@ fn a_log_that_diverges_at_its_start_forgets_the_epochs_of_its_deleted_records() 
 }
 
 #[test]
+fn after_an_unclean_election_a_log_forgets_the_epochs_that_the_leader_cannot_compare() {
+    for own_start in [0, 3] {
+        let mut fixture = Fixture::new(true, |log| {
+            let lost = batch(3, 0, 2);
+            log.append(&lost, Timestamp::from_millis(1)).unwrap();
+        });
+        fixture.flush();
+        fixture.log.set_high_watermark(Offset::new(3));
+        let start = LogStart::at_batch(Offset::new(own_start));
+        fixture.log.delete_before(start).unwrap();
+        let registration = Arc::make_mut(&mut fixture.follower.view.registration);
+        registration.isr.retain(|member| *member != node(2));
+
+        fixture.accept(3);
+        assert!(fixture.log.epochs().entries().is_empty(), "{own_start}");
+        assert_eq!(fixture.ends(), (3, 3));
+        assert!(fixture.follower.accepted().is_some());
+    }
+}
+
+#[test]
 fn an_in_sync_replica_truncates_even_below_what_compaction_has_compared() {
     let mut fixture = Fixture::new(false, |log| {
         let compacted = Compacted {

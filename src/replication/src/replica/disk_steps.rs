@@ -94,6 +94,7 @@ impl ReplicaFollower {
                 self.lacks_earlier_records(log, accepted)
                     || log.producers().lacks_any_of(&accepted.producers)
                     || has_uncompared_records(log, leader_start)
+                    || self.has_uncompared_epochs(log, leader_start)
                     || source_clean_end_to_record(log, accepted.clean_end).is_some()
             }
         }
