@@ -484,7 +484,7 @@ impl<D: Dir> LogReader<D> {
     ) -> Result<Option<T>, ReadError> {
         let segment = &segments[0];
         let next_base = segments.get(1).map(|next| next.base);
-        if next_base.is_some_and(|base| base <= range.start) {
+        if range.is_empty() || next_base.is_some_and(|base| base <= range.start) {
             return Ok(None);
         }
         if let Some(later) = segment.index.read().last_before(range.start.plus(1))
@@ -529,11 +529,18 @@ impl<D: Dir> LogReader<D> {
                     }));
                 }
 
-                // Damage to deleted records is never repaired, so it must not fail a lookup.
-                if header.end_offset() > range.start
-                    && let Some(value) = visit(&Batch::parse(bytes).map_err(corrupt)?)
-                {
-                    return Ok(Some(value));
+                // Damage to deleted records is never repaired, so it must not fail a lookup. A damaged header can hide
+                // live records, however, so the start of the next batch must confirm that there are none.
+                let is_deleted = header.end_offset() <= range.start;
+                let next_start = match BatchHeader::read(&block) {
+                    Ok(next_header) => Some(next_header.base_offset),
+                    Err(_) => max_offset,
+                };
+                if !is_deleted || next_start.is_none_or(|start| start > range.start) {
+                    let batch = Batch::parse(bytes).map_err(corrupt)?;
+                    if !is_deleted && let Some(value) = visit(&batch) {
+                        return Ok(Some(value));
+                    }
                 }
                 position += header.size as u64;
                 next = header.end_offset();

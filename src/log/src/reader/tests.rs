@@ -157,6 +157,26 @@ fn a_lookup_by_time_ignores_damage_to_deleted_records_but_not_to_their_length() 
     assert!(matches!(by_time, Err(ReadError::Corrupt { .. })));
 }
 
+#[test]
+fn a_lookup_by_time_fails_if_the_length_of_a_deleted_batch_covers_a_live_one() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let deleted = append(&mut log, 1, 1, 0);
+    let live = append(&mut log, 1, 1, 1);
+    append(&mut log, 1, 1, 2);
+    // The length ends at byte 12, and counts the bytes after it.
+    let length = u8::try_from(deleted.size() - 12).unwrap();
+    let damaged_length = length + u8::try_from(live.size()).unwrap();
+    flip(&root, 11, length ^ damaged_length);
+
+    let reader = log.reader().starting_at(Offset::new(1));
+    let by_time = reader.offset_for_timestamp(Timestamp::from_millis(0), log.log_end());
+    assert!(
+        matches!(by_time, Err(ReadError::Corrupt { .. })),
+        "{by_time:?}"
+    );
+}
+
 /// IBM/sarama before 1.45.1 leaves out the highest timestamp of a batch.
 #[test]
 fn records_whose_times_a_producer_left_out_are_found_and_kept() {
