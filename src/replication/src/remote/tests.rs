@@ -1,19 +1,26 @@
-//! Reads objects from a store in memory. The simulator tests uploads and deletions.
+//! Reads objects from a store in memory. The simulator tests deletions, and most aspects of uploads.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use quorate_metadata::{ObjectRun, RemoteLog, RemoteTotals, TopicFolder};
+use quorate_config::TopicSettings;
+use quorate_log::{LogOptions, LogReader, OsDir, PartitionLog, ReadError, RecoveryContext};
+use quorate_metadata::{AlterRemoteLog, ObjectRun, RemoteLog, RemoteTotals, TopicFolder};
 use quorate_record::{AbortedTransaction, Batch, BatchBuilder, Compression};
 use quorate_types::{
     ClusterId, LeaderEpoch, Offset, PartitionId, ProducerId, RaftIndex, Timestamp, TopicName,
 };
+use tempfile::TempDir;
 
+use crate::test_cluster::ID;
 use crate::{
-    ObjectPlan, ObjectStore, OffsetPosition, RemoteBlock, RemoteReader, StoreError, encode_object,
+    ObjectPlan, ObjectSizes, ObjectStore, OffsetPosition, ProposalResult, ReadView, RemoteBlock,
+    RemoteError, RemoteHost, RemoteReader, RemoteState, StoreError, Uploader, encode_object,
 };
 
 /// Each object has four batches with one record each, usually in two blocks.
@@ -325,4 +332,87 @@ fn every_flipped_bit_and_every_cut_is_detected() {
             );
         }
     }
+}
+
+/// A leader whose proposals are applied, but never reach its image.
+struct LaggingHost {
+    store: MemoryStore,
+    reader: LogReader<OsDir>,
+}
+
+impl RemoteHost for LaggingHost {
+    type Dir = OsDir;
+    type Store = MemoryStore;
+
+    fn store(&self) -> &MemoryStore {
+        &self.store
+    }
+
+    fn reader(&self) -> &LogReader<OsDir> {
+        &self.reader
+    }
+
+    async fn read_log<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
+    ) -> Result<T, RemoteError> {
+        Ok(work().unwrap())
+    }
+
+    async fn reserve(&self, _: usize) -> impl Sized {}
+
+    async fn propose(&self, _: AlterRemoteLog) -> ProposalResult {
+        ProposalResult::Applied
+    }
+}
+
+#[test]
+fn an_uploader_polls_for_a_plan_whose_records_were_deleted() {
+    let root = TempDir::new().unwrap();
+    let dir = Arc::new(OsDir::new(root.path()));
+    let cx = RecoveryContext {
+        same_boot: true,
+        was_clean: false,
+    };
+    let (mut log, _) = PartitionLog::open(dir, "logs/t-0", LogOptions::default(), cx).unwrap();
+    let batches = [0, 9].map(|offset| Batch::parse(batch(offset, 0)).unwrap());
+    let range = Offset::ZERO..Offset::new(10);
+    log.append_range(range, &batches, Timestamp::default())
+        .unwrap();
+
+    let history = History::new(0, |_| 0);
+    let host = LaggingHost {
+        store: history.store,
+        reader: log.reader(),
+    };
+    let remote = Arc::new(history.log);
+    let mut uploader = Uploader::new(ObjectSizes::default());
+    let mut step = |seconds: u64, local_start: u64| {
+        let state = RemoteState {
+            partition: ID,
+            leader_epoch: LeaderEpoch::ZERO,
+            view: ReadView {
+                generation: host.reader.generation(),
+                local_start: Offset::new(local_start),
+                upload_end: Offset::new(5),
+                ..ReadView::default()
+            },
+            remote: Arc::clone(&remote),
+            settings: TopicSettings::default(),
+            interval: Duration::from_secs(1),
+            has_store: true,
+            now: Duration::from_secs(seconds),
+            time: Timestamp::default(),
+            retention_time: Timestamp::default(),
+        };
+        let next_step = finish(uploader.step(&host, &state)).unwrap();
+        next_step.map(|at| at.as_secs())
+    };
+
+    assert_eq!(step(0, 5), None, "nothing was proposed yet");
+    assert_eq!(step(0, 0), Some(1));
+    assert_eq!(step(1, 0), Some(1), "the first batch is planned");
+    assert_eq!(step(1, 5), Some(2), "no offset is left");
+    assert_eq!(step(2, 1), Some(3));
+    assert_eq!(step(3, 1), Some(4), "only offsets without a batch are left");
 }

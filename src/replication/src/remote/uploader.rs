@@ -76,10 +76,11 @@ impl Uploader {
         let remote = &state.remote;
         let range = remote.local_floor().max(state.view.local_start)..state.view.upload_end;
         let proposal = Some((remote.current_run().id, remote.next));
+        // If the records of a plan were deleted before the image showed it, nothing else would cause another step.
+        let poll_at = (self.last_proposal == proposal).then(|| state.now + state.interval);
         if range.is_empty() {
             self.waiting_since = None;
-            // If the records of a plan were deleted before the image showed it, nothing else would cause another step.
-            return Ok((self.last_proposal == proposal).then(|| state.now + state.interval));
+            return Ok(poll_at);
         }
 
         let since = *self.waiting_since.get_or_insert(state.now);
@@ -103,7 +104,7 @@ impl Uploader {
         if objects.is_empty() {
             // Compaction has left no batch in the range, so it becomes part of the next object.
             self.waiting_since = None;
-            return Ok(None);
+            return Ok(poll_at);
         }
 
         let has_backlog = objects.len() == MAX_PLANNED_OBJECTS;
