@@ -118,6 +118,13 @@ pub(crate) fn snapshots(root: &TempDir) -> Vec<PathBuf> {
     paths.map(|path| root.path().join(path)).collect()
 }
 
+/// Removes all snapshots, as if a crash had kept them from being saved.
+pub(crate) fn lose_snapshots(root: &TempDir) {
+    for path in snapshots(root) {
+        fs::remove_file(path).unwrap();
+    }
+}
+
 /// A log of several segments, all flushed and committed.
 pub(crate) fn filled(root: &TempDir, batches: u64) -> PartitionLog<OsDir> {
     let (mut log, _) = open(root, AFTER_KILL);

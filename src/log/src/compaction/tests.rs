@@ -15,8 +15,8 @@ use crate::compaction::merge::{MERGED_FILE, Merge};
 use crate::partition::checkpoint::CHECKPOINT_FILE;
 use crate::segment::walk::segments;
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, flush, open, read_all, save, segment,
-    segment_bases, snapshots,
+    AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, flush, lose_snapshots, open, read_all, save,
+    segment, segment_bases,
 };
 use crate::{CheckTotals, Compacted, Findings, LogStart, OffsetMap, OsDir, PartitionLog, Severity};
 
@@ -373,9 +373,7 @@ fn a_shorter_pass_after_an_unfinished_one_keeps_the_producers() {
             .unwrap();
         compact(up_to);
         drop(log);
-        for path in snapshots(&root) {
-            fs::remove_file(path).unwrap();
-        }
+        lose_snapshots(&root);
         let (log, _) = open(&root, AFTER_POWER_LOSS);
         assert_eq!(log.producers().encode(), producers, "{up_to}");
     }

@@ -14,7 +14,7 @@ use crate::partition::log::PartitionLog;
 use crate::reader::find_batch;
 use crate::recovery::set_aside::{copy_aside, rename_aside, warn_if_not_kept};
 use crate::segment::file::{remove_derived, remove_segment, remove_snapshots};
-use crate::segment::snapshot::load_producers;
+use crate::segment::snapshot::load_producers_with_deleted;
 use crate::segment::{LogStart, Segment};
 
 impl From<ReadError> for LogError {
@@ -189,7 +189,8 @@ impl<D: Dir> PartitionLog<D> {
         self.closed_saves.clear();
         remove_snapshots(&*self.dir, &self.path, |offset| offset > cut)?;
         if !is_injected(Bug::KeepProducers) {
-            self.producers = load_producers(&*self.dir, &self.path, segments, cut, has_gaps)?;
+            self.producers =
+                load_producers_with_deleted(&*self.dir, &self.path, segments, cut, has_gaps)?;
         }
 
         // The old index refers to batches that are gone. The sync below makes its replacement durable before anything

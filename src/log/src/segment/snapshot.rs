@@ -2,7 +2,6 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use quorate_record::ProducerStates;
 use quorate_types::Offset;
@@ -70,6 +69,29 @@ pub(crate) fn load_producers<D: Dir>(
     Ok(states)
 }
 
+/// Like [`load_producers`], but also reads the deleted segments whose files still exist. Until their removal has called
+/// [`keep_producers`], they may be the only record of a producer. No removal may run at the same time.
+pub(crate) fn load_producers_with_deleted<D: Dir>(
+    dir: &D,
+    folder: &str,
+    segments: &[Arc<Segment<D>>],
+    end: Offset,
+    has_gaps: bool,
+) -> Result<ProducerStates, LogError> {
+    let mut all_segments = open_segments_below(dir, folder, segments[0].base)?;
+    let has_deleted = !all_segments.is_empty();
+    all_segments.extend_from_slice(segments);
+
+    match load_producers(dir, folder, &all_segments, end, has_gaps) {
+        // Damage in deleted records must not fail the log, because nothing repairs them.
+        Err(error @ LogError::Corrupt { .. }) if has_deleted => {
+            warn!(%error, "cannot read the producers of deleted segments");
+            load_producers(dir, folder, segments, end, has_gaps)
+        }
+        result => result,
+    }
+}
+
 /// Makes the producer state at the segment `first_retained` durable. Call it before the segments below it are removed,
 /// because the state cannot be rebuilt without them. A later snapshot is no substitute, because a truncation may remove it.
 pub(crate) fn keep_producers<D: Dir>(
@@ -112,8 +134,19 @@ pub(crate) fn keep_producers<D: Dir>(
     }
 }
 
-/// Rebuilds the producer state at `end` from the files of the segments below it, which the log no longer has open.
+/// Rebuilds the producer state at `end` from the files of the segments that begin below it.
 fn replay_below<D: Dir>(dir: &D, folder: &str, end: Offset) -> Result<ProducerStates, LogError> {
+    let segments = open_segments_below(dir, folder, end)?;
+    let may_have_gaps = true;
+    load_producers(dir, folder, &segments, end, may_have_gaps)
+}
+
+/// Opens the files of the segments that begin below `end`, without their indexes.
+fn open_segments_below<D: Dir>(
+    dir: &D,
+    folder: &str,
+    end: Offset,
+) -> Result<Vec<Arc<Segment<D>>>, LogError> {
     let entries = dir.list(folder).map_err(at(folder))?;
     let mut segments = Vec::new();
     for base in SegmentFile::Log
@@ -121,11 +154,8 @@ fn replay_below<D: Dir>(dir: &D, folder: &str, end: Offset) -> Result<ProducerSt
         .filter(|base| *base < end)
     {
         let segment = Segment::open(dir, folder, base)?;
-        let size = segment.file.len().map_err(at(&segment.path))?;
-        segment.size.store(size, Ordering::Release);
+        segment.set_size(segment.file.len().map_err(at(&segment.path))?);
         segments.push(Arc::new(segment));
     }
-
-    let may_have_gaps = true;
-    load_producers(dir, folder, &segments, end, may_have_gaps)
+    Ok(segments)
 }

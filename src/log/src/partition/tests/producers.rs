@@ -5,7 +5,7 @@ use quorate_types::Offset;
 use tempfile::TempDir;
 
 use crate::test_log::{
-    AFTER_KILL, append, filled, flush, open, read_all, segment_bases, snapshots,
+    AFTER_KILL, append, filled, flip, flush, lose_snapshots, open, read_all, segment_bases,
 };
 use crate::{LogStart, OsDir, PartitionLog};
 
@@ -119,9 +119,7 @@ fn the_producers_of_deleted_segments_are_rebuilt_if_their_snapshot_is_missing() 
         .unwrap();
     flush(&mut log);
     drop(log);
-    for path in snapshots(&root) {
-        std::fs::remove_file(path).unwrap();
-    }
+    lose_snapshots(&root);
 
     // The first start removes the deleted segments, so the second one has only the snapshot.
     for _ in 0..2 {
@@ -129,4 +127,41 @@ fn the_producers_of_deleted_segments_are_rebuilt_if_their_snapshot_is_missing() 
         assert_eq!(segment_bases(&root).len(), 1);
         assert_eq!(repeat(&log, &last), known(&last));
     }
+}
+
+/// A log without snapshots whose first two segments are deleted, but not removed yet. Also returns the last deleted batch.
+fn awaiting_removal(root: &TempDir) -> (PartitionLog<OsDir>, Batch) {
+    let mut log = filled(root, 30);
+    let start = Offset::new(segment_bases(root)[2]);
+    let mut batches = read_all(&log).into_iter();
+    let last_deleted = batches.find(|batch| batch.end_offset() == start).unwrap();
+
+    lose_snapshots(root);
+    log.delete_before(LogStart::at_batch(start)).unwrap();
+    flush(&mut log);
+    (log, last_deleted)
+}
+
+#[test]
+fn a_truncation_keeps_the_producers_of_segments_that_await_removal() {
+    let root = TempDir::new().unwrap();
+    let (mut log, last_deleted) = awaiting_removal(&root);
+
+    log.truncate_to(log.log_start()).unwrap();
+    assert_eq!(repeat(&log, &last_deleted), known(&last_deleted));
+
+    drop(log);
+    let (log, _) = open(&root, AFTER_KILL);
+    assert_eq!(repeat(&log, &last_deleted), known(&last_deleted));
+}
+
+#[test]
+fn damage_in_a_segment_that_awaits_removal_does_not_fail_a_truncation() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = awaiting_removal(&root);
+    let magic_position = 16;
+    flip(&root, magic_position, 1);
+
+    log.truncate_to(log.log_start()).unwrap();
+    assert_eq!(log.log_end(), log.log_start());
 }

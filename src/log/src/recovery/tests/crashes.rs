@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::test_dir::TestDir;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, append, batch, copy_log, delete_before, filled, flip,
-    flush, log_file, open, options, read_all, segment, segment_bases, snapshots,
+    flush, log_file, lose_snapshots, open, options, read_all, segment, segment_bases,
 };
 use crate::{OffsetMap, PartitionLog, ReadError};
 
@@ -213,9 +213,7 @@ fn epochs_are_read_from_the_batches_if_there_is_no_index() {
 #[test]
 fn an_unreadable_header_below_the_recovery_point_is_damage() {
     let (root, all) = closed();
-    for path in snapshots(&root) {
-        fs::remove_file(path).unwrap();
-    }
+    lose_snapshots(&root);
     flip(&root, all[0].size() + 16, 1);
     let (log, report) = open(&root, AFTER_KILL);
     assert!(report.damaged.is_some());
