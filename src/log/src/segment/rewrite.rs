@@ -19,6 +19,7 @@ use crate::reader::LogShared;
 use crate::segment::Segment;
 use crate::segment::file::{NEW, remove_derived, write_derived};
 use crate::segment::index::StoredIndex;
+use crate::segment::snapshot::keep_producers;
 
 /// Bytes to read at a time.
 pub(crate) const BLOCK: usize = 1 << 20;
@@ -251,6 +252,14 @@ impl<D: Dir> Rewriter<D> {
             self.shared.allow_gaps();
         }
 
+        // The new segment may lack the deleted batches, so their producers need a snapshot (S21).
+        let first_batch = self.shared.first_batch();
+        let has_deleted_batches =
+            old.base < first_batch && self.shared.segments.read()[0].base <= old.base;
+        if has_deleted_batches {
+            keep_producers(&*self.dir, &self.folder, first_batch.min(stored_index.end))?;
+        }
+
         // Remove the old index first, so that it can never be applied to the new segment. Without an index, recovery
         // reads the whole segment.
         remove_derived(&*self.dir, &self.folder, old.base)?;
@@ -316,6 +325,10 @@ impl<D: Dir> Rewriter<D> {
             merge.complete(&*self.dir, &self.folder)?;
         }
         write_derived(&*self.dir, &self.folder, old.base, &stored_index)?;
+        if has_deleted_batches {
+            // Later saves remove a snapshot inside a segment, but not the one at the start of the next segment.
+            keep_producers(&*self.dir, &self.folder, stored_index.end)?;
+        }
         Ok(Replaced::Done)
     }
 }

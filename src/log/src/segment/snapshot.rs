@@ -63,7 +63,8 @@ pub(crate) fn load_producers<D: Dir>(
             if header.base_offset >= from && header.base_offset < end {
                 states.update(header);
             }
-            false
+            // Read no further, because a later batch may be damaged.
+            header.end_offset() == end
         })?;
     }
     Ok(states)
@@ -92,7 +93,7 @@ pub(crate) fn load_producers_with_deleted<D: Dir>(
     }
 }
 
-/// Makes the producer state at the segment `first_retained` durable. Call it before the segments below it are removed,
+/// Makes the producer state at the offset `first_retained` durable. Call it before the batches below it are removed,
 /// because the state cannot be rebuilt without them. A later snapshot is no substitute, because a truncation may remove it.
 pub(crate) fn keep_producers<D: Dir>(
     dir: &D,

@@ -1,13 +1,16 @@
 //! How starts and truncations treat producers that were forgotten because of their silence (R11).
 
-use quorate_record::{Batch, ProducerTag, SILENT_ROUNDS, SequenceCheck, SequenceError};
-use quorate_types::Offset;
+use quorate_record::{
+    Batch, BatchBuilder, Compression, ProducerTag, SILENT_ROUNDS, SequenceCheck, SequenceError,
+};
+use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::test_log::{
-    AFTER_KILL, append, filled, flip, flush, lose_snapshots, open, read_all, segment_bases,
+    AFTER_KILL, append, delete_before, filled, flip, flush, lose_snapshots, open, read_all,
+    segment_bases,
 };
-use crate::{LogStart, OsDir, PartitionLog};
+use crate::{LogStart, OffsetMap, OsDir, PartitionLog};
 
 /// Ends enough rounds to forget every known producer.
 fn silence(log: &mut PartitionLog<OsDir>) {
@@ -164,4 +167,35 @@ fn damage_in_a_segment_that_awaits_removal_does_not_fail_a_truncation() {
 
     log.truncate_to(log.log_start()).unwrap();
     assert_eq!(log.log_end(), log.log_start());
+}
+
+#[test]
+fn compaction_keeps_the_producers_of_the_deleted_batches_that_it_drops() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let deleted = append(&mut log, 1, 2, 0);
+    let now = Timestamp::from_millis(0);
+    for _ in 0..2 {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(now, Some(b"k"), Some(b"v"), &[]);
+        let batch = builder.build().stamped(log.log_end(), LeaderEpoch::new(1));
+        log.append(&batch, now).unwrap();
+    }
+    log.close_segment().unwrap();
+    flush(&mut log);
+    log.set_high_watermark(log.log_end());
+    delete_before(&mut log, deleted.end_offset().get());
+    lose_snapshots(&root);
+
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
+    let compacted = ticket.unwrap().run(OffsetMap::new(10), || true).unwrap();
+    assert!(compacted.unwrap().removed_bytes > 0);
+
+    // These records cause several newer snapshots, and are then truncated.
+    let end = log.log_end();
+    for mark in 0..40 {
+        append(&mut log, 1, 2, mark);
+    }
+    log.truncate_to(end).unwrap();
+    assert_eq!(repeat(&log, &deleted), known(&deleted));
 }

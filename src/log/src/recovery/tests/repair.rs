@@ -8,8 +8,8 @@ use quorate_types::Offset;
 use tempfile::TempDir;
 
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, delete_before, filled, flip, flush, open, read_all, segment,
-    segment_bases,
+    AFTER_KILL, AFTER_POWER_LOSS, delete_before, filled, flip, flush, lose_snapshots, open,
+    read_all, segment, segment_bases,
 };
 use crate::{Copied, OffsetMap, OsDir, PartitionLog, Repair, Repaired};
 
@@ -157,4 +157,25 @@ fn a_segment_with_the_log_start_is_repaired_and_opens_again_without_its_index() 
     assert_eq!(report.damaged, None);
     assert_eq!(log.log_start(), other.log_start());
     assert_eq!(read_all(&log), read_all(&other));
+}
+
+#[test]
+fn a_repair_keeps_the_producers_of_the_deleted_batches_that_it_drops() {
+    let root = TempDir::new().unwrap();
+    let other_root = TempDir::new().unwrap();
+    let mut log = filled(&root, 4);
+    let mut other = filled(&other_root, 4);
+    for log in [&mut log, &mut other] {
+        delete_before(log, 7);
+    }
+    lose_snapshots(&root);
+
+    // Damage in a deleted batch makes the repair copy the segment from the log start on.
+    flip(&root, 90, 4);
+    let repaired = repair(&mut log, 0, &other).unwrap();
+    assert_eq!(repaired.copied, [Offset::new(6)..Offset::new(12)]);
+
+    drop(log);
+    let (log, _) = open(&root, AFTER_KILL);
+    assert_eq!(log.producers(), other.producers());
 }
