@@ -343,6 +343,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         }
         if self.segments.is_empty() {
             let base = first.max(end.min(log_start));
+            // An earlier snapshot is outdated, because the batches that followed it are lost.
+            remove_snapshots(&**self.dir, self.path, |offset| offset < base)?;
             let segment = Segment::open(&**self.dir, self.path, base)?;
             self.segments.push(Arc::new(segment));
             self.unsynced = true;
@@ -497,7 +499,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         }
         self.unsaved.clear();
         self.epochs = LeaderEpochCache::default();
-        remove_snapshots(&**self.dir, self.path, |_| true)
+        remove_snapshots(&**self.dir, self.path, |_| true)?;
+        Ok(())
     }
 
     /// Rewrites data that may exist only in the page cache. If a sync failed in the previous run, the kernel considers

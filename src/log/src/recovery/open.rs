@@ -127,7 +127,8 @@ impl<D: Dir> PartitionLog<D> {
         let compacted = Compacted::read(&*log.dir, path)?;
         log.shared.set_compacted(compacted);
         log.lower_clean_end_to(log_end)?;
-        remove_snapshots(&*log.dir, path, |offset| offset > log_end)?;
+        // A snapshot of lost records must not return after a power loss, when the log may have other records there.
+        log.dirty_folder |= remove_snapshots(&*log.dir, path, |offset| offset > log_end)?;
         if !stored_state.positions_len.is_multiple_of(POSITIONS_LEN) {
             log.replace_positions(positions)?;
         }

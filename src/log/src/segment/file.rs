@@ -104,15 +104,18 @@ pub(crate) fn remove_segments<D: Dir>(
     Ok(())
 }
 
-/// Removes the snapshots whose offsets match.
+/// Removes the snapshots whose offsets match, and returns whether there were any.
 pub(crate) fn remove_snapshots<D: Dir>(
     dir: &D,
     folder: &str,
     should_remove: impl Fn(Offset) -> bool,
-) -> Result<(), LogError> {
+) -> Result<bool, LogError> {
     let entries = dir.list(folder).map_err(at(folder))?;
     let snapshots = SegmentFile::Snapshot.offsets(&entries);
-    let mut offsets = snapshots.filter(|offset| should_remove(*offset));
-    offsets
-        .try_for_each(|offset| remove_if_exists(dir, &SegmentFile::Snapshot.path(folder, offset)))
+    let mut has_removed = false;
+    for offset in snapshots.filter(|offset| should_remove(*offset)) {
+        remove_if_exists(dir, &SegmentFile::Snapshot.path(folder, offset))?;
+        has_removed = true;
+    }
+    Ok(has_removed)
 }

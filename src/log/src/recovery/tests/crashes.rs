@@ -464,3 +464,32 @@ fn old_records_behind_a_new_offset_would_pass_for_new_ones() {
     let deleted = old.stamped(new.base_offset(), new.leader_epoch());
     assert_eq!(read_all(&log).last(), Some(&deleted));
 }
+
+#[test]
+fn the_removal_of_a_snapshot_above_the_log_end_is_synced() {
+    let root = TempDir::new().unwrap();
+    filled(&root, 2).close().unwrap();
+    // A power loss has kept this snapshot, but neither its records nor their index.
+    let snapshot = log_file(&root, "00000000000000000009.snapshot");
+    fs::write(&snapshot, []).unwrap();
+
+    let dir = Arc::new(TestDir::new(root.path()));
+    PartitionLog::open(Arc::clone(&dir), PATH, options(), AFTER_POWER_LOSS).unwrap();
+    assert!(!snapshot.exists());
+    assert_eq!(dir.dir_syncs(), 1);
+}
+
+#[test]
+fn a_log_that_has_lost_its_first_segment_uses_no_outdated_snapshot() {
+    let root = TempDir::new().unwrap();
+    let mut log = filled(&root, 30);
+    let base = segment_bases(&root)[2];
+    delete_before(&mut log, base + 3);
+    drop(log);
+    fs::remove_file(segment(&root, base)).unwrap();
+
+    // The leader passes on only the producers that this log does not know (TS-18).
+    let (log, _) = open(&root, AFTER_KILL);
+    assert_eq!(log.log_end(), Offset::new(base + 3));
+    assert!(log.producers().is_empty());
+}
