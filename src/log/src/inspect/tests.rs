@@ -16,8 +16,10 @@ use quorate_types::{
 use tempfile::TempDir;
 
 use crate::inspect::verify_directory::verify_directory;
+use crate::segment::file::SegmentFile;
+use crate::test_log::{PATH, delete_before, filled, flip, log_file, segment_bases, snapshots};
 use crate::{
-    CheckTotals, DataDirectory, Disk, Finding, Findings, LogOptions, Offline, OfflineTarget,
+    CheckTotals, DataDirectory, Disk, Finding, Findings, LogOptions, Offline, OfflineTarget, OsDir,
     PartitionLog, RecoveryContext, Severity, verify_partition,
 };
 
@@ -217,6 +219,64 @@ fn a_flipped_bit_or_a_missing_half_is_reported_for_every_file() {
         all.extend((ended == Ended::Closed).then_some("clean-shutdown"));
         all.sort_unstable();
         assert_eq!(kinds.into_iter().collect::<Vec<_>>(), all);
+    }
+}
+
+#[test]
+fn an_index_or_a_snapshot_that_a_power_loss_has_torn_is_only_noted() {
+    let root = TempDir::new().unwrap();
+    data(root.path(), Ended::Closed);
+    let mut files = tree(root.path());
+    files.retain(|file, _| {
+        file.extension()
+            .is_some_and(|e| e == "index" || e == "snapshot")
+    });
+    assert!(files.len() > 4, "{:?}", files.keys());
+
+    for (file, content) in files {
+        let with_hole = [vec![1; 512], vec![0; 512], vec![1; 100]].concat();
+        for torn in [vec![], vec![0; content.len()], vec![1; 4096], with_hole] {
+            fs::write(&file, torn).unwrap();
+            let (findings, _) = verify(root.path());
+            assert_eq!(findings.len(), 1, "{findings:#?}");
+            assert_eq!(findings[0].file, file);
+            assert_eq!(findings[0].severity, Severity::Note);
+        }
+        fs::write(&file, content).unwrap();
+    }
+}
+
+/// Whether the log of [`crate::test_log`] has no findings except notes.
+fn is_clean(root: &TempDir) -> bool {
+    let dir = OsDir::new(root.path());
+    let mut findings = Findings::new(root.path());
+    let mut totals = CheckTotals::default();
+    verify_partition(&dir, PATH, None, &mut findings, &mut totals).unwrap();
+    findings.is_clean()
+}
+
+#[test]
+fn the_snapshot_of_the_first_segment_is_never_torn() {
+    for can_be_rebuilt in [true, false] {
+        let root = TempDir::new().unwrap();
+        let mut log = filled(&root, 30);
+        for path in snapshots(&root) {
+            fs::write(path, b"").unwrap();
+        }
+        if !can_be_rebuilt {
+            // The format version of the first batch.
+            flip(&root, 16, 1);
+        }
+
+        let start = segment_bases(&root)[2];
+        delete_before(&mut log, start);
+        log.close().unwrap();
+        let snapshot = log_file(&root, &SegmentFile::Snapshot.name(Offset::new(start)));
+        assert_eq!(snapshot.exists(), can_be_rebuilt);
+        assert!(is_clean(&root));
+
+        fs::write(snapshot, b"").unwrap();
+        assert!(!is_clean(&root));
     }
 }
 

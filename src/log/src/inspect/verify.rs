@@ -84,7 +84,7 @@ pub fn verify_partition<D: Dir>(
     }
 
     if only_segment.is_none() {
-        check_snapshots(dir, folder, findings)?;
+        check_snapshots(dir, folder, &bases, findings)?;
         report_other_files(dir, folder, &bases, findings)?;
         totals.partitions += 1;
     }

@@ -152,6 +152,26 @@ fn check_positions(path: &str, file: &[u8], findings: &mut Findings) -> Option<(
     Some((positions, position))
 }
 
+/// The smallest unit that a disk writes, in bytes.
+const SECTOR: usize = 512;
+/// The smallest unit that the kernel writes back, in bytes.
+const PAGE: usize = 4096;
+
+/// Classifies an invalid file that is written without a sync and can be rebuilt (S21). Returns the severity, and `defect`
+/// with its likely cause.
+///
+/// A power loss leaves such a file without its last pages, or with zeros in place of whole sectors. Nothing is lost then.
+/// It cannot cause any other change, such as a flipped bit.
+fn classify_unsynced(file: &[u8], defect: String) -> (Severity, String) {
+    let is_zeroed = |sector: &[u8]| sector.iter().all(|byte| *byte == 0);
+    if file.len().is_multiple_of(PAGE) || file.chunks(SECTOR).any(is_zeroed) {
+        let defect = format!("{defect}, which is normal after a power loss");
+        (Severity::Note, defect)
+    } else {
+        (Severity::Corruption, defect)
+    }
+}
+
 /// What the stored index says about a segment, for the bytes that it covers.
 pub(crate) struct SegmentIndex {
     path: String,
@@ -218,8 +238,9 @@ pub(crate) fn check_segment_index<D: Dir>(
             if stored_index.is_none() {
                 let (position, why) =
                     frame_defect(&file).unwrap_or((4, "is not an index".to_owned()));
+                let (severity, why) = classify_unsynced(&file, why);
                 let message = format!("{why}. {consequence}");
-                findings.add(Severity::Corruption, &path, position, base, message);
+                findings.add(severity, &path, position, base, message);
             }
             stored_index
         }
@@ -263,10 +284,11 @@ pub(crate) fn check_segment_index<D: Dir>(
     }
 }
 
-/// Checks the producer snapshots.
+/// Checks the producer snapshots of a log whose segments begin at `bases`.
 pub(crate) fn check_snapshots<D: Dir>(
     dir: &D,
     folder: &str,
+    bases: &[Offset],
     findings: &mut Findings,
 ) -> Result<(), LogError> {
     let entries = dir.list(folder).map_err(at(folder))?;
@@ -281,12 +303,22 @@ pub(crate) fn check_snapshots<D: Dir>(
                 .is_none()
                 .then(|| (4, "is not a list of producers".to_owned()))
         });
-        if let Some((position, why)) = defect {
+        let Some((position, why)) = defect else {
+            continue;
+        };
+
+        if base > Offset::ZERO && bases.first() == Some(&base) {
+            // This snapshot was synced, because no segment has the batches from which it could be rebuilt (TS-18).
             let message = format!(
-                "{why}. The next start uses an older snapshot, or restores the producers from the \
-                 batches"
+                "{why}. The replica may forget the producers whose batches are all deleted"
             );
             findings.add(Severity::Corruption, &path, position, base, message);
+        } else {
+            let (severity, why) = classify_unsynced(&file, why);
+            let message = format!(
+                "{why}. The node uses another snapshot, or restores the producers from the batches"
+            );
+            findings.add(severity, &path, position, base, message);
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use tracing::warn;
 
 use crate::compaction::clean::Compacted;
 use crate::error::{LogError, at};
-use crate::fs::{Dir, DirFile, OpenMode, read_file, replace_file};
+use crate::fs::{Dir, DirFile, OpenMode, read_file, remove_if_exists, replace_file};
 use crate::partition::checkpoint::{frame, unframe};
 use crate::reader::find_batch;
 use crate::segment::Segment;
@@ -100,15 +100,18 @@ pub(crate) fn keep_producers<D: Dir>(
     folder: &str,
     first_retained: Offset,
 ) -> Result<(), LogError> {
+    let path = SegmentFile::Snapshot.path(folder, first_retained);
     if read_snapshot(dir, folder, first_retained)?.is_some() {
-        let path = SegmentFile::Snapshot.path(folder, first_retained);
         let file = dir.open(&path, OpenMode::Read).map_err(at(&path))?;
         file.sync_data().map_err(at(&path))?;
         return dir.sync_dir(folder).map_err(at(folder));
     }
 
-    // A crash or a truncation has kept the snapshot from being saved. Neither damage in deleted records nor a full disk may
-    // prevent their removal.
+    // A crash or a truncation has kept the snapshot from being saved, or a power loss has torn it. A torn one must not
+    // remain if it cannot be rebuilt, because it would look corrupt once its segment is the first.
+    remove_if_exists(dir, &path)?;
+
+    // Neither damage in deleted records nor a full disk may prevent their removal.
     let states = match replay_below(dir, folder, first_retained) {
         Ok(states) => states,
         Err(error) => {
