@@ -26,7 +26,7 @@ use crate::compaction::merge::Merge;
 use crate::error::{LogError, at};
 use crate::fs::{Dir, DirFile, OpenMode, read_blocks, read_file, remove_if_exists, replace_file};
 use crate::options::LogOptions;
-use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN, Positions};
+use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::gaps::GAPS_FILE;
 use crate::partition::log::open_checkpoint_file;
 use crate::reader::{base_of_batch_at, find_batch};
@@ -41,8 +41,8 @@ use crate::segment::{LogStart, Segment};
 /// The content of the checkpoint file and the damage mark. A field is `None` if its file is missing or unreadable.
 pub(crate) struct StoredState {
     pub(crate) positions: Option<Positions>,
-    /// The size of the checkpoint file, in bytes.
-    pub(crate) positions_len: usize,
+    /// Whether any record of the checkpoint file is incomplete or invalid.
+    pub(crate) has_torn_positions: bool,
     pub(crate) damage: Option<DamageMark>,
 }
 
@@ -55,7 +55,7 @@ impl StoredState {
         let positions = read(CHECKPOINT_FILE)?;
         Ok(Self {
             positions: positions.as_deref().and_then(Positions::last_of),
-            positions_len: positions.map_or(0, |file| file.len()),
+            has_torn_positions: positions.as_deref().is_some_and(Positions::has_torn_record),
             damage: damage_mark(dir, path)?,
         })
     }
@@ -157,8 +157,8 @@ pub(crate) struct Recovery<'a, D: Dir> {
     expected: Offset,
     /// The positions from the checkpoint, including the log start.
     positions: Option<Positions>,
-    /// The size of the checkpoint file in bytes.
-    positions_len: usize,
+    /// Whether any record of the checkpoint file is incomplete or invalid.
+    has_torn_positions: bool,
     pub(crate) epochs: LeaderEpochCache,
     pub(crate) segments: Vec<Arc<Segment<D>>>,
     /// Closed segments without a complete index, with their ends.
@@ -194,7 +194,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             recovery_point: positions.recovery_point,
             expected: positions.high_watermark.max(positions.recovery_point),
             positions: stored_state.positions,
-            positions_len: stored_state.positions_len,
+            has_torn_positions: stored_state.has_torn_positions,
             epochs: LeaderEpochCache::default(),
             segments: Vec::new(),
             unsaved: Vec::new(),
@@ -236,7 +236,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
     /// The kernel then considers its page clean, so syncing it again without a new write would have no effect (R13).
     fn rewrite_positions(&self, positions: Positions) -> Result<(), LogError> {
         let bytes = positions.encode();
-        if !self.positions_len.is_multiple_of(POSITIONS_LEN) {
+        if self.has_torn_positions {
             return replace_file(&**self.dir, self.path, CHECKPOINT_FILE, &bytes)
                 .map_err(at(self.path));
         }

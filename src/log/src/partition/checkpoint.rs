@@ -57,6 +57,13 @@ impl Positions {
             .rev()
             .find_map(Self::decode)
     }
+
+    /// Whether a `checkpoint` file has a record that is not intact. A power loss can preserve the file's length without
+    /// its content, and later records without earlier ones.
+    pub(crate) fn has_torn_record(file: &[u8]) -> bool {
+        file.chunks(POSITIONS_LEN)
+            .any(|record| Self::decode(record).is_none())
+    }
 }
 
 pub(crate) fn crc(bytes: &[u8]) -> u32 {

@@ -11,7 +11,7 @@ use crate::compaction::clean::Compacted;
 use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::options::LogOptions;
-use crate::partition::checkpoint::{POSITIONS_LEN, Positions};
+use crate::partition::checkpoint::Positions;
 use crate::partition::log::{PartitionLog, open_checkpoint_file};
 use crate::reader::LogShared;
 use crate::recovery::damage::{DamageMark, mark_damaged};
@@ -129,7 +129,7 @@ impl<D: Dir> PartitionLog<D> {
         log.lower_clean_end_to(log_end)?;
         // A snapshot of lost records must not return after a power loss, when the log may have other records there.
         log.dirty_folder |= remove_snapshots(&*log.dir, path, |offset| offset > log_end)?;
-        if !stored_state.positions_len.is_multiple_of(POSITIONS_LEN) {
+        if stored_state.has_torn_positions {
             log.replace_positions(positions)?;
         }
         Ok((log, report))

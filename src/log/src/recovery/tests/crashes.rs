@@ -9,6 +9,7 @@ use quorate_record::{Batch, BatchBuilder, Compression};
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
+use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN, Positions};
 use crate::test_dir::TestDir;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, append, batch, copy_log, delete_before, filled, flip,
@@ -197,6 +198,29 @@ fn closed() -> (TempDir, Vec<Batch>) {
     let all = read_all(&log);
     log.close().unwrap();
     (root, all)
+}
+
+#[test]
+fn a_start_removes_torn_records_from_the_checkpoint_file() {
+    let (root, _) = closed();
+    let path = log_file(&root, CHECKPOINT_FILE);
+    let intact = fs::read(&path).unwrap();
+    let last = &intact[intact.len() - POSITIONS_LEN..];
+    let zeros = [0; POSITIONS_LEN];
+
+    for tail in [
+        last[..5].to_vec(),
+        zeros.to_vec(),
+        [&zeros[..], last].concat(),
+    ] {
+        fs::write(&path, [&intact[..], &tail[..]].concat()).unwrap();
+        let (_, report) = open(&root, AFTER_POWER_LOSS);
+        assert_eq!(report.damaged, None);
+
+        let file = fs::read(&path).unwrap();
+        assert!(!Positions::has_torn_record(&file), "{tail:?}");
+        assert_eq!(Positions::last_of(&file), Positions::decode(last));
+    }
 }
 
 #[test]
