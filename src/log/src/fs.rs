@@ -13,6 +13,9 @@ use crate::error::{LogError, at};
 /// Bytes to copy at a time.
 const COPY_BLOCK: usize = 1 << 20;
 
+/// The suffix of a small file's name while its new content is being written.
+pub(crate) const TEMP: &str = ".tmp";
+
 /// How to open a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
@@ -214,7 +217,7 @@ pub(crate) fn write_temp_file<D: Dir>(
     name: &str,
     bytes: &[u8],
 ) -> io::Result<(D::File, String)> {
-    let temp_path = format!("{folder}/{name}.tmp");
+    let temp_path = format!("{folder}/{name}{TEMP}");
     // Do not reuse a file that a crashed process left behind. A power loss could bring back its old content under the
     // new name.
     match dir.remove_file(&temp_path) {

@@ -32,7 +32,9 @@ use crate::partition::log::open_checkpoint_file;
 use crate::reader::{base_of_batch_at, find_batch};
 use crate::recovery::damage::{DamageMark, damage_mark, mark_damaged};
 use crate::recovery::set_aside::{copy_aside, rename_aside, warn_if_not_kept};
-use crate::segment::file::{NEW, SegmentFile, remove_derived, remove_segment, remove_snapshots};
+use crate::segment::file::{
+    SegmentFile, remove_derived, remove_leftovers, remove_segment, remove_snapshots,
+};
 use crate::segment::index::{Index, StoredIndex};
 use crate::segment::snapshot::{keep_producers, load_producers};
 use crate::segment::walk::{SegmentWalk, read_batch};
@@ -293,10 +295,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
         let entries = self.dir.list(self.path).map_err(at(self.path))?;
         let mut bases: Vec<Offset> = SegmentFile::Log.offsets(&entries).collect();
         self.has_gaps = entries.iter().any(|entry| entry.name == GAPS_FILE);
-        // Remove the files of a compaction pass or repair that did not finish.
-        for entry in entries.iter().filter(|entry| entry.name.ends_with(NEW)) {
-            remove_if_exists(&**self.dir, &format!("{}/{}", self.path, entry.name))?;
-        }
+        remove_leftovers(&**self.dir, self.path, &entries)?;
 
         if let Some(positions) = self.positions {
             // The previous process may not have synced the log start, or that sync may have failed.

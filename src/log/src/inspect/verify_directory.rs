@@ -11,7 +11,7 @@ use crate::directory::LOCK;
 use crate::directory::identity::{BOOT, CLEAN, HOSTED, META, Meta, SEEN, STARTS, decode_hosted};
 use crate::directory::state::{LOGS, RECOVERED, deleted_at, parse_name};
 use crate::error::{LogError, at};
-use crate::fs::Dir;
+use crate::fs::{Dir, TEMP};
 use crate::inspect::finding::{Findings, Severity};
 use crate::inspect::verify_files::read_or_report;
 use crate::journal::key::{JOURNAL_FILE, KEY_FILE, KEY_LEN};
@@ -167,7 +167,7 @@ fn check_entries<D: Dir>(
         let is_expected = FILES.contains(&entry.name.as_str())
             || (entry.is_dir && [LOGS, "metadata", "tls"].contains(&entry.name.as_str()));
         if !is_expected {
-            let message = if entry.name.ends_with(".tmp") {
+            let message = if entry.name.ends_with(TEMP) {
                 "was being written when the node stopped: it is not used"
             } else if entry.name.starts_with("metadata.former-") {
                 "holds the metadata from before a recovery: it is not used, and can be deleted"

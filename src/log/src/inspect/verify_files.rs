@@ -6,7 +6,7 @@ use quorate_types::Offset;
 use crate::compaction::clean::CLEAN_FILE;
 use crate::compaction::merge::MERGED_FILE;
 use crate::error::{LogError, at};
-use crate::fs::{Dir, DirFile, OpenMode, read_file};
+use crate::fs::{Dir, DirFile, OpenMode, TEMP, read_file};
 use crate::inspect::finding::{Findings, Severity};
 use crate::partition::checkpoint::{
     CHECKPOINT_FILE, POSITIONS_LEN, Positions, frame_defect, unframe,
@@ -336,7 +336,7 @@ pub(crate) fn report_other_files<D: Dir>(
         let path = format!("{folder}/{name}");
         if let Some((kind, base)) = SegmentFile::parse(name) {
             if SegmentFile::DERIVED.contains(&kind) && !bases.contains(&base) {
-                let message = "belongs to no segment: it is not used";
+                let message = "belongs to no segment: the next start removes it";
                 findings.add(Severity::Note, &path, None, base, message);
             }
             continue;
@@ -353,8 +353,8 @@ pub(crate) fn report_other_files<D: Dir>(
         }
         let message = if name == MERGED_FILE {
             "says that the node stopped while it merged segments: the next start completes that"
-        } else if name.ends_with(".tmp") || name.ends_with(NEW) {
-            "was being written when the node stopped: it is not used"
+        } else if name.ends_with(TEMP) || name.ends_with(NEW) {
+            "was not written completely: the next start removes it"
         } else if name.ends_with(SET_ASIDE) {
             "is data that recovery cut from the damaged log and kept for inspection"
         } else {

@@ -14,7 +14,7 @@ use quorate_types::{Bug, LeaderEpoch, Offset, Timestamp, is_injected};
 use crate::compaction::settled_end::SettledEnd;
 use crate::directory::space::DiskFull;
 use crate::error::{LogError, at};
-use crate::fs::{Dir, DirFile, OpenMode, replace_file, write_temp_file};
+use crate::fs::{Dir, DirFile, OpenMode, TEMP, replace_file, write_temp_file};
 use crate::options::LogOptions;
 use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::flush::{FlushDone, FlushTicket};
@@ -644,7 +644,7 @@ impl<D: Dir> PartitionLog<D> {
         if let Some((_, positions)) = next {
             let path = format!("{}/{CHECKPOINT_FILE}", self.path);
             self.dir
-                .rename(&format!("{path}.tmp"), &path)
+                .rename(&format!("{path}{TEMP}"), &path)
                 .map_err(at(&path))?;
 
             self.dirty_folder = true;

@@ -4,7 +4,7 @@
 use quorate_types::Offset;
 
 use crate::error::{LogError, at};
-use crate::fs::{Dir, Entry, remove_if_exists, replace_file_unsynced};
+use crate::fs::{Dir, Entry, TEMP, remove_if_exists, replace_file_unsynced};
 use crate::segment::index::StoredIndex;
 
 /// The suffix of a segment's file name while compaction or a repair is writing it.
@@ -99,6 +99,26 @@ pub(crate) fn remove_segments<D: Dir>(
         {
             remove_derived(dir, folder, base)?;
             remove_if_exists(dir, &kind.path(folder, base))?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the unfinished files among the `entries` of a log's directory. Also removes derived files without a segment,
+/// which could be mistaken for those of a later one. Nothing may be writing to the directory.
+pub(crate) fn remove_leftovers<D: Dir>(
+    dir: &D,
+    folder: &str,
+    entries: &[Entry],
+) -> Result<(), LogError> {
+    let bases: Vec<Offset> = SegmentFile::Log.offsets(entries).collect();
+    for entry in entries.iter().filter(|entry| !entry.is_dir) {
+        let name = &entry.name;
+        let is_orphan = SegmentFile::parse(name).is_some_and(|(kind, base)| {
+            SegmentFile::DERIVED.contains(&kind) && bases.binary_search(&base).is_err()
+        });
+        if is_orphan || name.ends_with(NEW) || name.ends_with(TEMP) {
+            remove_if_exists(dir, &format!("{folder}/{name}"))?;
         }
     }
     Ok(())

@@ -224,6 +224,26 @@ fn a_start_removes_torn_records_from_the_checkpoint_file() {
 }
 
 #[test]
+fn a_start_removes_unfinished_files_and_indexes_without_a_segment() {
+    let (root, all) = closed();
+    let count_files = || fs::read_dir(root.path().join(PATH)).unwrap().count();
+    let count = count_files();
+    for name in [
+        "checkpoint.tmp",
+        "00000000000000000000.index.tmp",
+        "00000000000000000000.log.new",
+        "00000000000000000007.snapshot.tmp",
+        "00000000000000009999.index",
+    ] {
+        fs::write(log_file(&root, name), b"?").unwrap();
+    }
+
+    let (log, _) = open(&root, AFTER_POWER_LOSS);
+    assert_eq!(count_files(), count);
+    assert_eq!(read_all(&log), all);
+}
+
+#[test]
 fn epochs_are_read_from_the_batches_if_there_is_no_index() {
     let (root, all) = closed();
     let epochs = open(&root, AFTER_KILL).0.epochs().clone();
