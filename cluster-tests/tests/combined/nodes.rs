@@ -16,10 +16,11 @@ use quorate_types::{Endpoint, NodeId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tempfile::TempDir;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub const NODES: u32 = 5;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15);
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub fn binary() -> PathBuf {
@@ -72,6 +73,15 @@ impl Admin {
         let cluster = self.client.describe_nodes().await.ok()?;
         cluster.controller.map(NodeId::new)
     }
+
+    /// The cluster as this node sees it, or `None` if the node does not answer.
+    async fn describe_from(&self, node: NodeId) -> Option<v1::DescribeClusterResponse> {
+        let address = self.addresses[node.get() as usize - 1].clone();
+        let client = client_with(&[address], &self.credentials_of("root"));
+        let result = timeout(DESCRIBE_TIMEOUT, client.describe_nodes()).await;
+        let cluster = result.ok()?.ok()?;
+        (cluster.node_id == node.get()).then_some(cluster)
+    }
 }
 
 fn client_with(addresses: &[Endpoint], credentials: &Path) -> Client {
@@ -95,7 +105,7 @@ pub struct Nodes {
     hosts: BTreeMap<NodeId, Host>,
     /// The nodes that a fault has ended. Any other node that is down has crashed.
     stopped: BTreeSet<NodeId>,
-    /// The nodes whose disks have been exhausted in this round. They may exit, even shortly after the fault has ended.
+    /// The nodes whose processes may still exit because of an exhausted disk, even if that fault has ended.
     exhausted: BTreeSet<NodeId>,
     is_upgrade_finished: bool,
     directory: TempDir,
@@ -176,6 +186,7 @@ impl Nodes {
     }
 
     fn start_node(&mut self, node: NodeId) {
+        self.exhausted.remove(&node);
         let host = &self.hosts[&node];
         let flags = ["--test-next-level", &host.is_upgraded.to_string()];
         let result = self
@@ -272,12 +283,34 @@ impl Nodes {
         }
     }
 
-    /// Starts a node again if it exits late because of its exhausted disk. Call this after [`Self::heal`].
+    /// Waits until each node whose disk was exhausted has either exited and been started again, or has survived. It has
+    /// survived if it applies a metadata entry that it received after the fault, because a failed write stops its Raft
+    /// log for good. Call this after [`Self::heal`].
     pub async fn settle(&mut self, rng: &mut StdRng) {
-        if !self.exhausted.is_empty() {
-            sleep(Duration::from_secs(3)).await;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let mut first_log_ends = BTreeMap::new();
+        while !self.exhausted.is_empty() {
+            assert!(
+                Instant::now() < deadline,
+                "nodes {:?} neither exit nor apply new metadata",
+                self.exhausted
+            );
+
+            for node in self.exhausted.clone() {
+                let Some(cluster) = self.admin.describe_from(node).await else {
+                    continue;
+                };
+                let Some(quorum) = &cluster.quorum else {
+                    continue;
+                };
+                let log_end = quorum.last_log_index.max(cluster.applied_index);
+                if cluster.applied_index > *first_log_ends.entry(node).or_insert(log_end) {
+                    self.exhausted.remove(&node);
+                }
+            }
+
+            sleep(Duration::from_millis(100)).await;
             self.heal(rng);
-            self.exhausted.clear();
         }
     }
 
