@@ -67,8 +67,13 @@ fn difference(one: &Replica, other: &Replica, topic: &str) -> Option<String> {
         return Some(format!("the logs end at {} and {}", one.end, other.end));
     }
     if topic == STATE {
-        let is_different = one.last_values != other.last_values;
-        return is_different.then(|| format!("{:?} and {:?}", one.last_values, other.last_values));
+        let mut keys = one.last_values.keys().chain(other.last_values.keys());
+        let key = keys.find(|key| one.last_values.get(*key) != other.last_values.get(*key))?;
+        return Some(format!(
+            "the last records of key {key} are {:?} and {:?}",
+            one.last_values.get(key),
+            other.last_values.get(key)
+        ));
     }
 
     let start = |replica: &Replica| {

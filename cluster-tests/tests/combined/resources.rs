@@ -7,7 +7,7 @@ use cluster_tests::resident;
 use quorate_types::NodeId;
 
 use crate::nodes::Nodes;
-use crate::workload::ARCHIVE;
+use crate::workload::{ARCHIVE, STATE};
 
 /// Each resource, and how much it may grow in addition to [`MAX_GROWTH`]. That covers the replicas that move to the node.
 const RESOURCES: [(&str, u64); 4] = [
@@ -30,6 +30,18 @@ fn disk_use(path: &Path) -> u64 {
     }
 }
 
+/// Leaves out the segments of the topics that keep getting more of them, because a node caches their descriptors up to
+/// its limit. A segment that is open although it was deleted counts.
+fn count_descriptors(pid: u32) -> u64 {
+    let is_cached = |target: &Path| {
+        let target = target.to_string_lossy();
+        target.ends_with(".log") && (target.contains(ARCHIVE) || target.contains(STATE))
+    };
+    let entries = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
+    let targets = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
+    targets.filter(|target| !is_cached(target)).count() as u64
+}
+
 /// Samples of the [`RESOURCES`].
 #[derive(Default)]
 pub struct ResourceUse(Vec<[u64; 4]>);
@@ -37,11 +49,10 @@ pub struct ResourceUse(Vec<[u64; 4]>);
 impl ResourceUse {
     pub fn sample(&mut self, nodes: &Nodes, node: NodeId) {
         let pid = nodes.processes.pid(node).unwrap().unwrap();
-        let count = |name| fs::read_dir(format!("/proc/{pid}/{name}")).unwrap().count() as u64;
         self.0.push([
             resident(pid).unwrap() >> 10,
-            count("task"),
-            count("fd"),
+            fs::read_dir(format!("/proc/{pid}/task")).unwrap().count() as u64,
+            count_descriptors(pid),
             disk_use(&nodes.data_dir(node)) >> 10,
         ]);
     }
