@@ -23,7 +23,7 @@ pub use acl::{Acl, Operation, Pattern, Permission, Resource, ResourceType};
 pub use acls::Acls;
 pub use change::{SecurityChange, UserChange};
 pub use der::DerElement;
-pub use login::{CertificateRole, Fingerprint, Login, LoginMethod};
+pub use login::{AclIdentity, CertificateRole, Fingerprint, Login, LoginMethod};
 pub use logins::cookie::COOKIE_LIFETIME;
 pub use logins::guesses::{Failures, Guesses};
 pub use logins::scram::{ScramKeys, ScramMechanism, draw_password};

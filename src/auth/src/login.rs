@@ -206,3 +206,39 @@ impl fmt::Display for Login {
         write!(f, "{} ({})", self.principal, self.host)
     }
 }
+
+/// The part of a [`Login`] that ACLs match. The metadata stores it, so that a node can check a user's ACLs when it acts
+/// for that user later (Q10). The names of the fields are part of the metadata format.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AclIdentity {
+    /// See [`Login::principal`].
+    pub principal: Principal,
+    /// See [`Login::certificate_names`].
+    pub certificate_names: Arc<[Principal]>,
+    /// The address from which the user was connected.
+    pub host: IpAddr,
+}
+
+impl From<&Login> for AclIdentity {
+    fn from(login: &Login) -> Self {
+        Self {
+            principal: login.principal.clone(),
+            certificate_names: Arc::clone(&login.certificate_names),
+            host: login.host,
+        }
+    }
+}
+
+impl AclIdentity {
+    /// A login to which the same ACLs apply. It never ends, and is never that of a super user.
+    pub fn to_login(&self) -> Login {
+        let is_encrypted = true;
+        let is_nearby = true;
+        Login {
+            principal: self.principal.clone(),
+            certificate_names: Arc::clone(&self.certificate_names),
+            ..Login::anonymous(self.host, is_encrypted, is_nearby)
+        }
+    }
+}

@@ -27,7 +27,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
-use quorate_auth::Security;
+use quorate_auth::{AclIdentity, Security};
 use quorate_config::{ClusterSettings, GroupSettings, Throttle};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, LeaderEpoch, NodeId, ProducerEpoch,
@@ -316,6 +316,11 @@ impl MetadataImage {
         static NO_VALUES: BTreeMap<String, String> = BTreeMap::new();
         let config = self.group_configs.get(group);
         config.map_or(&NO_VALUES, |config| &config.values)
+    }
+
+    /// The user whose ACLs apply to the dead letters of a queue (Q10). `None` if no ACLs restrict them.
+    pub fn dead_letter_user(&self, group: &GroupId) -> Option<&AclIdentity> {
+        self.group_configs.get(group)?.dead_letter_user.as_ref()
     }
 
     /// The IDs of the groups that have explicit settings, in order, starting at `from`. They need not exist.

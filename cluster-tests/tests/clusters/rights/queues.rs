@@ -1,9 +1,11 @@
-//! Workers need their permissions for as long as they work, and a dead-letter topic needs Write.
+//! Workers need their permissions for as long as they work, and so does the user who has configured dead letters.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use cluster_tests::queues::WorkCall;
-use cluster_tests::{DevCluster, eventually};
+use cluster_tests::store::to_map;
+use cluster_tests::{CommandResult, DevCluster, eventually};
 use futures::future::join_all;
 use quorate_auth::Operation::{AlterConfigs, Describe, Read, Write};
 use quorate_auth::ResourceType::{self, Group, Topic};
@@ -14,7 +16,8 @@ use quorate_proto::v1::work_request::{Join, Message as Request, Outcome};
 use quorate_types::Endpoint;
 use tonic::{Code, Status};
 
-use super::{Actor, client_of, grant, start};
+use super::{Actor, Right, client_of, grant, start};
+use crate::BINARY;
 
 /// Joins the actor's group, whose topic has one record.
 async fn join(client: &Client, node: &Endpoint, actor: &Actor) -> Result<WorkCall, Status> {
@@ -33,6 +36,41 @@ async fn accept_next(call: &mut WorkCall) -> Result<(), Status> {
     Ok(())
 }
 
+async fn reject_next(call: &mut WorkCall) {
+    let ids = vec![call.delivery().await.unwrap().id];
+    let error = call.ask(Request::Reject(Outcome { ids })).await.unwrap();
+    assert_eq!(error, None);
+}
+
+async fn revoke(admin: &Client, actor: &Actor, right: Right) {
+    let Change::AddAcl(acl) = grant(actor.user.as_ref().unwrap(), right) else {
+        unreachable!("it grants a permission");
+    };
+    admin
+        .alter_security([Change::RemoveAcl(acl)], false)
+        .await
+        .unwrap();
+}
+
+/// Repeats a command of the administrator until its output, with single spaces between words, satisfies `holds`.
+async fn wait_for_output(cluster: &DevCluster, command: &str, holds: impl Fn(&str) -> bool) {
+    let arguments = format!(
+        "{command} --bootstrap {} --tls-dir {}",
+        cluster.addresses[0],
+        cluster.folder("admin").display()
+    );
+    eventually(&format!("the output of {command}"), || async {
+        let result = CommandResult::of(Path::new(BINARY), &arguments).await;
+        let words: Vec<&str> = result.stdout.split_whitespace().collect();
+        if result.code == Some(0) && holds(&words.join(" ")) {
+            Ok(())
+        } else {
+            Err(format!("{result:?}"))
+        }
+    })
+    .await;
+}
+
 async fn permission_is_revoked(
     cluster: &DevCluster,
     node: &Endpoint,
@@ -44,13 +82,7 @@ async fn permission_is_revoked(
     let mut call = join(&client, node, actor).await.unwrap();
     accept_next(&mut call).await.unwrap();
 
-    let Change::AddAcl(acl) = grant(actor.user.as_ref().unwrap(), (kind, Read)) else {
-        unreachable!("it grants a permission");
-    };
-    admin
-        .alter_security([Change::RemoveAcl(acl)], false)
-        .await
-        .unwrap();
+    revoke(&admin, actor, (kind, Read)).await;
     let record = ProducerRecord::default();
     admin
         .produce_record(&actor.topic, None, &record)
@@ -112,4 +144,66 @@ async fn a_worker_stops_when_it_loses_a_permission() {
         join_all(revocations),
         dead_letter_topic_needs_write(&cluster, &actors[2])
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letters_need_the_permissions_of_the_user_who_configured_them() {
+    const DEAD: &str = "rights-dead";
+
+    let (cluster, mut actors) = start(1, vec![vec![(Topic, Write), (Group, AlterConfigs)]]).await;
+    // This queue has no topics yet, so any user who may change its settings can have its records copied.
+    let actor = Actor {
+        group: "rights-new".to_owned(),
+        ..actors.remove(2)
+    };
+    let user = actor.user.as_ref().unwrap();
+    let admin = cluster.client();
+    let config = to_map(&[("errors.deadletterqueue.group.enable", "true")]);
+    admin.create_topic(DEAD, 1, 1, config).await.unwrap();
+    let configure = async |client: &Client| {
+        let settings = to_map(&[
+            ("errors.deadletterqueue.topic.name", DEAD),
+            ("errors.deadletterqueue.copy.record.enable", "true"),
+        ]);
+        let change = client.alter_group_settings(&actor.group, settings, Vec::new());
+        change.await.unwrap();
+    };
+    configure(&client_of(&cluster, &actor)).await;
+
+    let wait_for_denial = async |action: String| {
+        let denial = format!("{user} may not {action}");
+        wait_for_output(&cluster, "cluster status", |text| text.contains(&denial)).await;
+    };
+    let wait_for_letters = async |values: &str| {
+        let consume = format!(
+            "consume {DEAD} --from beginning --exit-at-end --isolation uncommitted --format {{value}}"
+        );
+        wait_for_output(&cluster, &consume, |text| text == values).await;
+    };
+
+    // The worker's permissions do not count.
+    let mut call = join(&admin, &cluster.addresses[0], &actor).await.unwrap();
+    reject_next(&mut call).await;
+    wait_for_denial(format!("read topic {}", actor.topic)).await;
+    wait_for_letters("").await;
+
+    let read = grant(user, (Topic, Read));
+    admin.alter_security([read], false).await.unwrap();
+    wait_for_letters("marked-record").await;
+
+    revoke(&admin, &actor, (Topic, Write)).await;
+    let record = ProducerRecord {
+        value: Some(b"second"),
+        ..ProducerRecord::default()
+    };
+    admin
+        .produce_record(&actor.topic, None, &record)
+        .await
+        .unwrap();
+    reject_next(&mut call).await;
+    wait_for_denial(format!("write to topic {DEAD}")).await;
+    wait_for_letters("marked-record").await;
+
+    configure(&admin).await;
+    wait_for_letters("marked-record second").await;
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_auth::{Operation, Resource};
+use quorate_auth::{AclIdentity, Operation, Resource};
 use quorate_config::{GroupSetting, GroupSettings, InvalidSetting, NodeGroupSettings};
 use quorate_macros::boxed;
 use quorate_metadata::{AlterGroupSettings, Command, MetadataImage};
@@ -10,10 +10,7 @@ use quorate_types::{ErrorCode, GroupId, RequestError};
 
 use crate::admin::{check_setting_names, invalid_config, propose_or_validate};
 use crate::caller::Groups;
-use crate::groups::queues::dead_letters::dead_letter_topic;
-
-/// The common start of the names of the dead-letter settings.
-const DEAD_LETTER_PREFIX: &str = "errors.deadletterqueue.";
+use crate::groups::queues::dead_letters::{dead_letter_topic, source_operation};
 
 impl<'a> Groups<'a> {
     /// This node's defaults and bounds for the settings of groups.
@@ -92,6 +89,7 @@ impl<'a> Groups<'a> {
             set,
             unset,
             claim: self.timing().claim_of(&caller.tenant()),
+            user: (!caller.may_do_everything()).then(|| AclIdentity::from(caller.login())),
         };
         let image = caller.newest_metadata().await;
         let config = self
@@ -115,8 +113,8 @@ impl<'a> Groups<'a> {
         Ok(())
     }
 
-    /// Checks a change of the dead-letter settings. The nodes write dead letters with their own permissions, so the caller
-    /// must be allowed to write them, and to read the records that they would contain (Q10).
+    /// Checks a change of the dead-letter settings. It refuses settings with which the letters of the queue's current topics
+    /// could not be written. The caller's permissions are checked again whenever letters are written (Q10).
     async fn check_dead_letters(
         self,
         image: &MetadataImage,
@@ -124,11 +122,7 @@ impl<'a> Groups<'a> {
         config: &BTreeMap<String, String>,
     ) -> Result<(), RequestError> {
         let settings = GroupSettings::parse(config).map_err(invalid_config)?;
-        let is_changed = alter
-            .set
-            .keys()
-            .any(|key| key.starts_with(DEAD_LETTER_PREFIX));
-        let (Some(name), true) = (&settings.dead_letter_topic, is_changed) else {
+        let (Some(name), true) = (&settings.dead_letter_topic, alter.sets_dead_letters()) else {
             return Ok(());
         };
         self.caller
@@ -138,11 +132,12 @@ impl<'a> Groups<'a> {
         dead_letter_topic(image, name).map_err(invalid)?;
 
         let offsets = image.offsets(&alter.group);
-        let topics = self.caller.topics().for_operation(Operation::Read);
-        let readable = topics.visible_partitions(image, offsets.keys().copied());
-        if settings.copies_dead_records && readable.len() < offsets.len() {
+        let operation = source_operation(settings.copies_dead_records);
+        let topics = self.caller.topics().for_operation(operation);
+        let allowed = topics.visible_partitions(image, offsets.keys().copied());
+        if allowed.len() < offsets.len() {
             let message = format!(
-                "{} may not read every topic of the queue, and so may not have its records copied to a dead-letter topic",
+                "{} may not {operation} every topic of the queue, which these dead-letter settings require",
                 self.caller.login().principal
             );
             let error = RequestError::new(ErrorCode::TopicAuthorizationFailed, message);

@@ -57,7 +57,8 @@ fn finding(problem: &QueueProblem, topic: &TopicName, others: usize) -> Finding 
             "cannot write its dead letters",
             "Records that were given up remain unfinished until they are in the dead-letter topic.",
             "Make sure that the dead-letter topic exists, accepts writes, and has the setting \
-             `errors.deadletterqueue.group.enable=true`. The queue retries automatically."
+             `errors.deadletterqueue.group.enable=true`. If a permission is missing, grant it, or set the dead-letter \
+             topic again as a user who has it. The queue retries automatically."
                 .to_owned(),
         ),
     };

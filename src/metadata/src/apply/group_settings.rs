@@ -12,7 +12,7 @@ use crate::command::group::AlterGroupSettings;
 use crate::event::{EventKind, EventSubject};
 use crate::image::group_configs::{GroupConfig, GroupConfigs};
 use crate::limits::ledger::{is_privileged, owner_after_use};
-use crate::limits::stored_size::{MAX_GROUP_CONFIG_BYTES, group_config_bytes};
+use crate::limits::stored_size::MAX_GROUP_CONFIG_BYTES;
 
 impl PendingImage<'_> {
     pub(crate) fn alter_group_settings(&mut self, alter: &AlterGroupSettings) -> Outcome {
@@ -22,7 +22,9 @@ impl PendingImage<'_> {
             Ok(new) => new,
             Err(error) => return Outcome::refused(ErrorCode::InvalidConfig, error.to_string()),
         };
-        if old.map(|old| &old.values) == new.as_ref().map(|new| &new.values) {
+        if old.map(|old| (&old.values, &old.dead_letter_user))
+            == new.as_ref().map(|new| (&new.values, &new.dead_letter_user))
+        {
             return Outcome::Done;
         }
         if let Some(new) = &new
@@ -52,11 +54,21 @@ fn altered_config(
         return Ok(None);
     }
 
+    let settings = GroupSettings::parse(&values)?;
+    let dead_letter_user = if settings.dead_letter_topic.is_none() {
+        None
+    } else if alter.sets_dead_letters() {
+        alter.user.clone()
+    } else {
+        old.and_then(|old| old.dead_letter_user.clone())
+    };
+
     let client = &alter.claim.tenant;
     Ok(Some(GroupConfig {
-        settings: GroupSettings::parse(&values)?,
+        settings,
         values,
         tenant: owner_after_use(old.map_or(client, |old| &old.tenant), client),
+        dead_letter_user,
     }))
 }
 
@@ -85,9 +97,9 @@ fn check_limits(
     }
 
     // Measure the old values with the new tenant's name, so that a change of tenant is not treated as growth.
-    let old_bytes = old.map_or(0, |old| group_config_bytes(group, &new.tenant, &old.values));
+    let old_bytes = old.map_or(0, |old| old.bytes(group, &new.tenant));
     let headroom = configs.bytes.headroom(tenant, MAX_GROUP_CONFIG_BYTES);
-    if group_config_bytes(group, &new.tenant, &new.values) > old_bytes + headroom {
+    if new.bytes(group, &new.tenant) > old_bytes + headroom {
         return Err(format!(
             "the cluster's metadata has no room for more group settings of {tenant}; {ADVICE}"
         ));

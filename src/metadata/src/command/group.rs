@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_auth::Tenant;
+use quorate_auth::{AclIdentity, Tenant};
 use quorate_types::{
     CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, InstanceId, LeaderEpoch, MemberId,
     TopicPartition,
@@ -192,6 +192,18 @@ pub struct AlterGroupSettings {
     pub unset: Vec<String>,
     /// The tenant that sent the request, and the maximum number of groups that may have settings.
     pub claim: GroupClaim,
+    /// The user who sent the request, or `None` if ACLs do not restrict that user. If the change sets a dead-letter
+    /// setting, this user's ACLs apply to the queue's dead letters from then on (Q10).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<AclIdentity>,
+}
+
+impl AlterGroupSettings {
+    /// Whether the change sets a dead-letter setting, even if to its current value.
+    pub fn sets_dead_letters(&self) -> bool {
+        let mut keys = self.set.keys();
+        keys.any(|key| key.starts_with("errors.deadletterqueue."))
+    }
 }
 
 /// An offset to commit, or to delete.

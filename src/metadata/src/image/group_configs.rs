@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use quorate_auth::Tenant;
+use quorate_auth::{AclIdentity, Tenant};
 use quorate_config::GroupSettings;
 use quorate_types::GroupId;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,16 @@ pub(crate) struct GroupConfig {
     pub(crate) settings: GroupSettings,
     /// The tenant that is charged for the settings (SEC-36).
     pub(crate) tenant: Tenant,
+    /// The user whose ACLs apply to the dead letters (Q10). `None` if there is no dead-letter topic, or if ACLs did not
+    /// restrict that user.
+    pub(crate) dead_letter_user: Option<AclIdentity>,
+}
+
+impl GroupConfig {
+    /// The size in a snapshot if the settings belong to `tenant`.
+    pub(crate) fn bytes(&self, group: &GroupId, tenant: &Tenant) -> u64 {
+        group_config_bytes(group, tenant, &self.values, self.dead_letter_user.as_ref())
+    }
 }
 
 /// The settings of all groups that have any, and how many names and bytes each tenant uses for them.
@@ -40,6 +50,8 @@ pub(crate) struct StoredGroupConfig {
     #[serde(default, skip_serializing_if = "is_privileged")]
     tenant: Tenant,
     config: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    dead_letter_user: Option<AclIdentity>,
 }
 
 impl GroupConfigs {
@@ -55,8 +67,7 @@ impl GroupConfigs {
             None => self.by_group.remove(group),
         };
 
-        let bytes =
-            |config: &GroupConfig| group_config_bytes(group, &config.tenant, &config.values);
+        let bytes = |config: &GroupConfig| config.bytes(group, &config.tenant);
         self.counts.replace(
             old.as_deref().map(|old| (&old.tenant, 1)),
             new.as_deref().map(|new| (&new.tenant, 1)),
@@ -73,6 +84,7 @@ impl GroupConfigs {
             group: group.clone(),
             tenant: config.tenant.clone(),
             config: config.values.clone(),
+            dead_letter_user: config.dead_letter_user.clone(),
         });
         configs.collect()
     }
@@ -85,6 +97,7 @@ impl GroupConfigs {
                 settings: GroupSettings::parse(&entry.config).unwrap_or_default(),
                 values: entry.config,
                 tenant: entry.tenant,
+                dead_letter_user: entry.dead_letter_user,
             };
             configs.set(&entry.group, Some(config));
         }

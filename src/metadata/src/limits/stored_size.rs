@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_auth::Tenant;
+use quorate_auth::{AclIdentity, Tenant};
 use quorate_types::{GroupId, InstanceId, MemberId};
 
 use crate::image::classic_members::ClassicMembers;
@@ -45,6 +45,7 @@ const _: () = assert!(
 
 // The fixed size of each kind of item: its field names, punctuation and numbers.
 const ABORT_BYTES: u64 = 128;
+const ACL_IDENTITY_BYTES: u64 = 128;
 const GROUP_BYTES: u64 = 256;
 const GROUP_CONFIG_BYTES: u64 = 64;
 const MEMBER_BYTES: u64 = 384;
@@ -116,12 +117,25 @@ fn config_bytes(config: &BTreeMap<String, String>) -> u64 {
         .sum()
 }
 
+fn acl_identity_bytes(identity: &AclIdentity) -> u64 {
+    let names = identity
+        .certificate_names
+        .iter()
+        .chain([&identity.principal]);
+    ACL_IDENTITY_BYTES + names.map(|name| string_bytes(name.as_str())).sum::<u64>()
+}
+
 pub(crate) fn group_config_bytes(
     id: &GroupId,
     tenant: &Tenant,
     config: &BTreeMap<String, String>,
+    dead_letter_user: Option<&AclIdentity>,
 ) -> u64 {
-    GROUP_CONFIG_BYTES + string_bytes(id.as_str()) + tenant_bytes(tenant) + config_bytes(config)
+    GROUP_CONFIG_BYTES
+        + string_bytes(id.as_str())
+        + tenant_bytes(tenant)
+        + config_bytes(config)
+        + dead_letter_user.map_or(0, acl_identity_bytes)
 }
 
 fn member_name_bytes(id: &MemberId, instance: Option<&InstanceId>, client: [&str; 2]) -> u64 {

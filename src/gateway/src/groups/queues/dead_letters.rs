@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_auth::Login;
+use quorate_auth::{Login, Operation, Resource};
 use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
 use quorate_config::ACCEPTS_DEAD_LETTERS;
 use quorate_metadata::{MetadataImage, OpenRecord, Topic};
@@ -59,6 +59,16 @@ pub(crate) fn dead_letter_topic<'a>(
         ));
     }
     Ok(topic)
+}
+
+/// The permission on a queue's topic that its dead letters need. Even without a copy of the record, a letter reveals the
+/// topic's name and one of its offsets.
+pub(crate) fn source_operation(copies_records: bool) -> Operation {
+    if copies_records {
+        Operation::Read
+    } else {
+        Operation::Describe
+    }
 }
 
 /// The content of one transaction.
@@ -121,6 +131,13 @@ impl DeadLetterWriter<'_> {
     /// # Errors
     /// A message for the operator. The transaction may have been committed nevertheless.
     pub(super) async fn write(&self, job: &DeadLetterJob) -> Result<(), String> {
+        let source_id = job.load.partition.topic_id;
+        let source_topic = self.gateway.image().topic(source_id).cloned();
+        let source_topic = source_topic.ok_or("the queue's topic was deleted")?;
+        self.authorize(job, &source_topic)
+            .await
+            .map_err(|error| error.message)?;
+
         let topic = dead_letter_topic(&self.gateway.image(), &job.topic)?.clone();
         // Do not occupy a producer with writes that are certain to fail.
         let id = TopicPartition::new(topic.id, letter_partition(job, &topic));
@@ -132,7 +149,7 @@ impl DeadLetterWriter<'_> {
         {
             return Err(format!("{}-{} has no leader", topic.name, id.partition));
         }
-        let letters = self.compose(job, &topic).await?;
+        let letters = self.compose(job, &source_topic, &topic).await?;
 
         let may_forward = true;
         let mut node = self.gateway.caller(Login::node(), may_forward);
@@ -150,11 +167,34 @@ impl DeadLetterWriter<'_> {
         result
     }
 
-    async fn compose(&self, job: &DeadLetterJob, topic: &Topic) -> Result<DeadLetters, String> {
-        let image = self.gateway.image();
-        let source_topic = image
-            .topic(job.load.partition.topic_id)
-            .ok_or("the queue's topic was deleted")?;
+    /// Checks that the user who configured the dead letters may write them. The node uses its own permissions for that,
+    /// and both the ACLs and the queue's topics may have changed since the settings were checked.
+    async fn authorize(
+        &self,
+        job: &DeadLetterJob,
+        source_topic: &Topic,
+    ) -> Result<(), RequestError> {
+        let Some(user) = &job.user else {
+            return Ok(());
+        };
+
+        let may_forward = false;
+        let caller = self.gateway.caller(user.to_login(), may_forward);
+        let source = Resource::topic(source_topic.name.as_str());
+        caller
+            .authorize(source_operation(job.copies_records), source)
+            .await?;
+        caller
+            .authorize(Operation::Write, Resource::topic(job.topic.as_str()))
+            .await
+    }
+
+    async fn compose(
+        &self,
+        job: &DeadLetterJob,
+        source_topic: &Topic,
+        topic: &Topic,
+    ) -> Result<DeadLetters, String> {
         let max_batch_bytes = topic.settings.max_message_bytes as usize;
         let fits = |batch_bytes, record: &Record| {
             batch_bytes + record.content_len() + RECORD_OVERHEAD <= max_batch_bytes

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_auth::Tenant;
+use quorate_auth::{AclIdentity, Tenant};
 use quorate_broker::FetchError;
 use quorate_metadata::OpenRecord;
 use quorate_types::{GroupId, Offset, Timestamp, TopicName, TopicPartition};
@@ -42,6 +42,8 @@ pub(super) struct DeadLetterJob {
     pub(super) source: Source,
     pub(super) topic: TopicName,
     pub(super) copies_records: bool,
+    /// The user whose ACLs must allow the letters. It must come from the same image as the two settings above.
+    pub(super) user: Option<AclIdentity>,
     pub(super) records: Vec<(Offset, OpenRecord)>,
     pub(super) tenant: Tenant,
 }

@@ -721,6 +721,7 @@ impl QueuePartition {
             source: loaded.source(config),
             topic: topic.clone(),
             copies_records: config.group_settings.copies_dead_records,
+            user: config.dead_letter_user.clone(),
             records: loaded.share.dead_records().take(MAX_DEAD_LETTERS).collect(),
             tenant: self.memory.tenant().clone(),
         }));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_auth::AclIdentity;
 use quorate_broker::LogChanges;
 use quorate_config::GroupSettings;
 use quorate_group::{DiscardCause, QueueSettings};
@@ -41,6 +42,7 @@ pub(super) struct QueueConfig {
     /// Whether the group exists and is a queue. Otherwise its sessions get no records (Q1).
     pub(super) is_queue: bool,
     pub(super) group_settings: GroupSettings,
+    pub(super) dead_letter_user: Option<AclIdentity>,
     pub(super) settings: QueueSettings,
     pub(super) offsets: Offsets,
 }
@@ -53,6 +55,7 @@ impl QueueConfig {
             is_queue: image.group(id).is_some_and(|group| group.is_queue),
             settings: QueueSettings::from(&group_settings),
             group_settings,
+            dead_letter_user: image.dead_letter_user(id).cloned(),
             offsets: image.offsets(id),
         }
     }

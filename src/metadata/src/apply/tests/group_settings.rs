@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_auth::{Principal, Tenant};
+use quorate_auth::{AclIdentity, Principal, Tenant};
 use quorate_config::GroupSettings;
 use quorate_types::{ErrorCode, GroupId};
 
@@ -13,6 +13,8 @@ use crate::{AlterGroupSettings, Command, GroupClaim, MetadataImage, Outcome};
 
 pub(crate) const SESSION: &str = "consumer.session.timeout.ms";
 pub(crate) const HEARTBEAT: &str = "consumer.heartbeat.interval.ms";
+pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+const COPY_RECORDS: &str = "errors.deadletterqueue.copy.record.enable";
 
 /// A change by the principal `client`, or by a super user if that is "root". `max-groups` is 16.
 pub(crate) fn alter_as(client: &str, group: &str, set: &[(&str, &str)], unset: &[&str]) -> Command {
@@ -25,6 +27,19 @@ pub(crate) fn alter_as(client: &str, group: &str, set: &[(&str, &str)], unset: &
             tenant: tenant(client),
             max_groups: 16,
         },
+        user: user(client),
+    })
+}
+
+fn user(name: &str) -> Option<AclIdentity> {
+    let Tenant::Principal(principal) = tenant(name) else {
+        return None;
+    };
+    let subject = Principal::new(&format!("CN={name}")).unwrap();
+    Some(AclIdentity {
+        certificate_names: [subject, principal.clone()].into(),
+        principal,
+        host: [10, 0, 0, 1].into(),
     })
 }
 
@@ -69,6 +84,33 @@ fn settings_precede_their_group_and_outlast_it() {
     cluster.run(alter_as("alice", id.as_str(), &[], &[SESSION]));
     assert_eq!(cluster.image.group_settings(&id), GroupSettings::default());
     assert_eq!(cluster.image.group_configs, Default::default());
+}
+
+#[test]
+fn dead_letters_follow_the_last_user_who_set_one_of_their_settings() {
+    let mut cluster = Cluster::default();
+    let id = GroupId::new("g").unwrap();
+    let set = |client, key, value| alter_as(client, "g", &[(key, value)], &[]);
+    let unset = |client, key| alter_as(client, "g", &[], &[key]);
+
+    for (change, expected) in [
+        (set("alice", DEAD_LETTER_TOPIC, "dead"), user("alice")),
+        (set("eve", COPY_RECORDS, "true"), user("eve")),
+        (set("root", SESSION, "6000"), user("eve")),
+        (unset("root", COPY_RECORDS), user("eve")),
+        (set("root", DEAD_LETTER_TOPIC, "dead"), None),
+        (set("eve", DEAD_LETTER_TOPIC, "dead"), user("eve")),
+        (unset("eve", DEAD_LETTER_TOPIC), None),
+    ] {
+        assert_eq!(cluster.run(change.clone()), Outcome::Done);
+        let image = &cluster.image;
+        assert_eq!(image.dead_letter_user(&id), expected.as_ref(), "{change:?}");
+        assert_eq!(MetadataImage::decode(&image.encode()).unwrap(), *image);
+
+        let stored = serde_json::to_vec(&image.group_configs.to_stored()).unwrap();
+        let charged = image.group_configs.bytes.held_by(&tenant("alice"));
+        assert!(charged >= stored.len() as u64);
+    }
 }
 
 #[test]

@@ -16,7 +16,7 @@ use quorate_types::{
     TopicPartition,
 };
 
-use crate::apply::tests::group_settings::{HEARTBEAT, SESSION, alter_as};
+use crate::apply::tests::group_settings::{DEAD_LETTER_TOPIC, HEARTBEAT, SESSION, alter_as};
 use crate::apply::tests::groups::{alter, assigns, commit, conversion, generation, joins, member};
 use crate::apply::tests::queues;
 use crate::test_cluster::{P0, TOPIC, create, node, register, settings};
@@ -611,4 +611,7 @@ fn group_settings(life: &mut Life) {
     life.run(alter_as("root", "audit", &both, &[]));
     life.run(alter_as("root", "unused", &both, &[]));
     life.run(alter_as("root", "unused", &[], &[SESSION, HEARTBEAT]));
+
+    let dead_letters = [(DEAD_LETTER_TOPIC, "failed")];
+    life.run(alter_as("alice", "mailers", &dead_letters, &[]));
 }
