@@ -105,6 +105,16 @@ impl Cluster {
         Self::start_cluster(binary, flags, Some(plans), prepare).await
     }
 
+    /// Like [`start_in`](Self::start_in), for these nodes.
+    pub async fn start_at_in(
+        binary: &Path,
+        flags: &[&str],
+        nodes: Vec<NodePlan>,
+        prepare: impl FnOnce(&Path),
+    ) -> Self {
+        Self::start_cluster(binary, flags, Some(nodes), prepare).await
+    }
+
     async fn start_cluster(
         binary: &Path,
         flags: &[&str],

@@ -1,26 +1,40 @@
-//! Each release records the data directory of a small one-node cluster, and later builds must open it (OPS-28).
+//! Each release records the data directory and the object store of a small one-node cluster. Later builds must open the
+//! directory, and restore the cluster from the store alone (OPS-28).
 //!
-//! The archives are in `golden/data`. An archive holds the directory `node-1`, and `expected.txt`: what clients saw
-//! when it was recorded.
+//! The archives are in `golden/data`. An archive holds:
+//!
+//! - `node-1`, the data directory;
+//! - `store`, with the marker (TS-2), the objects of one topic (TS-4) and the backups of the metadata (TS-26);
+//! - `expected.txt`, what clients saw when it was recorded;
+//! - `expected-from-store.txt`, the same without the topic that has no remote storage.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_tests::store::{TestStore, TieredCluster, wait_until_uploaded};
 use cluster_tests::{Cluster, CommandResult, eventually};
+use quorate::{NodePlan, controllers};
 use quorate_client::{
     Client, Compression, OffsetToCommit, ProducerOptions, ProducerRecord, TransactionOptions,
 };
+use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::{NodeId, Offset, PartitionId};
 
 use crate::BINARY;
 
 const ARCHIVES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/data");
 const EXPECTED: &str = "expected.txt";
+const EXPECTED_FROM_STORE: &str = "expected-from-store.txt";
+const STORE: &str = "store";
 const GROUP: &str = "readers";
 const NODE: NodeId = NodeId::new(1);
-/// Each topic has one partition and this cleanup policy.
-const TOPICS: [(&str, &str); 2] = [("events", "delete"), ("state", "compact")];
+/// The topic with remote storage.
+const EVENTS: &str = "events";
+/// The compacted topic.
+const STATE: &str = "state";
+/// Each topic has one partition.
+const TOPICS: [&str; 2] = [EVENTS, STATE];
 
 fn tar(action: &str, archive: &Path, directory: &Path, names: &[&str]) {
     let mut command = Command::new("tar");
@@ -42,15 +56,50 @@ fn tar(action: &str, archive: &Path, directory: &Path, names: &[&str]) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
+fn archives() -> Vec<PathBuf> {
+    let entries = fs::read_dir(ARCHIVES).unwrap();
+    let archives: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+    assert!(!archives.is_empty());
+    archives
+}
+
+/// Extracts an archive into `root`, and moves its objects to `store`, which must be an empty directory.
+fn unpack(archive: &Path, root: &Path, store: &TestStore) {
+    println!(
+        "{}; CONTRIBUTING.md says when to record it again",
+        archive.display()
+    );
+    tar("--extract", archive, root, &[]);
+    fs::rename(root.join(STORE), store.location()).unwrap();
+}
+
+/// Replaces the data directory in `root` with one that is restored from the store.
+fn restore(root: &Path, store: &TestStore, nodes: &[NodePlan]) {
+    let data_dir = root.join("node-1");
+    fs::remove_dir_all(&data_dir).unwrap();
+    let cluster_folder = fs::read_dir(store.location()).unwrap().next().unwrap();
+
+    let mut command = Command::new(BINARY);
+    command
+        .args(["recover", "--new-quorum", "--from-store"])
+        .arg(cluster_folder.unwrap().file_name())
+        .args(["--store", store.location(), "--node-id", "1"])
+        .args(["--controllers", &controllers(nodes)])
+        .args(["--internal-listen", &nodes[0].internal.to_string()])
+        .arg("--data-dir")
+        .arg(data_dir);
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
 async fn stop(cluster: &mut Cluster) {
     cluster.processes.terminate(NODE).unwrap();
     cluster.stopped_cleanly(NODE).await;
 }
 
 /// Lists the topics' settings and records, and the committed offsets.
-async fn contents(cluster: &Cluster) -> String {
+async fn contents(cluster: &Cluster, topics: &[&str]) -> String {
     let mut lines = Vec::new();
-    for (name, _) in TOPICS {
+    for name in topics {
         cluster.all_in_sync(name).await;
         let topic = cluster.client.describe_topic(name).await.unwrap();
         let policy = topic
@@ -96,7 +145,7 @@ fn record<'a>(key: &'a str, value: &'a str) -> ProducerRecord<'a> {
 /// Writes plain and compressed batches, a committed and an aborted transaction, and offsets. Keys are unique for each
 /// `round`, so compaction removes nothing.
 async fn write(client: &Client, round: &str) {
-    for (topic, _) in TOPICS {
+    for topic in TOPICS {
         for compression in [Compression::None, Compression::Zstd] {
             let producer = client.producer(ProducerOptions {
                 compression,
@@ -111,19 +160,19 @@ async fn write(client: &Client, round: &str) {
     let mut producer = client.transactional_producer("writer", TransactionOptions::default());
     let mut transaction = producer.begin().await.unwrap();
     transaction
-        .send("events", record(round, "aborted"))
+        .send(EVENTS, record(round, "aborted"))
         .await
         .unwrap();
     transaction.flush().await.unwrap();
     transaction.abort().await.unwrap();
     let mut transaction = producer.begin().await.unwrap();
     transaction
-        .send("events", record(round, "committed"))
+        .send(EVENTS, record(round, "committed"))
         .await
         .unwrap();
     transaction.commit().await.unwrap();
 
-    let offset = OffsetToCommit::new("events", PartitionId::new(0), Offset::new(2));
+    let offset = OffsetToCommit::new(EVENTS, PartitionId::new(0), Offset::new(2));
     client.alter_offsets(GROUP, &[offset]).await.unwrap();
 }
 
@@ -131,32 +180,55 @@ async fn write(client: &Client, round: &str) {
 async fn contents_after(cluster: &Cluster, round: &str) -> String {
     let last_record = format!("/{round}=committed");
     eventually("the transaction's marker", || async {
-        let text = contents(cluster).await;
+        let text = contents(cluster, &TOPICS).await;
         let is_complete = text.matches(&last_record).count() == 2;
         if is_complete { Ok(text) } else { Err(text) }
     })
     .await
 }
 
+/// Waits until the store has all committed records of [`EVENTS`].
+async fn wait_for_uploads(client: &Client) {
+    let lookup = || client.list_offset(EVENTS, PartitionId::new(0), Position::Latest(Latest {}));
+    let end = eventually("the end of the log", lookup).await.unwrap();
+    wait_until_uploaded(client, EVENTS, 1, end.unsigned_abs()).await;
+}
+
+/// Waits until the store has a backup with all changes of the metadata so far.
+async fn wait_for_backup(cluster: &TieredCluster) {
+    let description = cluster.client.describe_nodes().await.unwrap();
+    let is_current = |path: &String| {
+        let index = path
+            .split_once("/images/")
+            .map(|(_, name)| name.parse::<i64>());
+        matches!(index, Some(Ok(index)) if index >= description.applied_index)
+    };
+    eventually("a backup in the store", || async {
+        let paths = cluster.store.objects().await;
+        if paths.iter().any(is_current) {
+            Ok(())
+        } else {
+            Err(format!("{paths:?}"))
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_recorded_data_directories_are_read_and_written() {
-    let entries = fs::read_dir(ARCHIVES).unwrap();
-    let archives: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
-    assert!(!archives.is_empty());
-
-    for archive in archives {
-        println!(
-            "{}; CONTRIBUTING.md says when to record it again",
-            archive.display()
-        );
-        let unpack = |root: &Path| tar("--extract", &archive, root, &[]);
-        let mut cluster = Cluster::start_one_in(Path::new(BINARY), &[], unpack).await;
+    for archive in archives() {
+        let store = TestStore::directory();
+        let flags = ["--store", store.location()];
+        let prepare = |root: &Path| unpack(&archive, root, &store);
+        let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
         let root = cluster.processes.directory().to_owned();
         let expected = fs::read_to_string(root.join(EXPECTED)).unwrap();
-        assert_eq!(contents(&cluster).await, expected);
+        assert_eq!(contents(&cluster, &TOPICS).await, expected);
 
         write(&cluster.client, "later").await;
         contents_after(&cluster, "later").await;
+        // The node uploads only if it finds the recorded marker, which nothing writes again.
+        wait_for_uploads(&cluster.client).await;
         stop(&mut cluster).await;
         let verify = format!("log verify {}", root.join("node-1").display());
         CommandResult::of(Path::new(BINARY), &verify)
@@ -166,21 +238,38 @@ async fn the_recorded_data_directories_are_read_and_written() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_recorded_stores_are_restored_and_read() {
+    for archive in archives() {
+        let store = TestStore::directory();
+        let flags = ["--store", store.location()];
+        let nodes = NodePlan::on_free_ports(1).unwrap();
+        let prepare = |root: &Path| {
+            unpack(&archive, root, &store);
+            restore(root, &store, &nodes);
+        };
+        let cluster = Cluster::start_at_in(Path::new(BINARY), &flags, nodes.clone(), prepare).await;
+
+        let root = cluster.processes.directory();
+        let expected = fs::read_to_string(root.join(EXPECTED_FROM_STORE)).unwrap();
+        assert_eq!(contents(&cluster, &[EVENTS]).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "overwrites the golden file of this version"]
 async fn record_a_data_directory() {
     // The directory gets both a snapshot of the metadata and entries after it.
     let flags = ["--snapshot-every-entries", "10"];
-    let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, |_| {}).await;
-    for (name, policy) in TOPICS {
-        let config = [("cleanup.policy", policy), ("retention.ms", "-1")];
-        let config = config.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        cluster
-            .client
-            .create_topic(name, 1, 1, config.into())
-            .await
-            .unwrap();
-    }
+    let mut cluster = TieredCluster::start(Path::new(BINARY), 1, &flags).await;
+    cluster.create_topic(EVENTS, 1, 1, &[]).await;
+    let compacted = [
+        ("cleanup.policy", "compact"),
+        ("remote.storage.enable", "false"),
+    ];
+    cluster.create_topic(STATE, 1, 1, &compacted).await;
     write(&cluster.client, "first").await;
+    // The two rounds go into different objects.
+    wait_for_uploads(&cluster.client).await;
     stop(&mut cluster).await;
 
     cluster.processes.start_node(NODE).unwrap();
@@ -188,11 +277,17 @@ async fn record_a_data_directory() {
     write(&cluster.client, "second").await;
     let expected = contents_after(&cluster, "second").await;
     println!("{expected}");
+    let expected_from_store = contents(&cluster, &[EVENTS]).await;
+    wait_for_uploads(&cluster.client).await;
+    wait_for_backup(&cluster).await;
     stop(&mut cluster).await;
 
     let root = cluster.processes.directory();
     fs::write(root.join(EXPECTED), expected).unwrap();
+    fs::write(root.join(EXPECTED_FROM_STORE), expected_from_store).unwrap();
+    fs::rename(cluster.store.location(), root.join(STORE)).unwrap();
     fs::create_dir_all(ARCHIVES).unwrap();
     let archive = format!("{ARCHIVES}/{}.tar.gz", env!("CARGO_PKG_VERSION"));
-    tar("--create", Path::new(&archive), root, &["node-1", EXPECTED]);
+    let names = ["node-1", STORE, EXPECTED, EXPECTED_FROM_STORE];
+    tar("--create", Path::new(&archive), root, &names);
 }
