@@ -344,7 +344,7 @@ async fn restart_size() {
 }
 
 /// Reads a partition again and again. Returns how many times it has read everything.
-async fn read_on(node: Endpoint, until: Arc<AtomicBool>) -> u32 {
+async fn read_repeatedly(node: Endpoint, until: Arc<AtomicBool>) -> u32 {
     let mut consumer = ConsumerClient::connect(format!("http://{node}"))
         .await
         .unwrap()
@@ -407,7 +407,7 @@ async fn repair() {
 
     let address = cluster.processes.addresses()[leader.get() as usize - 1].clone();
     let is_done = Arc::<AtomicBool>::default();
-    let reader = tokio::spawn(read_on(address.clone(), Arc::clone(&is_done)));
+    let reader = tokio::spawn(read_repeatedly(address.clone(), Arc::clone(&is_done)));
     let begun = Instant::now();
     for (number, path) in files.iter().take(FLIPS).enumerate() {
         let file = File::options().read(true).write(true).open(path).unwrap();

@@ -102,12 +102,12 @@ impl PartitionView {
     }
 
     /// The offset up to which a replica may delete its records, if the partition has a remote log (TS-10).
-    pub(crate) fn local_floor(&self) -> Option<Offset> {
+    pub(crate) fn max_local_start(&self) -> Option<Offset> {
         let remote = self.remote.as_ref()?;
         if is_injected(Bug::RetainByPlan) {
-            return Some(remote.local_floor().max(remote.planned_end()));
+            return Some(remote.max_local_start().max(remote.planned_end()));
         }
-        Some(remote.local_floor())
+        Some(remote.max_local_start())
     }
 
     /// The offset below which a new replica needs no records, because they are in the object store (TS-17).

@@ -5,7 +5,7 @@
 //! is the leader.
 
 mod call;
-mod hand;
+mod in_flight;
 mod membership;
 pub(crate) mod service;
 mod session;
@@ -18,7 +18,7 @@ use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
 
-use self::hand::Outgoing;
+use self::in_flight::Outgoing;
 use crate::messages::Messages;
 use crate::services::GrpcServices;
 

@@ -83,13 +83,13 @@ impl World {
         if let FinalAnswer::Reader {
             id,
             position,
-            read_on_at,
+            resume_at,
         } = unconfirmed.answer
             && let Some(monitor) = self.partitions.get_mut(&id)
             && monitor.reader.offset == position.offset
         {
             monitor.reader = FetchPosition {
-                offset: read_on_at,
+                offset: resume_at,
                 ..FetchPosition::default()
             };
         }

@@ -383,7 +383,7 @@ pub(crate) enum FinalAnswer {
     Reader {
         id: TopicPartition,
         position: FetchPosition,
-        read_on_at: Offset,
+        resume_at: Offset,
     },
     /// Refuses a producer's oldest unanswered batch.
     Producer {

@@ -241,7 +241,7 @@ impl Seat {
     }
 
     /// The program has processed the records that it got before, and gets more.
-    pub(super) fn read_on(&mut self, rng: &mut StdRng) {
+    pub(super) fn poll(&mut self, rng: &mut StdRng) {
         let reading = self.core.in_state(PartitionState::Reading);
         for partition in reading.map(|(place, _)| *place).collect::<Vec<_>>() {
             self.process(&partition);

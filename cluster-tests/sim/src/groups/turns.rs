@@ -136,7 +136,7 @@ impl World {
         if !member.long_polls {
             member.core.on_sign_of_life(member.clock.now(now));
         }
-        member.read_on(rng);
+        member.poll(rng);
         let must_commit = member.core.has_revoked();
         let pause = plan.timing.heartbeat_interval.as_micros() as u64;
         let wait = us(rng.random_range(pause / 2..=pause));

@@ -262,7 +262,7 @@ impl QueueRun {
                     leader.high_watermark = self.rng.random_range(leader.high_watermark..=log_end);
                 }
             }
-            50..60 => self.read_on(node),
+            50..60 => self.read_new_records(node),
             60..70 => {
                 let leader = self.leaders[node].as_ref();
                 if let Some(offset) = leader.and_then(|leader| leader.queue.rescan_offset()) {
@@ -392,14 +392,14 @@ impl QueueRun {
         !records.is_empty()
     }
 
-    fn read_on(&mut self, node: usize) {
+    fn read_new_records(&mut self, node: usize) {
         let limits = self.limits;
         let leader = self.leaders[node].as_ref();
         if let Some(offset) = leader.and_then(|leader| leader.queue.next_offset(limits)) {
             let count = self.rng.random_range(1..4);
             let wanted = self.rng.random_range(1..6);
             self.read(node, offset, count, |queue, cx, read| {
-                queue.read_on(cx, read, wanted, limits)
+                queue.read_new_records(cx, read, wanted, limits)
             });
         }
     }

@@ -44,8 +44,11 @@ impl World {
             committed.folders.clear();
             if let Some(old_log) = old_log {
                 // Replicas that do not know it yet may delete all that the remote log has had.
-                committed.unprotected_end = committed.unprotected_end.max(old_log.local_floor());
-                monitor.protection.on_delete_request(old_log.local_floor());
+                committed.unprotected_end =
+                    committed.unprotected_end.max(old_log.max_local_start());
+                monitor
+                    .protection
+                    .on_delete_request(old_log.max_local_start());
             }
             return;
         };

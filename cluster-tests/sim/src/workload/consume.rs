@@ -99,11 +99,11 @@ impl World {
             // The client tries again.
             Err(_) => None,
         };
-        if let Some(read_on_at) = next {
+        if let Some(resume_at) = next {
             let answer = FinalAnswer::Reader {
                 id,
                 position,
-                read_on_at,
+                resume_at,
             };
             self.answer_as_leader(node, id, answer);
         }

@@ -44,7 +44,7 @@ fn uploaded_segments(image: &MetadataImage, hosted: &HostedReplicas) -> Vec<Uplo
         let segments = replica.reader.segments(Clock::wall());
         for pair in segments
             .windows(2)
-            .take_while(|pair| pair[1].base <= remote.local_floor())
+            .take_while(|pair| pair[1].base <= remote.max_local_start())
         {
             newest = newest.max(pair[0].newest);
             uploaded.push(UploadedSegment {

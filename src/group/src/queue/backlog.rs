@@ -192,7 +192,7 @@ impl Backlog {
     }
 
     /// Takes new records from `read` until `wanted` records are ready or a limit is reached.
-    pub(super) fn read_on(
+    pub(super) fn read_new_records(
         &mut self,
         read: &QueueRead<'_>,
         wanted: usize,

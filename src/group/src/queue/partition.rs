@@ -204,7 +204,7 @@ impl SharePartition {
         matches!(self.base, QueueBase::Version(_)) || is_injected(Bug::UnstoredQueueStart)
     }
 
-    /// The offset at which to read new records for [`Self::read_on`], unless the backlog is full.
+    /// The offset at which to read new records for [`Self::read_new_records`], unless the backlog is full.
     pub fn next_offset(&self, limits: BacklogLimits) -> Option<Offset> {
         (self.has_started() && !self.backlog.is_full(limits)).then(|| self.backlog.next())
     }
@@ -216,7 +216,7 @@ impl SharePartition {
 
     /// Takes new records from `read` until `wanted` records are ready, which should be as many as the waiting workers
     /// want (Q4). Does nothing unless the read covers [`Self::next_offset`].
-    pub fn read_on(
+    pub fn read_new_records(
         &mut self,
         cx: &QueueContext<'_>,
         read: &QueueRead<'_>,
@@ -226,7 +226,7 @@ impl SharePartition {
         if self.has_started() {
             self.backlog.release_due(cx.cluster_time);
             self.backlog
-                .read_on(read, wanted, limits, cx.settings.has_key_order);
+                .read_new_records(read, wanted, limits, cx.settings.has_key_order);
         }
     }
 

@@ -90,7 +90,7 @@ impl TestQueue {
             is_response_empty: true,
         };
         let acquisition = self.with(|queue, cx, read| {
-            queue.read_on(cx, read, max_records, BacklogLimits::default());
+            queue.read_new_records(cx, read, max_records, BacklogLimits::default());
             queue.acquire(cx, demand)
         });
         acquisition

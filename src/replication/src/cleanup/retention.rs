@@ -128,7 +128,7 @@ pub(crate) struct RetentionInputs {
     pub(crate) log_start: Offset,
     pub(crate) limits: Retention,
     /// The offset up to which records may be deleted, if the partition has a remote log.
-    pub(crate) local_floor: Option<Offset>,
+    pub(crate) max_local_start: Option<Offset>,
 }
 
 /// A leader's retention schedule.

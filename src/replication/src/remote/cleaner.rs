@@ -103,8 +103,8 @@ impl RemoteCleaner {
         let is_age_due = self.age_check.is_some_and(|(_, at)| at <= state.now);
         let time = is_age_due.then_some(state.retention_time);
         let mut total_bytes = remote.stored.bytes;
-        if remote.local_floor() < state.view.log_end {
-            total_bytes += host.reader().size_from(remote.local_floor());
+        if remote.max_local_start() < state.view.log_end {
+            total_bytes += host.reader().size_from(remote.max_local_start());
         }
         let is_kept = move |totals: &RemoteTotals| {
             let is_old = expiry_of(totals, retention).is_some_and(|expiry| Some(expiry) < time);

@@ -74,7 +74,7 @@ impl Uploader {
         state: &RemoteState,
     ) -> Result<Option<Duration>, RemoteError> {
         let remote = &state.remote;
-        let range = remote.local_floor().max(state.view.local_start)..state.view.upload_end;
+        let range = remote.max_local_start().max(state.view.local_start)..state.view.upload_end;
         let proposal = Some((remote.current_run().id, remote.next));
         // If the records of a plan were deleted before the image showed it, nothing else would cause another step.
         let poll_at = (self.last_proposal == proposal).then(|| state.now + state.interval);

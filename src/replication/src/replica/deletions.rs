@@ -39,7 +39,7 @@ impl<D: Dir> Replica<D> {
             active: self.log.active_segment(),
             log_start: self.log.log_start(),
             limits: settings.local_retention(),
-            local_floor: leader.view.local_floor(),
+            max_local_start: leader.view.max_local_start(),
         };
         let is_due = self.retention.next.is_some_and(|at| at <= cx.now);
         if self.retention.inputs == Some(inputs) && !is_due {
@@ -67,7 +67,7 @@ impl<D: Dir> Replica<D> {
         let expired = find_expired(
             &segments,
             self.log.log_end(),
-            committed_end.min(inputs.local_floor.unwrap_or(committed_end)),
+            committed_end.min(inputs.max_local_start.unwrap_or(committed_end)),
             inputs.limits,
             time_for_age,
         );
@@ -131,8 +131,8 @@ impl<D: Dir> Replica<D> {
             && leader.epoch == epoch
             && leader
                 .view
-                .local_floor()
-                .is_none_or(|floor| start.offset <= floor)
+                .max_local_start()
+                .is_none_or(|max_local_start| start.offset <= max_local_start)
             && let Err(error) = self.log.delete_before(start)
         {
             self.on_disk_failure(cx, &error.to_string(), out);
@@ -146,14 +146,14 @@ impl<D: Dir> Replica<D> {
         before: Offset,
         out: &mut Vec<Action<D>>,
     ) {
-        let floor = match &self.role {
-            Role::Leader(leader) => leader.view.local_floor(),
+        let max_local_start = match &self.role {
+            Role::Leader(leader) => leader.view.max_local_start(),
             Role::Follower(follower) if follower.accepted().is_some() => {
-                follower.view.local_floor()
+                follower.view.max_local_start()
             }
             _ => None,
         };
-        if Some(before) <= floor
+        if Some(before) <= max_local_start
             && let Err(error) = self.log.delete_before(LogStart::at_batch(before))
         {
             self.on_disk_failure(cx, &error.to_string(), out);

@@ -195,14 +195,14 @@ impl<D: Dir> Replica<D> {
     /// only after an unclean election or a restore.
     pub(crate) fn restart_for_remote_log(&self, view: &PartitionView) -> Option<Offset> {
         let remote = view.remote.as_ref()?;
-        let floor = remote.local_floor();
+        let max_local_start = remote.max_local_start();
         let has_other_history = remote.end() > self.log.log_start() && {
             let last = Offset::new(remote.end().get() - 1);
             self.log.epochs().epoch_at(last) != Some(remote.stored.last_epoch)
         };
 
-        let must_restart = self.log.log_end() < floor || has_other_history;
-        (must_restart && !is_injected(Bug::KeepLogBelowRemote)).then_some(floor)
+        let must_restart = self.log.log_end() < max_local_start || has_other_history;
+        (must_restart && !is_injected(Bug::KeepLogBelowRemote)).then_some(max_local_start)
     }
 
     fn prepare_log_to_lead(

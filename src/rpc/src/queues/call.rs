@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use tracing::warn;
 
-use super::hand::{Hand, MAX_IDS, Outbox, Outgoing};
+use super::in_flight::{InFlightRecords, MAX_IDS, Outbox, Outgoing};
 use super::membership::Membership;
 use super::session::START_TIMEOUT;
 use super::sessions::{LeaderSessions, SessionId};
@@ -67,7 +67,7 @@ struct WorkCall {
     /// The maximum size of the deliveries in one response.
     response_limit: usize,
     sessions: LeaderSessions,
-    hand: Hand,
+    in_flight: InFlightRecords,
     outbox: Outbox,
     unanswered: BTreeMap<u64, UnansweredOutcomes>,
     unanswered_ids: usize,
@@ -117,7 +117,7 @@ pub(super) async fn run(
         Ok(WorkEnd::ClientLeft) => None,
         Ok(WorkEnd::NodeStopping) => {
             // The worker is not to blame, so its records do not count as failed.
-            for (session, records) in call.hand.take_locked() {
+            for (session, records) in call.in_flight.take_locked() {
                 call.give_back(session, records);
             }
             Some(shutdown())
@@ -247,7 +247,7 @@ impl WorkCall {
             max_records: (join.max_records as usize).max(1),
             response_limit: response_limit(join.receive_limit_bytes),
             sessions: LeaderSessions::new(services, caller, open, topics),
-            hand: Hand::default(),
+            in_flight: InFlightRecords::default(),
             outbox: Outbox::default(),
             unanswered: BTreeMap::new(),
             unanswered_ids: 0,
@@ -322,9 +322,9 @@ impl WorkCall {
     /// The number of records that the worker may be sent now.
     fn room(&self) -> usize {
         let takes_records =
-            !self.is_draining && !self.has_client_closed && !self.hand.has_isolated_record();
-        if takes_records && self.isolated.is_none() && !self.hand.is_behind(Instant::now()) {
-            self.max_records - self.hand.len()
+            !self.is_draining && !self.has_client_closed && !self.in_flight.has_isolated_record();
+        if takes_records && self.isolated.is_none() && !self.in_flight.is_behind(Instant::now()) {
+            self.max_records - self.in_flight.len()
         } else {
             0
         }
@@ -347,7 +347,7 @@ impl WorkCall {
 
         if let Some((session, fetched, _)) = self
             .isolated
-            .take_if(|(_, _, until)| self.hand.is_empty() || *until <= now)
+            .take_if(|(_, _, until)| self.in_flight.is_empty() || *until <= now)
         {
             self.deliver(session, fetched);
         }
@@ -393,8 +393,8 @@ impl WorkCall {
         let mut by_session = BTreeMap::<SessionId, (Vec<u64>, Vec<QueuedRecord>)>::new();
         for id in ids {
             let held = match kind {
-                Type::Renew => self.hand.renew(id),
-                _ => self.hand.remove(id),
+                Type::Renew => self.in_flight.renew(id),
+                _ => self.in_flight.remove(id),
             };
             match held.and_then(|held| Some((held.session?, held.record))) {
                 Some((session, record)) => {
@@ -466,7 +466,7 @@ impl WorkCall {
                     && error.code != ErrorCode::ShareSessionLimitReached =>
             {
                 // The locks have ended with the session.
-                self.hand.on_session_lost(session);
+                self.in_flight.on_session_lost(session);
                 self.isolated.take_if(|(holder, _, _)| *holder == session);
                 let (lost, kept): (BTreeMap<_, _>, _) = std::mem::take(&mut self.unanswered)
                     .into_iter()
@@ -483,13 +483,13 @@ impl WorkCall {
     }
 
     fn on_fetched(&mut self, session: SessionId, fetched: response::Fetched) {
-        if !self.hand.is_empty() {
+        if !self.in_flight.is_empty() {
             for record in records_of(&fetched) {
-                self.hand.on_fetched(&record);
+                self.in_flight.on_fetched(&record);
             }
         }
 
-        if fetched.is_isolated && !self.hand.is_empty() && self.room() > 0 {
+        if fetched.is_isolated && !self.in_flight.is_empty() && self.room() > 0 {
             let wait =
                 ISOLATION_WAIT.min(Duration::from_millis((fetched.lock_duration_ms / 4).into()));
             self.isolated = Some((session, fetched, Instant::now() + wait));
@@ -576,9 +576,9 @@ impl WorkCall {
                 }
 
                 room -= 1;
-                delivery.id = self
-                    .hand
-                    .insert(session, record, lock_duration, fetched.is_isolated);
+                delivery.id =
+                    self.in_flight
+                        .insert(session, record, lock_duration, fetched.is_isolated);
                 match responses.last_mut() {
                     Some((deliveries, total)) if *total + size <= self.response_limit => {
                         deliveries.push(delivery);

@@ -17,12 +17,12 @@ pub(crate) fn check(
     view: &ReadView,
 ) -> Result<(), String> {
     let start = view.local_start;
-    let floor = remote.map(RemoteLog::local_floor);
-    if Some(start) <= floor || start <= committed.unprotected_end {
+    let max_local_start = remote.map(RemoteLog::max_local_start);
+    if Some(start) <= max_local_start || start <= committed.unprotected_end {
         return Ok(());
     }
 
-    if floor.is_none() || (committed.was_local && view.remote_end.is_none()) {
+    if max_local_start.is_none() || (committed.was_local && view.remote_end.is_none()) {
         committed.unprotected_end = start;
         return Ok(());
     }

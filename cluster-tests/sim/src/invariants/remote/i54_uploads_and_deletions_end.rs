@@ -38,7 +38,7 @@ pub(crate) fn pending_upload(world: &World) -> Option<Violation> {
                 view.upload_end
             };
             let is_uploaded =
-                remote.planned.is_empty() && remote.local_floor().max(view.local_start) >= end;
+                remote.planned.is_empty() && remote.max_local_start().max(view.local_start) >= end;
             (!is_uploaded).then(|| {
                 (
                     Some(id),

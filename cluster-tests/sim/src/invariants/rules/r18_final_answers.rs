@@ -28,14 +28,14 @@ pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result
         FinalAnswer::Reader {
             id,
             position,
-            read_on_at,
+            resume_at,
         } => {
             let next = position.offset;
-            if *read_on_at >= next || !is_whole(id, next.get()) {
+            if *resume_at >= next || !is_whole(id, next.get()) {
                 return Ok(());
             }
             let why = format!(
-                "{NAME}: node {node} tells a reader that has read up to {next} to read on at {read_on_at}"
+                "{NAME}: node {node} tells a reader that has read up to {next} to read on at {resume_at}"
             );
             Err((Some(*id), why))
         }

@@ -154,7 +154,7 @@ impl LoadedQueue {
     }
 
     /// Reads from the cache until `wanted` records are ready, and starts a read if the cache ends before that.
-    fn read_on(
+    fn read_new_records(
         &mut self,
         shared: &mut SharedState,
         config: &QueueConfig,
@@ -171,7 +171,7 @@ impl LoadedQueue {
             if next < log_start {
                 shared.on_deleted(config, self.id.partition, next, log_start.since(next));
                 self.share
-                    .read_on(&cx, &no_records(next..log_start), wanted, limits);
+                    .read_new_records(&cx, &no_records(next..log_start), wanted, limits);
                 continue;
             }
 
@@ -182,7 +182,8 @@ impl LoadedQueue {
                 let is_rescan = false;
                 return self.start_read(shared, config, next, reading.max_bytes, is_rescan);
             };
-            self.share.read_on(&cx, &chunk.as_read(), wanted, limits);
+            self.share
+                .read_new_records(&cx, &chunk.as_read(), wanted, limits);
         }
     }
 
@@ -464,7 +465,7 @@ impl QueuePartition {
             .max_records
             .saturating_mul(demand.waiting)
             .min(free_locks);
-        loaded.read_on(shared, config, wanted, reading);
+        loaded.read_new_records(shared, config, wanted, reading);
 
         let acquisition = loaded
             .share

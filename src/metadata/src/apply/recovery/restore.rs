@@ -81,7 +81,7 @@ impl MetadataImage {
             for (id, mut committed) in offsets.clone() {
                 let end = self
                     .remote_log(&id)
-                    .map_or(Offset::ZERO, |log| log.local_floor());
+                    .map_or(Offset::ZERO, |log| log.max_local_start());
                 lower_offset(&mut committed, end);
                 offsets.insert(id, committed);
             }

@@ -169,7 +169,7 @@ impl RemoteLog {
     }
 
     /// The offset from which the replicas must keep their records. Those below it are stored or deleted (TS-10).
-    pub fn local_floor(&self) -> Offset {
+    pub fn max_local_start(&self) -> Offset {
         self.end().max(self.start)
     }
 

@@ -233,7 +233,7 @@ fn restored_partitions(image: &MetadataImage) -> Vec<RestoredPartition> {
                     topic: topic.name.clone(),
                     partition,
                     start: log.start,
-                    end: log.local_floor(),
+                    end: log.max_local_start(),
                     newest_record: (log.start < log.end())
                         .then(|| rfc3339(log.stored.max_timestamp)),
                 }),

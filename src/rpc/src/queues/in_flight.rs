@@ -1,4 +1,4 @@
-//! The records that a gRPC worker has *in hand*, which are those that it has been sent but has not acknowledged, and
+//! The records that a gRPC worker has *in flight*, which are those that it has been sent but has not acknowledged, and
 //! the responses that wait to be sent to it.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::sessions::SessionId;
 
-/// The maximum number of IDs in an outcome or an answer, and of records in hand.
+/// The maximum number of IDs in an outcome or an answer, and of records in flight.
 pub(super) const MAX_IDS: usize = 10_000;
-/// The number of records in hand whose locks may have ended before the worker counts as behind.
+/// The number of records in flight whose locks may have ended before the worker counts as behind.
 const MAX_OVERDUE: usize = 10;
 
 /// A response for the client, with the memory of its records.
@@ -63,7 +63,7 @@ pub(super) struct HeldRecord {
 }
 
 #[derive(Default)]
-pub(super) struct Hand {
+pub(super) struct InFlightRecords {
     records: BTreeMap<u64, HeldRecord>,
     /// The latest delivery of each record, by topic ID, partition and offset.
     ids: BTreeMap<(Bytes, i32, i64), u64>,
@@ -76,7 +76,7 @@ fn key_of(record: &QueuedRecord) -> (Bytes, i32, i64) {
     (record.topic_id.clone(), record.partition, record.offset)
 }
 
-impl Hand {
+impl InFlightRecords {
     pub(super) fn len(&self) -> usize {
         self.records.len()
     }
