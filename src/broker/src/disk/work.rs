@@ -23,7 +23,7 @@ use crate::disk::compaction_turns::{CompactionOwner, CompactionTurns};
 use crate::disk::repairs::Repairer;
 use crate::replicas::mailbox::{DiskWorkDone, Mail, Mailbox};
 use crate::replicas::slot::{ReturnedReplica, Slot};
-use crate::streams::follower_queue::ReadShare;
+use crate::streams::read_budget::ReadShare;
 
 /// Threads for work that changes logs.
 const WRITERS: usize = 8;
@@ -159,7 +159,7 @@ impl DiskWork {
         share: impl Future<Output = ReadShare> + Send + 'static,
     ) {
         self.run(&self.readers, share, move |share| {
-            Mail::Read(partition, ticket.run(|bytes| share.shrink_to(bytes)))
+            Mail::Read(partition, ticket.run(|bytes| share.charge(bytes)))
         });
     }
 

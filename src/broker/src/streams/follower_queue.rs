@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
-use quorate_replication::{LeaderMessage, ReadPermit, ToFollower};
+use quorate_replication::{LeaderMessage, ToFollower};
 use quorate_types::NodeId;
-use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-use tokio::time::{Instant, sleep};
+use tokio::sync::mpsc;
+
+use crate::streams::read_budget::{ReadBudget, ReadShare};
 
 /// The maximum number of bytes in one queue, which is the memory that one slow follower can cost.
 const QUEUE_BYTES: usize = 16 << 20;
@@ -21,42 +20,8 @@ const READ_BYTES: usize = 2 << 20;
 /// acknowledgments. With a shared budget, that would also slow down replicas that are catching up after an outage (OPS-9).
 const PACED_READ_BYTES: usize = 1 << 20;
 
-/// The longest pause after a read.
-const PAUSE_MAX: Duration = Duration::from_millis(100);
-
 /// The bytes that a message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64;
-
-/// The part of the read budget ([`READ_BYTES`]) that one read holds. When dropped, it is released only after a pause
-/// that lasts as long as it was held. Catching up therefore takes at most half of the time, and leaves the rest of the
-/// CPU and the disk to other work.
-pub(crate) struct ReadShare {
-    bytes: Option<OwnedSemaphorePermit>,
-    since: Instant,
-    runtime: Handle,
-}
-
-impl ReadShare {
-    /// Releases the part of the share that a read did not need.
-    pub(crate) fn shrink_to(mut self, bytes: usize) -> ReadPermit {
-        if let Some(permit) = &mut self.bytes {
-            let surplus = permit.num_permits().saturating_sub(bytes.max(1));
-            drop(permit.split(surplus));
-        }
-        Box::new(self)
-    }
-}
-
-impl Drop for ReadShare {
-    fn drop(&mut self) {
-        let bytes = self.bytes.take();
-        let pause = self.since.elapsed().min(PAUSE_MAX);
-        self.runtime.spawn(async move {
-            sleep(pause).await;
-            drop(bytes);
-        });
-    }
-}
 
 /// The fill level of the queue, shared by both ends.
 #[derive(Debug, Default)]
@@ -72,8 +37,8 @@ pub(crate) struct FollowerQueue {
     pub(crate) follower: NodeId,
     pub(crate) sender: mpsc::UnboundedSender<ToFollower>,
     pub(crate) level: Arc<QueueLevel>,
-    reads: Arc<Semaphore>,
-    paced_reads: Arc<Semaphore>,
+    reads: Arc<ReadBudget>,
+    paced_reads: Arc<ReadBudget>,
 }
 
 fn cost(message: &ToFollower) -> usize {
@@ -105,8 +70,8 @@ impl FollowerQueue {
             follower,
             sender,
             level,
-            reads: Arc::new(Semaphore::new(READ_BYTES)),
-            paced_reads: Arc::new(Semaphore::new(PACED_READ_BYTES)),
+            reads: ReadBudget::new(READ_BYTES),
+            paced_reads: ReadBudget::new(PACED_READ_BYTES),
         }
     }
 
@@ -130,14 +95,7 @@ impl FollowerQueue {
         } else {
             &self.reads
         };
-        let permit = Arc::clone(budget).acquire_many_owned(bytes.min(PACED_READ_BYTES) as u32);
-        async move {
-            ReadShare {
-                bytes: permit.await.ok(),
-                since: Instant::now(),
-                runtime: Handle::current(),
-            }
-        }
+        Arc::clone(budget).reserve(bytes)
     }
 
     /// Queues a message. `false` if the stream has ended or the queue holds twice its limit.
