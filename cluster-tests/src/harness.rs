@@ -316,13 +316,21 @@ pub async fn ready(node: &Endpoint) -> io::Result<bool> {
 /// # Errors
 /// If it does not answer.
 pub async fn metric(node: &Endpoint, name: &str) -> io::Result<u64> {
-    let answer = get(node, "/metrics").await?;
+    let answer = metrics_page(node).await?;
     let values = answer.lines().filter_map(|line| {
         let (series, value) = line.rsplit_once(' ')?;
         let named = series.split('{').next() == Some(name);
         named.then(|| value.parse::<u64>().ok()).flatten()
     });
     Ok(values.sum())
+}
+
+/// A node's response to a request for `/metrics`, including its HTTP header.
+///
+/// # Errors
+/// If it does not answer.
+pub async fn metrics_page(node: &Endpoint) -> io::Result<String> {
+    get(node, "/metrics").await
 }
 
 async fn get(node: &Endpoint, path: &str) -> io::Result<String> {

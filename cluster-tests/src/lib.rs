@@ -25,7 +25,8 @@ pub use containers::Containers;
 pub use dev_cluster::DevCluster;
 pub use gaps::{GapStats, SurvivorLogs};
 pub use harness::{
-    Cluster, buffer_bound, describe_raw, metric, produce_raw, raw_key, ready, resident, variable,
+    Cluster, buffer_bound, describe_raw, metric, metrics_page, produce_raw, raw_key, ready,
+    resident, variable,
 };
 pub use machine::MachineLock;
 pub use member::{MemberAction, MemberProcess, MemberReport, monotonic};

@@ -12,7 +12,9 @@
 //! - `compaction_size`: `RECORDS` updates of `KEYS` keys: how large the log is in the end, and what compaction costs.
 //! - `catch_up`: a node misses `MEGABYTES` and returns: how fast it gets them, and what producers notice.
 
+mod catch_up;
 mod compaction;
+mod measurement;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +31,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
 use quorate_types::{Endpoint, NodeId, PartitionId};
 use quorate_workload::{
-    Monitor, Plan, ProduceOptions, Writer, WriterOptions, check, produce, read_all,
+    Monitor, Plan, ProduceOptions, Report, Writer, WriterOptions, check, produce, read_all,
 };
 use tokio::time::{Instant, sleep};
 
@@ -50,10 +52,6 @@ const PROMISED_STOP: Duration = Duration::from_secs(2);
 const PROMISED_START: Duration = Duration::from_secs(1);
 const PROMISED_READ: u64 = 20 << 20;
 const PROMISED_RECOVERY: Duration = Duration::from_secs(2);
-/// The promised rate at which a node that returns gets what it missed, in bytes a second. The slowest produces may take
-/// at most this many times as long meanwhile.
-const PROMISED_CATCH_UP: f64 = 80e6;
-const PROMISED_SLOWDOWN: f64 = 2.0;
 /// The promised time in which flipped bits are found and repaired.
 const PROMISED_REPAIR: Duration = Duration::from_secs(60);
 /// After a kill, a node reads at most what it wrote in this time.
@@ -448,8 +446,8 @@ async fn repair() {
     assert!(broker.unwrap().repairs as usize >= FLIPS);
 }
 
-/// Writes 1,000 records a second and returns the slowest latency but for one in a hundred, in milliseconds.
-async fn p99(client: Client, duration: Duration) -> f64 {
+/// Writes 1,000 records a second, for `duration` or until the monitor stops the load.
+async fn write_steadily(client: Client, duration: Duration, monitor: Arc<Monitor>) -> Report {
     let options = ProduceOptions {
         topic: "steady".to_owned(),
         plan: Plan {
@@ -463,40 +461,13 @@ async fn p99(client: Client, duration: Duration) -> f64 {
         producer: ProducerOptions::default(),
         one_per_request: false,
     };
-    let result = produce(&[client], &options, &Arc::new(Monitor::default())).await;
-    let report = result.unwrap();
-    assert_eq!((report.failed, report.first_error), (0, None));
-    report.latency.p99_ms.unwrap()
+    let report = produce(&[client], &options, &monitor).await.unwrap();
+    assert_eq!((report.failed, &report.first_error), (0, &None));
+    report
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn catch_up() {
-    let _machine = MachineLock::exclusive();
-    let bytes = variable("MEGABYTES", 300) << 20;
-    let mut cluster = start(&[]).await;
-    create(&cluster, "large", 6).await;
-    create(&cluster, "steady", 6).await;
-    let node = not_controller(&cluster).await;
-    cluster.processes.terminate(node).unwrap();
-    cluster.processes.wait_down(node, STOP).await.unwrap();
-    let missed = fill(cluster.client.clone(), bytes, STOP * 10).await;
-    let before = p99(cluster.client.clone(), Duration::from_secs(4)).await;
-    cluster.processes.start_node(node).unwrap();
-    cluster.all_active().await;
-    let begun = Instant::now();
-    let load = tokio::spawn(p99(cluster.client.clone(), Duration::from_secs(4)));
-    cluster.all_in_sync("large").await;
-    let rate = missed as f64 / begun.elapsed().as_secs_f64();
-    let during = load.await.unwrap();
-    println!(
-        "after the return, {} MB came at {:.0} MB/s; p99 of a produce before {before:.1} ms, meanwhile \
-         {during:.1} ms",
-        missed >> 20,
-        rate / 1e6
-    );
-    assert!(rate >= PROMISED_CATCH_UP / f64::from(BUSY), "{rate}");
-    if !cfg!(debug_assertions) {
-        let allowed = before * PROMISED_SLOWDOWN;
-        assert!(during <= allowed, "{before} ms, {during} ms");
-    }
+/// The 99th percentile of the latency of [`write_steadily`], in milliseconds.
+async fn p99(client: Client, duration: Duration) -> f64 {
+    let report = write_steadily(client, duration, Arc::default()).await;
+    report.latency.p99_ms.unwrap()
 }
