@@ -21,9 +21,48 @@ require_go() {
     command -v go >/dev/null || fail "go is missing: install Go 1.26 or newer (https://go.dev/dl)"
 }
 
+# require_tests CARGO_OPTION... -- TEST_ARGUMENT...: fails unless each filter after the `--` selects a test that
+# `cargo test` would run with these arguments. Cargo itself succeeds if a filter matches nothing, or only ignored tests.
+require_tests() {
+    local options=() filters=() selection=regular all ignored tests filter
+    while [ $# -gt 0 ] && [ "$1" != -- ]; do
+        options+=("$1")
+        shift
+    done
+    while [ $# -gt 0 ]; do
+        case $1 in
+        --ignored | --include-ignored) selection=$1 ;;
+        --skip | --test-threads) shift ;;
+        -*) ;;
+        *) filters+=("$1") ;;
+        esac
+        shift
+    done
+    [ "${#filters[@]}" -gt 0 ] || return 0
+
+    all=$(cargo test "${options[@]}" -- --list) && ignored=$(cargo test --quiet "${options[@]}" -- --list --ignored) ||
+        fail "cannot list the tests of cargo test ${options[*]}"
+    case $selection in
+    regular) tests=$(comm -23 <(sort <<<"$all") <(sort <<<"$ignored")) ;;
+    --ignored) tests=$ignored ;;
+    --include-ignored) tests=$all ;;
+    esac
+    tests=$(sed -n 's/: test$//p' <<<"$tests")
+    for filter in "${filters[@]}"; do
+        [[ $tests = *"$filter"* ]] ||
+            fail "$filter selects no test of cargo test ${options[*]}: check its name, and whether it needs --ignored"
+    done
+}
+
+# cargo_test CARGO_OPTION... -- TEST_ARGUMENT...: runs `cargo test`, and fails if a filter selects no test.
+cargo_test() {
+    require_tests "$@"
+    cargo test "$@"
+}
+
 # cluster_tests ARGUMENTS...: selects the same packages as a plain `cargo test`, so nothing is compiled a second time.
 cluster_tests() {
-    cargo test --test clusters "$@"
+    cargo_test --test clusters "$@"
 }
 
 # Exports BINARY_UNDER_TEST, unless it is already set. RELEASE=1 selects a release build.
