@@ -56,6 +56,15 @@ const PROGRESS: [&str; 4] = [
     "work: accepted",
 ];
 
+/// Prints how long `wait` took if that is more than two session timeouts.
+async fn report_if_slow(what: &str, wait: impl Future) {
+    let started = Instant::now();
+    wait.await;
+    if started.elapsed() > Duration::from_secs(6) {
+        println!("  waited {:.1?} for {what}", started.elapsed());
+    }
+}
+
 /// Creates a topic that does not exist, also while nodes fail.
 async fn create_topic(client: &Client, topic: &str, settings: &[(&str, &str)]) {
     let config = to_map(&[&LOCAL, settings].concat());
@@ -219,16 +228,17 @@ impl Workload {
 
         for (topic, writers) in &self.writers {
             for writer in writers {
-                acknowledged_after(writer, now, &format!("writes to {topic}")).await;
+                let what = format!("writes to {topic}");
+                report_if_slow(&what, acknowledged_after(writer, now, &what)).await;
             }
         }
         for (event, before) in PROGRESS.into_iter().zip(counts) {
-            eventually(event, || async {
+            let progress = eventually(event, || async {
                 (count(event) > before)
                     .then_some(())
                     .ok_or("there is no new event")
-            })
-            .await;
+            });
+            report_if_slow(event, progress).await;
         }
     }
 
