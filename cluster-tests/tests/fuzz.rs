@@ -154,6 +154,15 @@ fn every_file_of_the_corpora_is_taken() {
     }
 }
 
+/// A seed in an older format is rejected at its first byte, so the fuzzer would start without a valid input.
+#[test]
+fn the_metadata_corpus_has_the_current_format() {
+    for (seed, bytes) in seeds("metadata") {
+        let recorded = fs::read(corpus("metadata").join(format!("seed-{seed}"))).unwrap();
+        assert_eq!(recorded[0], bytes[0], "seed-{seed}: run write_the_seeds");
+    }
+}
+
 /// Run this after a change of a target's input format:
 /// `cargo test -p cluster-tests --test fuzz -- --ignored`.
 #[test]
