@@ -80,6 +80,8 @@ impl<D: Dir> PartitionLog<D> {
 
         self.allow_gaps()?;
         // The stored index may say that the segment ends at its last batch, which would contradict the next segment.
+        // So may that of a save that was handed out earlier and has not run yet.
+        *self.active.gap_end.lock() = Some(end);
         remove_derived(&*self.dir, &self.path, self.active.base)?;
         self.log_end = end;
         self.roll()

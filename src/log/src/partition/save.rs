@@ -68,9 +68,14 @@ impl<D: Dir> SaveTicket<D> {
         stored_index
             .index
             .copy_entries(&segment.index.read(), stored_index.size, stored_index.end);
-        if !segment.is_replaced.load(Ordering::Acquire) {
+
+        // Recovery would take the gap after an index that ends too early for a missing segment (S20).
+        let gap_end = segment.gap_end.lock();
+        let lacks_gap = gap_end.is_some_and(|end| stored_index.end < end);
+        if !lacks_gap && !segment.is_replaced.load(Ordering::Acquire) {
             write_derived(dir, folder, segment.base, &stored_index)?;
         }
+        drop(gap_end);
 
         let Some(producers) = &self.producers else {
             return Ok(());

@@ -154,6 +154,7 @@ impl<D: Dir> PartitionLog<D> {
         segment.set_size(position);
         segment.read_ends.on_truncated();
         *segment.fallback_timestamp.lock() = None;
+        *segment.gap_end.lock() = None;
         let interval = self.options.index_interval_bytes;
         segment
             .index

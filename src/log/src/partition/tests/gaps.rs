@@ -342,3 +342,36 @@ fn a_log_that_recovery_truncates_after_a_gap_can_be_read_to_its_end() {
         }
     }
 }
+
+#[test]
+fn a_save_from_before_a_gap_does_not_make_the_gap_look_like_damage() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let now = Timestamp::default();
+    let first = append_with_gaps(&mut log, 0, 0, 1);
+    let ticket = log.save_ticket();
+
+    let gap = log.log_end()..Offset::new(10);
+    log.append_range(gap, &[], now).unwrap();
+    let second = batch(10, 1, 3, 1);
+    log.append(&second, now).unwrap();
+
+    // The process is killed before it runs the save of the closed segment.
+    ticket.run().unwrap();
+    drop(log);
+    let (log, report) = open(&root, AFTER_KILL);
+    assert_eq!(report.damaged, None);
+    assert_eq!(read_all(&log), [first, second]);
+}
+
+#[test]
+fn a_segment_is_saved_again_after_its_gap_was_truncated() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let first = append_with_gaps(&mut log, 0, 7, 1);
+    let index = segment(&root, 0).with_extension("index");
+    fs::remove_file(&index).unwrap();
+
+    log.truncate_to(first.end_offset()).unwrap();
+    assert!(index.exists());
+}
