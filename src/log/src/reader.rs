@@ -1,6 +1,7 @@
 //! Reads a log while its writer appends: the newest batches from memory, the others from disk.
 
 pub(crate) mod read_ends;
+mod skipped;
 pub(crate) mod slice;
 pub(crate) mod tail;
 #[cfg(test)]
@@ -334,14 +335,11 @@ impl<D: Dir> LogReader<D> {
         let position_from_index = || segment.index.read().position_of(from);
         let start = read_start.position.unwrap_or_else(position_from_index);
 
-        let has_gaps = self.shared.has_gaps();
-        let first = find_batch(segment, start, size, has_gaps, |header| {
-            header.end_offset() > from
-        })?;
-        let Some((position, header)) = first else {
+        let Some((position, header)) = self.find_first(segment, start..size, from)? else {
             return Ok(None);
         };
 
+        let has_gaps = self.shared.has_gaps();
         let read_len = header.size.max(max_bytes).min((size - position) as usize);
         let mut bytes = Bytes::from(read_block(segment, position, read_len)?);
         let mut valid_len = 0;
@@ -536,11 +534,12 @@ impl<D: Dir> LogReader<D> {
                     Ok(next_header) => Some(next_header.base_offset),
                     Err(_) => max_offset,
                 };
-                if !is_deleted || next_start.is_none_or(|start| start > range.start) {
-                    let batch = Batch::parse(bytes).map_err(corrupt)?;
-                    if !is_deleted && let Some(value) = visit(&batch) {
+                if !is_deleted {
+                    if let Some(value) = visit(&Batch::parse(bytes).map_err(corrupt)?) {
                         return Ok(Some(value));
                     }
+                } else if next_start.is_none_or(|start| start > range.start) {
+                    self.check_batch_before_gap(&bytes).map_err(corrupt)?;
                 }
                 position += header.size as u64;
                 next = header.end_offset();

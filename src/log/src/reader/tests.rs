@@ -5,7 +5,7 @@ use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
 use crate::ReadError;
-use crate::test_log::{AFTER_KILL, append, batch, flip, open, save, segment_bases};
+use crate::test_log::{AFTER_KILL, append, batch, delete_before, flip, open, save, segment_bases};
 
 #[test]
 fn a_small_batch_does_not_keep_a_large_read_buffer() {
@@ -175,6 +175,60 @@ fn a_lookup_by_time_fails_if_the_length_of_a_deleted_batch_covers_a_live_one() {
         matches!(by_time, Err(ReadError::Corrupt { .. })),
         "{by_time:?}"
     );
+}
+
+#[test]
+fn a_length_that_covers_the_next_batch_is_not_taken_for_a_gap() {
+    // The damaged batch ends at another batch or at the end of the segment, and is live or deleted.
+    for (count, log_start) in [(3, 0), (2, 0), (3, 1), (2, 1)] {
+        let root = TempDir::new().unwrap();
+        let (mut log, _) = open(&root, AFTER_KILL);
+        let batches: Vec<_> = (0..count)
+            .map(|mark| append(&mut log, 1, 1, mark))
+            .collect();
+        drop(log);
+        let (mut log, _) = open(&root, AFTER_KILL);
+        log.shared.allow_gaps();
+        log.set_high_watermark(log.log_end());
+        delete_before(&mut log, log_start);
+
+        // The length ends at byte 12, and counts the bytes after it.
+        let length = u8::try_from(batches[0].size() - 12).unwrap();
+        let damaged_length = length + u8::try_from(batches[1].size()).unwrap();
+        flip(&root, 11, length ^ damaged_length);
+
+        let reader = log.reader();
+        let read = reader.read(Offset::new(1), log.log_end(), 1 << 20);
+        assert!(
+            matches!(read, Err(ReadError::Corrupt { position: 0, .. })),
+            "{count} batches from {log_start}: {read:?}"
+        );
+        let by_time = reader.offset_for_timestamp(Timestamp::from_millis(0), log.log_end());
+        assert!(matches!(by_time, Err(ReadError::Corrupt { .. })));
+    }
+}
+
+#[test]
+fn damage_to_deleted_records_before_a_gap_is_ignored() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let deleted = append(&mut log, 1, 1, 0);
+    let live = batch(5, 1, 1, 1);
+    let range = log.log_end()..live.end_offset();
+    log.append_range(range, std::slice::from_ref(&live), Timestamp::default())
+        .unwrap();
+    drop(log);
+    let (mut log, _) = open(&root, AFTER_KILL);
+    log.set_high_watermark(log.log_end());
+    delete_before(&mut log, 1);
+    flip(&root, deleted.size() - 2, 1);
+
+    let reader = log.reader();
+    let read = reader.read(log.log_start(), log.log_end(), 1 << 20);
+    assert_eq!(read.unwrap().bytes, *live.bytes());
+    let by_time = reader.offset_for_timestamp(Timestamp::from_millis(0), log.log_end());
+    let record = (live.base_offset(), Timestamp::from_millis(50));
+    assert_eq!(by_time.unwrap(), Some(record));
 }
 
 /// IBM/sarama before 1.45.1 leaves out the highest timestamp of a batch.
