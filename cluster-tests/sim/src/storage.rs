@@ -140,6 +140,15 @@ mod tests {
 
     /// Starts a process after a kill, and opens a log that has one batch in each segment.
     fn open_log(disk: &SimDisk, secret: u128) -> (Arc<NodeDisk>, PartitionLog<NodeDisk>) {
+        let same_boot = true;
+        reopen_log(disk, secret, same_boot)
+    }
+
+    fn reopen_log(
+        disk: &SimDisk,
+        secret: u128,
+        same_boot: bool,
+    ) -> (Arc<NodeDisk>, PartitionLog<NodeDisk>) {
         let dir = open_journal(disk.clone(), JournalOptions::default(), secret);
         let dir = Arc::new(dir.expect("the disk works"));
         let options = LogOptions {
@@ -147,7 +156,7 @@ mod tests {
             ..LogOptions::default()
         };
         let cx = RecoveryContext {
-            same_boot: true,
+            same_boot,
             was_clean: false,
         };
         let opened = PartitionLog::open(Arc::clone(&dir), "logs/t-0", options, cx);
@@ -198,6 +207,30 @@ mod tests {
         let (_, log) = open_log(&disk, 2);
         assert_eq!(log.flushed_end(), Offset::new(3));
         assert!(disk.is_synced(FIRST_SEGMENT));
+    }
+
+    #[test]
+    fn flushed_records_after_a_gap_survive_a_power_loss() {
+        for seed in 0..20 {
+            let disk = SimDisk::default();
+            DirectoryState::begin(&disk).expect("the disk works");
+            let (dir, mut log) = open_log(&disk, 1);
+            dir.sync_dir("logs").expect("the disk works");
+            append_and_flush(&dir, &mut log);
+            let gap = log.log_end()..Offset::new(10);
+            let result = log.append_range(gap, &[], Timestamp::from_millis(0));
+            result.expect("the disk works");
+            append_and_flush(&dir, &mut log);
+            for work in log.take_file_work(Duration::ZERO) {
+                work.run().expect("the disk works");
+            }
+            drop(log);
+
+            disk.lose_power(&mut StdRng::seed_from_u64(seed));
+            let same_boot = false;
+            let (_, log) = reopen_log(&disk, 2, same_boot);
+            assert_eq!(log.log_end(), Offset::new(11), "seed {seed}");
+        }
     }
 
     #[test]

@@ -231,15 +231,16 @@ pub(crate) fn write_temp_file<D: Dir>(
 }
 
 /// Replaces a file without syncing it. After a process crash it has the old or the new content, but a power loss may
-/// tear it.
+/// tear it, unless the returned file and its directory are synced.
 pub(crate) fn replace_file_unsynced<D: Dir>(
     dir: &D,
     folder: &str,
     name: &str,
     bytes: &[u8],
-) -> io::Result<()> {
-    let (_, temp_path) = write_temp_file(dir, folder, name, bytes)?;
-    dir.rename(&temp_path, &format!("{folder}/{name}"))
+) -> io::Result<D::File> {
+    let (file, temp_path) = write_temp_file(dir, folder, name, bytes)?;
+    dir.rename(&temp_path, &format!("{folder}/{name}"))?;
+    Ok(file)
 }
 
 /// Atomically replaces a file: a crash leaves either the old content or the new. The new content is

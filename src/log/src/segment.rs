@@ -48,9 +48,9 @@ pub(crate) struct Segment<D: Dir> {
     pub(crate) read_ends: ReadEnds,
     /// Whether compaction or a repair has replaced this segment.
     pub(crate) is_replaced: AtomicBool,
-    /// The segment's end offset, if it was closed with a gap after its last batch (S34). A save holds this lock while
+    /// Whether this process has closed the segment with a gap after its last batch (S34). A save holds this lock while
     /// it writes the index file, and must not wait for a sync in the meantime (S1).
-    pub(crate) gap_end: Mutex<Option<Offset>>,
+    pub(crate) ends_with_gap: Mutex<bool>,
     /// A substitute for the newest timestamp of a closed segment whose own timestamps are unusable: the time of the
     /// first call to [`Self::summary`]. A truncation resets it, because the segment then receives newer records.
     pub(crate) fallback_timestamp: Mutex<Option<Timestamp>>,
@@ -80,7 +80,7 @@ impl<D: Dir> Segment<D> {
             index: RwLock::default(),
             read_ends: ReadEnds::default(),
             is_replaced: AtomicBool::new(false),
-            gap_end: Mutex::default(),
+            ends_with_gap: Mutex::default(),
             fallback_timestamp: Mutex::default(),
         })
     }

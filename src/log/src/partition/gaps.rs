@@ -9,6 +9,7 @@
 //! survives a restart.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use quorate_record::Batch;
 use quorate_types::{Offset, Timestamp};
@@ -81,9 +82,16 @@ impl<D: Dir> PartitionLog<D> {
         self.allow_gaps()?;
         // The stored index may say that the segment ends at its last batch, which would contradict the next segment.
         // So may that of a save that was handed out earlier and has not run yet.
-        *self.active.gap_end.lock() = Some(end);
-        remove_derived(&*self.dir, &self.path, self.active.base)?;
+        let closed = Arc::clone(&self.active);
+        *closed.ends_with_gap.lock() = true;
+        remove_derived(&*self.dir, &self.path, closed.base)?;
         self.log_end = end;
-        self.roll()
+        self.roll()?;
+
+        // After a power loss, only the index tells a gap above the recovery point from lost batches (S20). It must
+        // therefore be durable before any later offset counts as flushed.
+        let index_file = self.index_ticket(&closed, end).write_index()?;
+        self.mark_dirty(&Arc::new(index_file));
+        Ok(())
     }
 }

@@ -59,30 +59,34 @@ impl<D: Dir> SaveTicket<D> {
         self.write()
     }
 
+    /// Writes only the index, and returns its file, which is not synced.
+    pub(crate) fn write_index(&self) -> Result<D::File, LogError> {
+        let mut stored_index = self.stored.clone();
+        let (size, end) = (stored_index.size, stored_index.end);
+        let index = self.segment.index.read();
+        stored_index.index.copy_entries(&index, size, end);
+        drop(index);
+
+        write_derived(&*self.dir, &self.folder, self.segment.base, &stored_index)
+    }
+
     pub(crate) fn write(&self) -> Result<(), LogError> {
         let dir = &*self.dir;
         let folder = &self.folder;
-        let segment = &self.segment;
 
-        let mut stored_index = self.stored.clone();
-        stored_index
-            .index
-            .copy_entries(&segment.index.read(), stored_index.size, stored_index.end);
-
-        // Recovery would take the gap after an index that ends too early for a missing segment (S20).
-        let gap_end = segment.gap_end.lock();
-        let lacks_gap = gap_end.is_some_and(|end| stored_index.end < end);
-        if !lacks_gap && !segment.is_replaced.load(Ordering::Acquire) {
-            write_derived(dir, folder, segment.base, &stored_index)?;
+        // The index of a segment that ends with a gap is synced with the log, and an unsynced one must not replace it.
+        let ends_with_gap = self.segment.ends_with_gap.lock();
+        if !*ends_with_gap && !self.segment.is_replaced.load(Ordering::Acquire) {
+            self.write_index()?;
         }
-        drop(gap_end);
+        drop(ends_with_gap);
 
         let Some(producers) = &self.producers else {
             return Ok(());
         };
         let entries = dir.list(folder).map_err(at(folder))?;
         let bases: Vec<Offset> = SegmentFile::Log.offsets(&entries).collect();
-        let end = stored_index.end;
+        let end = self.stored.end;
         let name = SegmentFile::Snapshot.name(end);
         if end > Offset::ZERO && bases.first() == Some(&end) {
             // No segment has the batches from which this snapshot could be rebuilt.

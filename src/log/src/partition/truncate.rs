@@ -154,7 +154,7 @@ impl<D: Dir> PartitionLog<D> {
         segment.set_size(position);
         segment.read_ends.on_truncated();
         *segment.fallback_timestamp.lock() = None;
-        *segment.gap_end.lock() = None;
+        *segment.ends_with_gap.lock() = false;
         let interval = self.options.index_interval_bytes;
         segment
             .index

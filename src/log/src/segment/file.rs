@@ -61,13 +61,13 @@ impl SegmentFile {
     }
 }
 
-/// Writes the derived files of the segment at `base`, without a sync.
+/// Writes the index of the segment at `base` without a sync, and returns its file.
 pub(crate) fn write_derived<D: Dir>(
     dir: &D,
     folder: &str,
     base: Offset,
     stored_index: &StoredIndex,
-) -> Result<(), LogError> {
+) -> Result<D::File, LogError> {
     let index = SegmentFile::Index.name(base);
     replace_file_unsynced(dir, folder, &index, &stored_index.encode()).map_err(at(folder))
 }
