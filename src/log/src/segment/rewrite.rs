@@ -296,18 +296,7 @@ impl<D: Dir> Rewriter<D> {
             });
         };
 
-        let Some(next) = segments.get(first + old_segments.len()) else {
-            panic!("{path}: the active segment must not be replaced");
-        };
-        let mut pairs = segments[first..].iter().zip(old_segments);
-        assert!(
-            pairs.all(|(current, old)| Arc::ptr_eq(current, old)),
-            "{path}: the old segments changed while they were merged"
-        );
-        assert_eq!(
-            next.base, stored_index.end,
-            "{path}: the new segment does not cover the offsets of the old ones"
-        );
+        assert_replaceable(&segments[first..], old_segments, stored_index.end, &path);
 
         // Rename under the write lock, so that no reader can pick up the old segment afterward.
         self.dir.rename(&path, &old.path).map_err(at(&path))?;
@@ -331,4 +320,25 @@ impl<D: Dir> Rewriter<D> {
         }
         Ok(Replaced::Done)
     }
+}
+
+/// Asserts that `current` begins with `old_segments`, and continues with a segment at `end`. `path` names the new segment.
+fn assert_replaceable<D: Dir>(
+    current: &[Arc<Segment<D>>],
+    old_segments: &[Arc<Segment<D>>],
+    end: Offset,
+    path: &str,
+) {
+    let Some(next) = current.get(old_segments.len()) else {
+        panic!("{path}: the active segment must not be replaced");
+    };
+    let mut pairs = current.iter().zip(old_segments);
+    assert!(
+        pairs.all(|(current, old)| Arc::ptr_eq(current, old)),
+        "{path}: the old segments changed while they were merged"
+    );
+    assert_eq!(
+        next.base, end,
+        "{path}: the new segment does not cover the offsets of the old ones"
+    );
 }
