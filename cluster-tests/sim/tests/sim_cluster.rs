@@ -102,6 +102,13 @@ fn a_plan_whose_records_have_expired_is_completed() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A copy is elected while its reset waits for a stalled disk (OPS-8).
+#[test]
+fn a_copy_may_complete_its_reset_after_its_election() {
+    let seed = std::iter::once(5_000_509_694);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

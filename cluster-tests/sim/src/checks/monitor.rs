@@ -36,6 +36,8 @@ pub(crate) struct PartitionMonitor {
     pub(crate) highest_log_start: u64,
     /// Replicas whose logs have begun empty, and that were not in sync since (I26).
     pub(crate) copies: BTreeSet<NodeId>,
+    /// The last leader epoch in which each node was elected as a listed copy, other than by report (OPS-8).
+    pub(crate) elected_copies: BTreeMap<NodeId, LeaderEpoch>,
     /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
     pub(crate) has_lost_witness: bool,
     /// The topic is compacted, or may be at some time.
@@ -79,6 +81,7 @@ impl PartitionMonitor {
             damaged: false,
             highest_log_start: 0,
             copies: BTreeSet::new(),
+            elected_copies: BTreeMap::new(),
             has_lost_witness: false,
             originals: is_explained.then(Originals::default),
             latest_values: is_explained.then(LatestValues::default),
@@ -93,6 +96,15 @@ impl PartitionMonitor {
     /// unclean election nobody can tell why.
     pub(crate) fn may_lack_batches(&self) -> bool {
         self.compacts && self.originals.is_none()
+    }
+
+    /// Whether the node is a copy that still follows a leader from before its own election. It may then complete a reset
+    /// that it has reported, although the election has taken it off the list of copies (OPS-8).
+    pub(crate) fn is_unaware_of_election(&self, node: NodeId, status: &Status) -> bool {
+        match (status, self.elected_copies.get(&node)) {
+            (Status::Follower { epoch, .. }, Some(elected_in)) => epoch < elected_in,
+            _ => false,
+        }
     }
 
     pub(crate) fn acknowledge(&mut self, acked: AckedBatch) {

@@ -75,10 +75,12 @@ impl World {
                     ..
                 }
             );
+        let status = replica.core.status();
         replica.core.handle(&cx, event, &mut actions);
         if may_begin_anew
             && !has_records(&replica.core)
             && let Some(monitor) = self.partitions.get_mut(&id)
+            && !monitor.is_unaware_of_election(node, &status)
         {
             monitor.copies.insert(node);
             let latest = self.quorum.latest();

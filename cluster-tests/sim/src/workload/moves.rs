@@ -200,11 +200,17 @@ impl World {
         };
         let mut others = before.replicas.iter().filter(has_disk).map(|it| it.node);
         // An election by report compares the logs themselves (OPS-34).
-        let is_wrong = after.unclean_epoch != before.unclean_epoch
-            && before.election.is_none()
+        let is_unclean = after.unclean_epoch != before.unclean_epoch && before.election.is_none();
+        let is_wrong = is_unclean
             && after.leader.is_some_and(is_copy)
             && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));
+        if is_unclean
+            && let Some(leader) = after.leader
+            && before.copies.contains(&leader)
+        {
+            monitor.elected_copies.insert(leader, after.leader_epoch);
+        }
         if is_wrong {
             self.report_violation(Some(id), format!("I26 no copy leads: {after:?}"));
         }

@@ -11,7 +11,7 @@ use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 use crate::cleanup::tests::compaction::{compacted, end, write};
 use crate::hosting::tests::logs;
 use crate::test_cluster::{Cluster, ID, node};
-use crate::{Hosting, Timing};
+use crate::{Event, Hosting, Timing};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -258,6 +258,40 @@ fn a_follower_is_listed_as_a_copy_before_it_drops_its_records() {
     cluster.pass(SECOND * 2);
     assert_eq!(cluster.partition().copies, [node(3)]);
     assert_eq!(cluster.replica(3).log().generation(), 1);
+}
+
+#[test]
+fn a_copy_that_resets_its_log_after_its_election_reports_the_whole_loss() {
+    let mut cluster = compacted(one_at_a_time());
+    write(&mut cluster, "key", Some("old"));
+    end(&mut cluster, 3);
+    for value in ["1", "2", "3"] {
+        write(&mut cluster, "key", Some(value));
+    }
+    cluster.pass(SECOND);
+    cluster.start(3, 2);
+    cluster.run();
+    assert_eq!(cluster.partition().copies, [node(3)]);
+
+    // Node 3 subscribes again, but handles the leader's `OutOfRange` only after the election.
+    cluster.now += SECOND;
+    cluster.step(node(3), Event::Tick);
+    cluster.node_mut(3).paused = true;
+    cluster.run();
+    end(&mut cluster, 2);
+    end(&mut cluster, 1);
+    cluster.apply(Command::ElectCopy {
+        partition: ID,
+        node: node(3),
+    });
+    assert_eq!(cluster.isr(), [3]);
+    assert_eq!(cluster.values(3), ["old"]);
+
+    cluster.node_mut(3).paused = false;
+    cluster.pass(SECOND);
+    assert_eq!(cluster.losses(), [(cluster.leader_epoch(), 0, None)]);
+    let request = cluster.produce(3, 0, Acks::All, None);
+    assert_eq!(cluster.offset(request), 0);
 }
 
 #[test]
