@@ -20,6 +20,8 @@ RETRIABLE_CODES = {"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"}
 RETRIABLE_REASONS = {
     "PARTITION_NOT_OWNED", "UNKNOWN_MEMBER_ID", "FENCED_MEMBER_EPOCH", "PRODUCER_FENCED", "INVALID_PRODUCER_EPOCH",
 }
+# Keepalive detects a node that freezes or loses power.
+KEEPALIVE = {"grpc.keepalive_time_ms": 10000, "grpc.http2.ping_timeout_ms": 5000, "grpc.http2.max_pings_without_data": 0}
 
 nodes, group, input_topic, output_topic = sys.argv[1:]
 
@@ -63,7 +65,7 @@ def is_retriable(error):
 for node in itertools.cycle(nodes.split(",")):
     requests = queue.SimpleQueue()
     try:
-        with grpc.insecure_channel(node) as channel:
+        with grpc.insecure_channel(node, list(KEEPALIVE.items())) as channel:
             process(channel, requests)
     except grpc.RpcError as error:
         if not is_retriable(error):

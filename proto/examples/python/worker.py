@@ -13,6 +13,9 @@ import grpc
 from quorate.v1.groups_pb2 import WorkRequest
 from quorate.v1.groups_pb2_grpc import GroupsStub
 
+# Keepalive detects a node that freezes or loses power.
+KEEPALIVE = {"grpc.keepalive_time_ms": 10000, "grpc.http2.ping_timeout_ms": 5000, "grpc.http2.max_pings_without_data": 0}
+
 
 def print_record(delivery):
     """Returns the outcome: "accept", "release" to get the record again, or "reject" to give it up."""
@@ -23,10 +26,11 @@ def print_record(delivery):
 
 def work(nodes, group, topics, process):
     for node in itertools.cycle(nodes):
+        channel = grpc.insecure_channel(node, list(KEEPALIVE.items()))
         requests = queue.SimpleQueue()
         requests.put(WorkRequest(join={"group": group, "topics": topics, "start": "POSITION_EARLIEST"}))
         try:
-            for response in GroupsStub(grpc.insecure_channel(node)).Work(iter(requests.get, None)):
+            for response in GroupsStub(channel).Work(iter(requests.get, None)):
                 for delivery in response.deliveries.deliveries:
                     outcome = process(delivery)
                     requests.put(WorkRequest(**{outcome: {"ids": [delivery.id]}}))
