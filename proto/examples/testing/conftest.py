@@ -154,5 +154,5 @@ def pytest_configure(config):
 def quorate(request):
     """A new cluster with the options of the test's `quorate` marker."""
     marker = request.node.get_closest_marker("quorate")
-    with QuorateCluster(**(marker.kwargs if marker else {})) as cluster:
+    with QuorateCluster(*marker.args, **marker.kwargs) if marker else QuorateCluster() as cluster:
         yield cluster
