@@ -14,7 +14,7 @@ use quorate_auth::Resource;
 use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage, Registration, Topic};
 use quorate_types::{
-    ErrorCode, NodeId, PartitionId, RequestError, Timestamp, TopicId, TopicPartition,
+    Endpoint, ErrorCode, NodeId, PartitionId, RequestError, Timestamp, TopicId, TopicPartition,
 };
 use tokio::time::sleep;
 
@@ -258,26 +258,42 @@ fn restarting_brokers(session: &Session, image: &MetadataImage) -> Vec<NodeId> {
         .collect()
 }
 
-/// Returns the active and the restarting brokers that have the client's listener.
+/// Returns the active and the restarting brokers that have the client's listener, and this node if none is active.
+///
+/// All brokers are fenced for a moment after the whole cluster has restarted. librdkafka forgets every broker that is
+/// not listed, so an empty list would leave it without any address for good.
 fn brokers(
     session: &Session,
     image: &MetadataImage,
     restarting: &[NodeId],
 ) -> Vec<MetadataResponseBroker> {
+    let describe = |broker: &Broker, address: &Endpoint| {
+        MetadataResponseBroker::default()
+            .with_node_id(BrokerId(node_number(Some(broker.node))))
+            .with_host(text(&address.host))
+            .with_port(address.port.into())
+            .with_rack(broker.rack.as_deref().map(text))
+    };
+
     let brokers = image.brokers().values().filter_map(|broker| {
         let address = if restarting.contains(&broker.node) {
             session.address(image, broker.node)
         } else {
             session.active_address(image, broker.node)
         }?;
-        let description = MetadataResponseBroker::default()
-            .with_node_id(BrokerId(node_number(Some(broker.node))))
-            .with_host(text(&address.host))
-            .with_port(address.port.into())
-            .with_rack(broker.rack.as_deref().map(text));
-        Some(description)
+        Some(describe(broker, address))
     });
-    brokers.collect()
+    let mut brokers: Vec<_> = brokers.collect();
+
+    let me = session.gateway().me();
+    let is_reachable = |node: &NodeId| session.active_address(image, *node).is_some();
+    if !image.brokers().keys().any(is_reachable)
+        && !restarting.contains(&me)
+        && let Some((broker, address)) = image.broker(me).zip(session.address(image, me))
+    {
+        brokers.push(describe(broker, address));
+    }
+    brokers
 }
 
 pub(crate) fn ids(nodes: impl IntoIterator<Item = NodeId>) -> Vec<BrokerId> {

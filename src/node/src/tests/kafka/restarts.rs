@@ -70,6 +70,34 @@ async fn a_broker_that_restarts_keeps_its_rack() {
     stop(running).await;
 }
 
+/// librdkafka never connects again after a response without brokers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_lists_itself_while_all_brokers_are_fenced() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, _) = start_kafka(root.path()).await;
+    let quorum = &running[0].quorum;
+    let node = NodeId::new(1);
+
+    // The node is unfenced again after its next heartbeat, so a request may come too late.
+    eventually("a response of the fenced node", async || {
+        let mut client = KafkaClient::connect(&at).await;
+        let fence = Command::FenceBroker {
+            node,
+            epoch: quorum.image().broker(node).unwrap().epoch,
+            cause: "the test".to_owned(),
+        };
+        quorum.propose(vec![fence], DEADLINE).await.unwrap();
+
+        let all_topics = MetadataRequest::default().with_topics(None);
+        let response = client.call(9, &all_topics).await;
+        assert_eq!(response.brokers.len(), 1);
+        let is_fenced = !response.topics[0].partitions[0].offline_replicas.is_empty();
+        is_fenced.then_some(()).ok_or("it is active again".into())
+    })
+    .await;
+    stop(running).await;
+}
+
 /// M31. Java's producer must not be refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
