@@ -104,6 +104,26 @@ impl Headers {
         last
     }
 
+    /// Returns the headers whose names do not start with `prefix`. They keep their encoding, even if a name is not UTF-8.
+    #[must_use]
+    pub fn without_prefix(&self, prefix: &str) -> Self {
+        let mut rest = self.encoded.clone();
+        let mut encoded = Vec::new();
+        let mut count = 0;
+        for _ in 0..self.count {
+            let start = self.encoded.len() - rest.len();
+            let mut field = || take_field(&mut rest).expect("the headers are well formed");
+            let has_prefix = field().is_some_and(|name| name.starts_with(prefix.as_bytes()));
+            let _value = field();
+            if !has_prefix {
+                let end = self.encoded.len() - rest.len();
+                encoded.extend_from_slice(&self.encoded[start..end]);
+                count += 1;
+            }
+        }
+        Self::from_checked(encoded.into(), count)
+    }
+
     /// Returns these headers followed by `others`.
     #[must_use]
     pub fn followed_by(&self, others: &Self) -> Self {

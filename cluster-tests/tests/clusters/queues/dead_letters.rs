@@ -144,10 +144,12 @@ async fn rejects_with_kills(mut cluster: Cluster, records_per_kill: u64, kills: 
     let started = Instant::now();
 
     let key_of = |number| Some(format!("key-{number}"));
-    let own_headers = [RecordHeader {
-        key: "trace".to_owned(),
-        value: Some("abc".into()),
-    }];
+    // The records look as if they were written back from earlier dead letters.
+    let own_headers =
+        ["__dlq.errors.offset", "trace", "__dlq.errors.group"].map(|key| RecordHeader {
+            key: key.to_owned(),
+            value: Some("abc".into()),
+        });
     for kill in 0..kills {
         let first = kill * records_per_kill;
         queue
@@ -178,6 +180,7 @@ async fn rejects_with_kills(mut cluster: Cluster, records_per_kill: u64, kills: 
 
         let headers = headers(letter);
         let error = |name: &str| headers[format!("__dlq.errors.{name}").as_str()];
+        assert_eq!(letter.headers.len(), headers.len(), "no header is repeated");
         assert_eq!(headers["trace"], "abc");
         assert_eq!([error("topic"), error("group")], ["rejects"; 2]);
         assert_eq!(error("partition"), (number % PARTITIONS).to_string());

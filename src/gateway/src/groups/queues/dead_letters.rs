@@ -236,10 +236,12 @@ impl DeadLetterWriter<'_> {
             if let Some(original) = original
                 && job.copies_records
             {
+                // A record that was written back from a dead letter may still have that letter's headers.
+                let own_headers = original.headers.without_prefix(HEADER_PREFIX);
                 let copy = Record {
                     key: original.key.clone(),
                     value: original.value.clone(),
-                    headers: original.headers.followed_by(&letter.headers),
+                    headers: own_headers.followed_by(&letter.headers),
                     ..letter.clone()
                 };
                 if fits(HEADER_LEN, &copy) {
