@@ -12,7 +12,7 @@ use quorate_auth::{CertificateReport, SecurityReport, SeenRefusal};
 use quorate_config::NodeSettings;
 use quorate_gateway::Gateway;
 use quorate_metadata::MetadataImage;
-use quorate_net::tls::{NodeTls, TlsPolicy};
+use quorate_net::tls::{FolderError, NodeTls, TlsPolicy};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::{Instant, sleep};
@@ -69,7 +69,7 @@ impl TlsManager {
         loop {
             manager.reload().await;
             let why = match manager.tls.problem() {
-                Some(problem) => manager.with_remedy(problem),
+                Some(problem) => manager.describe(&problem),
                 None if manager.tls.has_certificate() || settings.tls_dir.is_none() => {
                     return manager;
                 }
@@ -81,6 +81,13 @@ impl TlsManager {
                 last_warning = Some(Instant::now());
             }
             sleep(CHECK_INTERVAL / 4).await;
+        }
+    }
+
+    fn describe(&self, problem: &FolderError) -> String {
+        match problem.remedy() {
+            Some(remedy) => format!("{problem}; {remedy}"),
+            None => self.with_remedy(problem),
         }
     }
 
@@ -111,7 +118,7 @@ impl TlsManager {
             {
                 warn!(
                     "the node continues to use its previous certificate: {}",
-                    self.with_remedy(problem)
+                    self.describe(&problem)
                 );
             }
             _ => {}
@@ -217,7 +224,7 @@ impl TlsManager {
         report.problems.extend(
             self.tls
                 .problem()
-                .map(|problem| self.with_remedy(problem))
+                .map(|problem| self.describe(&problem))
                 .into_iter()
                 .chain(self.missing_names()),
         );

@@ -1,6 +1,6 @@
 //! Reads the certificates, keys and other credentials in a TLS directory (SEC-1).
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -36,6 +36,7 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 pub struct FolderError {
     file: PathBuf,
     why: String,
+    remedy: Option<&'static str>,
 }
 
 impl FolderError {
@@ -44,7 +45,23 @@ impl FolderError {
         Self {
             file: file.to_owned(),
             why: why.to_string(),
+            remedy: None,
         }
+    }
+
+    pub(crate) fn unreadable(file: &Path, error: &io::Error) -> Self {
+        let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+        Self {
+            remedy: is_denied.then_some(
+                "make the directory and its files readable by the user that runs the node",
+            ),
+            ..Self::new(file, error)
+        }
+    }
+
+    /// What the operator of a node should do, if creating new credentials would not help.
+    pub fn remedy(&self) -> Option<&'static str> {
+        self.remedy
     }
 }
 
@@ -54,8 +71,28 @@ fn read_optional(file: &Path) -> Result<Option<Vec<u8>>, FolderError> {
     match File::open(file).and_then(|reader| reader.take(MAX_BYTES).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(FolderError::new(file, error)),
+        Err(error) => Err(FolderError::unreadable(file, &error)),
     }
+}
+
+/// Fails if a subdirectory of `folder` contains a certificate. Copying a credentials directory into a directory that
+/// already exists has that result.
+pub(crate) fn check_not_nested(folder: &Path) -> Result<(), FolderError> {
+    let Ok(entries) = fs::read_dir(folder) else {
+        return Ok(());
+    };
+
+    let certificates = entries
+        .flatten()
+        .map(|entry| entry.path().join(CERTIFICATE_FILE));
+    let Some(certificate) = certificates.filter(|file| file.is_file()).min() else {
+        return Ok(());
+    };
+    let why = format!("it is in a subdirectory of {}", folder.display());
+    Err(FolderError {
+        remedy: Some("move this node's files up one level"),
+        ..FolderError::new(&certificate, why)
+    })
 }
 
 pub(crate) fn read_required(file: &Path) -> Result<Vec<u8>, FolderError> {

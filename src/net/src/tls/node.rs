@@ -13,7 +13,9 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
 use crate::tls::certificate::{Certificate, chain_fingerprints};
-use crate::tls::folder::{CA_FILE, CERTIFICATE_FILE, Files, FolderError, KEY_FILE, PUBLIC_FILES};
+use crate::tls::folder::{
+    CA_FILE, CERTIFICATE_FILE, Files, FolderError, KEY_FILE, PUBLIC_FILES, check_not_nested,
+};
 use crate::tls::trust_store::TrustStore;
 use crate::tls::verifiers::{ClusterState, PeerVerifier, describe};
 
@@ -147,6 +149,10 @@ impl NodeTls {
 
         let old_files = self.folder.lock().files.clone();
         let loaded = Files::read(path, &NAMES).and_then(|files| {
+            if files.is_empty() {
+                check_not_nested(path)?;
+            }
+
             let is_unchanged = old_files.map_or(files.is_empty(), |old| old == files);
             if is_unchanged {
                 return Ok(None);

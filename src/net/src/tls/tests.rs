@@ -1,6 +1,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::fs;
+use std::io;
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -183,6 +185,40 @@ async fn each_port_accepts_its_own_certificates() {
         .map(drop)
         .unwrap_err();
     assert!(why.contains("not valid for name"), "{why}");
+}
+
+#[test]
+fn credentials_in_a_subdirectory_are_a_problem_until_they_are_moved() {
+    let issued = TestAuthority::new().folder(Node, "x", 0);
+    let own = TempDir::new().unwrap();
+    let nested = own.path().join("node1");
+    fs::create_dir(&nested).unwrap();
+    let tls = NodeTls::new(own.path());
+    assert_eq!(tls.reload(), Ok(false));
+
+    let names = [CA_FILE, CERTIFICATE_FILE, KEY_FILE];
+    for name in names {
+        fs::copy(issued.path().join(name), nested.join(name)).unwrap();
+    }
+    let error = tls.reload().unwrap_err();
+    assert!(error.to_string().contains("node1/tls.crt"), "{error}");
+    assert!(error.remedy().unwrap().starts_with("move"));
+    assert_eq!(tls.problem(), Some(error));
+
+    copy(&issued, &own, &names);
+    assert_eq!((tls.reload(), tls.problem()), (Ok(true), None));
+}
+
+#[test]
+fn a_denied_read_has_its_own_remedy() {
+    let remedy =
+        |kind: io::ErrorKind| FolderError::unreadable(Path::new(CA_FILE), &kind.into()).remedy();
+    assert!(
+        remedy(io::ErrorKind::PermissionDenied)
+            .unwrap()
+            .contains("readable")
+    );
+    assert_eq!(remedy(io::ErrorKind::IsADirectory), None);
 }
 
 #[test]
