@@ -492,3 +492,25 @@ fn is_ready(address: &str) -> bool {
         && stream.read_to_string(&mut answer).is_ok()
         && answer.starts_with("HTTP/1.1 200")
 }
+
+#[test]
+fn print_config_names_the_source_of_the_tls_directory() {
+    for (arguments, value, source) in [
+        ("server", "/variable", "environment, QUORATE_TLS_DIR"),
+        ("server --tls-dir /flag", "/flag", "flag --tls-dir"),
+        ("--tls-dir /flag server", "/flag", "flag --tls-dir"),
+    ] {
+        let output = Command::new(BINARY)
+            .args(arguments.split(' '))
+            .arg("--print-config")
+            .env("QUORATE_TLS_DIR", "/variable")
+            .output()
+            .unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let line = text.lines().find(|line| line.starts_with("tls-dir"));
+        assert!(
+            line.is_some_and(|line| line.contains(value) && line.ends_with(source)),
+            "{arguments}: {text}"
+        );
+    }
+}

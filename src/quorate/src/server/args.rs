@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use quorate_config::{KEYS, SettingDefinition};
 
@@ -68,7 +69,9 @@ impl ServerArgs {
     pub(crate) fn with_settings_of(matches: &ArgMatches) -> Self {
         let flag_value =
             |name: &'static str| Some((name, matches.get_one::<String>(name)?.clone()));
-        let names = KEYS.iter().map(|key| key.name);
+        // clap fills the global --tls-dir from its variable. The settings read the environment themselves.
+        let is_flag = |name: &&str| matches.value_source(name) != Some(ValueSource::EnvVariable);
+        let names = KEYS.iter().map(|key| key.name).filter(is_flag);
         Self {
             config: matches.get_one::<PathBuf>(CONFIG).cloned(),
             print_config: false,
