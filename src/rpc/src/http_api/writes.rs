@@ -160,6 +160,14 @@ fn body_format(head: &Parts, parameters: &mut Parameters) -> Result<BodyFormat, 
         "application/x-ndjson" | "application/ndjson" | "application/jsonl" => {
             BodyFormat::JsonLines
         }
+        // Storing the REST Proxy's envelope as one value would look like a success to its clients.
+        other if other.starts_with("application/vnd.kafka.") => {
+            let problem = Problem::invalid(
+                "this API is not compatible with Confluent's REST Proxy; send an array of records such as \
+                 [{\"key\": \"k\", \"value\": \"v\"}] with Content-Type: application/json",
+            );
+            return Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
         _ => return raw_record(parameters).map(BodyFormat::Raw),
     };
 

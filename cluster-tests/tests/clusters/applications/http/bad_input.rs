@@ -77,6 +77,10 @@ async fn malformed_records_are_named_by_line(node: &Endpoint) {
         let write = HttpRequest::write(TOPIC, "", media_type, body);
         refused(node, write, 400, "").await;
     }
+
+    let envelope = format!(r#"{{"records": [{VALID}]}}"#);
+    let write = HttpRequest::write(TOPIC, "", "application/vnd.kafka.json.v2+json", envelope);
+    refused(node, write, 415, "REST Proxy").await;
 }
 
 async fn invalid_parameters_are_named(node: &Endpoint) {
