@@ -12,7 +12,7 @@ use futures::{StreamExt, TryStreamExt};
 use http::request::Parts;
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, TopicKey, fetch_error};
+use quorate_gateway::{Caller, fetch_error};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use super::cursor::{Cursor, MAX_PARTITIONS, topic_tag};
 use super::parameters::Parameters;
 use super::problem::Problem;
+use super::topics::find_topic;
 use crate::consumer::consume::{
     FetchPermits, PartitionReader, ReadyResponse, max_fetch_bytes, read_permits,
 };
@@ -61,8 +62,7 @@ impl ReadRequest {
         head: &Parts,
         mut parameters: Parameters,
     ) -> Result<Self, Problem> {
-        let topics = caller.topics().for_operation(Operation::Read);
-        let mut topic = topics.find(TopicKey::Name(name)).await?;
+        let mut topic = find_topic(caller, Operation::Read, name).await?;
 
         let partition = parameters.partition()?;
         let start = parse_start(&mut parameters)?;
@@ -107,7 +107,7 @@ impl ReadRequest {
             || last_partition.is_some_and(|last| last.get() >= topic.partitions)
         {
             caller.fresh_metadata().await.ok_or_else(unavailable)?;
-            topic = topics.find(TopicKey::Name(name)).await?;
+            topic = find_topic(caller, Operation::Read, name).await?;
         }
         if is_other_topic(&topic) {
             let message = format!(
@@ -116,7 +116,7 @@ impl ReadRequest {
             return Err(Problem::new(ErrorCode::InconsistentTopicId, message));
         }
         if let Some(last) = last_partition {
-            topics.find_cached_partition(topic.clone(), last)?;
+            caller.topics().find_cached_partition(topic.clone(), last)?;
         }
 
         Ok(Self {

@@ -4,8 +4,10 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use quorate_auth::Operation;
 use quorate_gateway::{Caller, TopicKey};
-use quorate_types::{NodeId, PartitionId, TopicName, TopicPartition};
+use quorate_metadata::Topic;
+use quorate_types::{ErrorCode, NodeId, PartitionId, TopicName, TopicPartition};
 use serde::Serialize;
 use serde_json::json;
 
@@ -31,6 +33,26 @@ struct PartitionJson {
     isr: Vec<u32>,
     log_start_offset: Option<u64>,
     high_watermark: Option<u64>,
+}
+
+/// Looks up a topic on which the caller may perform `operation`. This API cannot create topics, so the error for a missing
+/// one says how to.
+pub(super) async fn find_topic(
+    caller: &Caller,
+    operation: Operation,
+    name: &str,
+) -> Result<Topic, Problem> {
+    let topics = caller.topics().for_operation(operation);
+    let result = topics.find(TopicKey::Name(name)).await;
+    result.map_err(|mut error| {
+        if error.code == ErrorCode::UnknownTopicOrPartition {
+            error.message = format!(
+                "{}; create it with `quorate topic create {name}`",
+                error.message
+            );
+        }
+        Problem::from(error)
+    })
 }
 
 pub(super) async fn list(caller: &Caller, mut parameters: Parameters) -> Result<Response, Problem> {
@@ -66,7 +88,7 @@ pub(super) async fn describe(
     name: &str,
     parameters: Parameters,
 ) -> Result<Response, Problem> {
-    let topic = caller.topics().find(TopicKey::Name(name)).await?;
+    let topic = find_topic(caller, Operation::Describe, name).await?;
     parameters.finish()?;
 
     let numbers: Vec<_> = (0..topic.partitions).map(PartitionId::new).collect();

@@ -16,7 +16,7 @@ use http::request::Parts;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, TopicKey};
+use quorate_gateway::Caller;
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::parameters::Parameters;
 use super::problem::{Problem, entity_tag};
+use super::topics::find_topic;
 use crate::forwarding::peers::milliseconds;
 use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
 use crate::producer::forwarding::ProduceResult;
@@ -89,8 +90,7 @@ pub(super) async fn receive(
     mut parameters: Parameters,
     body: Body,
 ) -> Result<WriteRequest, Problem> {
-    let topics = caller.topics().for_operation(Operation::Write);
-    let topic = topics.find(TopicKey::Name(topic)).await?;
+    let topic = find_topic(caller, Operation::Write, topic).await?;
 
     let partition = parameters.partition()?;
     let timeout_ms = parameters

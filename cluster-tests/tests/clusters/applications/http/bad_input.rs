@@ -118,9 +118,10 @@ async fn invalid_parameters_are_named(node: &Endpoint) {
 
 async fn unknown_topics_and_partitions_are_named(node: &Endpoint) {
     let to_unknown_partition = format!("{VALID}\n{}", json!({"value": "", "partition": 2}));
+    let hint = "quorate topic create absent";
     let requests = [
-        (HttpRequest::get("/v1/topics/absent"), "absent"),
-        (HttpRequest::write("absent", "", NDJSON, VALID), "absent"),
+        (HttpRequest::get("/v1/topics/absent"), hint),
+        (HttpRequest::write("absent", "", NDJSON, VALID), hint),
         (HttpRequest::write(TOPIC, "partition=2", NDJSON, VALID), "2"),
         (
             HttpRequest::write(TOPIC, "", NDJSON, to_unknown_partition),
@@ -132,7 +133,7 @@ async fn unknown_topics_and_partitions_are_named(node: &Endpoint) {
         assert_eq!(problem["code"], "UNKNOWN_TOPIC_OR_PARTITION");
     }
 
-    read_refused(node, HttpRequest::read("absent", ""), 404, "absent").await;
+    read_refused(node, HttpRequest::read("absent", ""), 404, hint).await;
     read_refused(node, HttpRequest::read(TOPIC, "partition=2"), 404, "2").await;
     read_refused(node, HttpRequest::read("a%20b", ""), 400, "").await;
     refused(node, HttpRequest::get("/v1/groups"), 404, "").await;
