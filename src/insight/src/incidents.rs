@@ -257,6 +257,14 @@ impl Incident {
                 EventKind::BrokerRegistered(_) if event.broker_change.is_none() => String::new(),
                 _ => sentence(&event.cause),
             };
+
+            // The cause of a restart is its headline with more detail, as in "Node 1 restarted after a clean shutdown".
+            if matches!(event.kind, EventKind::BrokerRegistered(_))
+                && self.why.starts_with(&self.what)
+            {
+                self.what = self.why.trim_end_matches('.').to_owned();
+                self.why.clear();
+            }
         }
     }
 
@@ -432,7 +440,7 @@ impl Incidents {
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::{LeaderEpoch, PartitionId, TopicId, TopicPartition};
+    use quorate_types::{BrokerEpoch, LeaderEpoch, PartitionId, TopicId, TopicPartition};
 
     use super::*;
 
@@ -474,6 +482,26 @@ mod tests {
         let incident = incidents.newest_first().next().unwrap();
         assert_eq!(incident.what, "Topic broker-logs was deleted");
         assert_eq!(incident.why, "Requested by broker-admin.");
+    }
+
+    #[test]
+    fn a_restart_is_mentioned_once() {
+        let node = NodeId::new(1);
+        let mut incidents = Incidents::default();
+        incidents.add(&ClusterEvent {
+            cause: "node 1 restarted without a clean shutdown".to_owned(),
+            broker_change: Some(BrokerChange::Returned(node)),
+            ..of_node(
+                7,
+                100,
+                node,
+                EventKind::BrokerRegistered(BrokerEpoch::new(7)),
+            )
+        });
+
+        let incident = incidents.newest_first().next().unwrap();
+        assert_eq!(incident.what, "Node 1 restarted without a clean shutdown");
+        assert_eq!(incident.details(), "");
     }
 
     #[test]
