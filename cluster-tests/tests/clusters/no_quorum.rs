@@ -28,7 +28,7 @@ async fn is_told_why(cluster: &Cluster) {
         let outage = metadata.outage.clone();
         outage.ok_or_else(|| "no outage".to_owned())
     });
-    let expected = "No writes: 2 of 3 nodes are down. Start one of them";
+    let expected = "2 of 3 nodes are down. Start one of them";
     assert_eq!(outage.await, expected);
     // A change of a topic fails soon, and for this reason.
     let asked = Instant::now();

@@ -472,7 +472,7 @@ mod tests {
         let host = "127.0.0.1".to_owned();
         let client =
             Client::new(vec![Endpoint { host, port: 1 }], ClientOptions::default()).unwrap();
-        let outage = "No writes: 2 of 3 nodes are down";
+        let outage = "2 of 3 nodes are down";
         let mut metadata = Metadata::default();
         metadata.outage = Some(outage.to_owned());
         client

@@ -284,7 +284,7 @@ impl Gateway {
 
         match self.quorum().missing_nodes() {
             Some(missing) => RequestError {
-                message: format!("{} ({})", missing.headline(), error.message),
+                message: format!("{} ({})", missing.describe(), error.message),
                 ..error
             },
             None => error,

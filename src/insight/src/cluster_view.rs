@@ -58,6 +58,11 @@ impl Insight {
         self.state.quorum.outage_headline()
     }
 
+    /// Like [`Self::outage_headline`], but without the effect on writes. Clients add it to their errors.
+    pub fn outage_reason(&self) -> Option<String> {
+        self.state.quorum.outage_reason()
+    }
+
     /// The state of a broker. During an outage of the quorum, an unresponsive broker counts as fenced.
     pub fn state_of(&self, broker: &Broker) -> BrokerState {
         let outage = self.state.quorum.outage();

@@ -134,12 +134,20 @@ impl QuorumHandle {
         })
     }
 
-    /// One sentence for clients if this node cannot serve them properly. Either too many controllers are missing, or this
-    /// node has bootstrapped a new cluster at an address where an existing cluster expects one of its members (M33).
+    /// One sentence for operators if this node cannot serve clients properly. Either too many controllers are missing, or
+    /// this node has bootstrapped a new cluster at an address where an existing cluster expects one of its members (M33).
     pub fn outage_headline(&self) -> Option<String> {
         match self.second_cluster() {
             Some(conflict) => Some(conflict.headline()),
             None => self.missing_nodes().map(|missing| missing.headline()),
+        }
+    }
+
+    /// Like [`Self::outage_headline`], but without the effect on writes, because clients also explain failed reads with it.
+    pub fn outage_reason(&self) -> Option<String> {
+        match self.second_cluster() {
+            Some(conflict) => Some(conflict.headline()),
+            None => self.missing_nodes().map(|missing| missing.describe()),
         }
     }
 }

@@ -173,7 +173,7 @@ impl Cluster for GrpcServices {
             warnings: shared.iter().map(ToString::to_string).collect(),
             findings: findings.collect(),
             failure_detection: failure_detection.unwrap_or_default(),
-            outage: self.insight().outage_headline(),
+            outage: self.insight().outage_reason(),
             leaders: Some(v1::LeadersVersion {
                 applied_index: image.applied().index.to_signed(),
                 epochs: version(&image).epochs,
