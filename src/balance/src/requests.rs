@@ -30,8 +30,12 @@ pub fn with_factor(
         .count();
     if !(1..=count).contains(&factor) {
         let brokers = counted(count as u64, "node", "nodes");
+        let choice = match count {
+            1 => "1".to_owned(),
+            _ => format!("a value from 1 to {count}"),
+        };
         return Err(refuse(format!(
-            "replication factor {factor} is not possible with {brokers}; choose a value from 1 to {count}"
+            "replication factor {factor} is not possible with {brokers}; choose {choice}"
         )));
     }
 

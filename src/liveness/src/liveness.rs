@@ -382,7 +382,7 @@ impl Liveness {
         }
 
         if let Some(broker) = image.broker(node).filter(|broker| broker.epoch == epoch) {
-            let cause = format!("{PROCESS_GONE} (connection was refused)");
+            let cause = format!("{PROCESS_GONE} (connection refused)");
             self.fence(broker, cause, now, out);
         }
     }

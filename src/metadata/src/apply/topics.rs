@@ -66,6 +66,9 @@ impl PendingImage<'_> {
         if !is_explicit && (factor == 0 || factor > brokers.count()) {
             let message = match brokers.count() {
                 0 => "no node is active yet; try again".to_owned(),
+                1 => format!(
+                    "replication factor {factor} is not possible with 1 node; choose 1, or start more nodes"
+                ),
                 count => format!(
                     "replication factor {factor} is not possible with {count} nodes; choose a value from 1 to \
                      {count}, or start more nodes"
