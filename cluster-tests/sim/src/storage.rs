@@ -210,6 +210,27 @@ mod tests {
     }
 
     #[test]
+    fn replay_restores_records_below_the_recovery_point_whose_sync_has_failed() {
+        let disk = SimDisk::default();
+        DirectoryState::begin(&disk).expect("the disk works");
+        let (dir, mut log) = open_log(&disk, 1);
+        append_and_flush(&dir, &mut log);
+        log.checkpoint().expect("the disk works");
+        assert!(!disk.needs_replay_after_failed_sync());
+
+        disk.fail_syncs(1);
+        let file = dir.open(FIRST_SEGMENT, OpenMode::Append);
+        assert!(file.expect("the file exists").sync_data().is_err());
+        assert!(disk.needs_replay_after_failed_sync());
+        drop(log);
+
+        let (_, log) = open_log(&disk, 2);
+        assert_eq!(log.flushed_end(), Offset::new(1));
+        assert!(disk.is_synced(FIRST_SEGMENT));
+        assert!(!disk.needs_replay_after_failed_sync());
+    }
+
+    #[test]
     fn flushed_records_after_a_gap_survive_a_power_loss() {
         for seed in 0..20 {
             let disk = SimDisk::default();

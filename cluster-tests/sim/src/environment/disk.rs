@@ -62,6 +62,17 @@ struct InodeData {
     pending: Vec<Write>,
 }
 
+impl InodeData {
+    /// Whether the page cache has content that even a successful sync would not write.
+    fn has_dropped_writes(&self) -> bool {
+        let mut synced = self.durable.clone();
+        for write in &self.pending {
+            apply(&mut synced, write);
+        }
+        synced != self.cached
+    }
+}
+
 enum NameChange {
     Folder(String),
     Link(String, InodeNumber),
@@ -398,6 +409,17 @@ impl SimDisk {
             }
         }
         JournalContents::read(&Self(Arc::new(Mutex::new(copy)))).expect("reads do not fail")
+    }
+
+    /// Whether a failed sync has dropped writes to a file that has entries in the journal. No later sync writes those
+    /// bytes, so only a replay can make them durable (J7).
+    pub(crate) fn needs_replay_after_failed_sync(&self) -> bool {
+        let journal = self.durable_journal();
+        let state = self.state();
+        journal.files.keys().any(|path| {
+            let inode = state.cached.files.get(path);
+            inode.is_some_and(|inode| state.contents[*inode].has_dropped_writes())
+        })
     }
 
     /// Whether a power loss would leave this file as it is.

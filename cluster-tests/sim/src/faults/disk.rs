@@ -44,7 +44,9 @@ impl World {
         }
         let disk = self.node(node).disk.clone();
         let journal_len = disk.bytes_of("journal").len();
-        if !runs && journal_len > 0 && self.journal_rng.random_bool(0.5) {
+        let flips_journal = !runs && journal_len > 0 && self.journal_rng.random_bool(0.5);
+        // If records lose both their frame and their sync, recovery cannot tell that they are only in the page cache (J9).
+        if flips_journal && !disk.needs_replay_after_failed_sync() {
             let byte = self.journal_rng.random_range(0..journal_len);
             note!(
                 self,
