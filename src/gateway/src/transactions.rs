@@ -20,7 +20,7 @@ use quorate_metadata::{
 };
 use quorate_replication::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 use quorate_types::words::duration;
-use quorate_types::{ErrorCode, GroupId, RequestError, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupId, RaftIndex, RequestError, TransactionKey, TransactionalId};
 use tokio::time::timeout;
 
 use crate::caller::Transactions;
@@ -208,6 +208,7 @@ impl<'a> Transactions<'a> {
             timeout_ms,
             client,
             from: None,
+            live_index: None,
             node: None,
             tenant: self.caller.tenant(),
         })
@@ -216,22 +217,60 @@ impl<'a> Transactions<'a> {
     /// Starts a new instance of a producer or, if `from` is set, lets the instance with that ID and epoch continue after
     /// an error. Aborts the open transaction, and returns the producer ID and epoch for the next one (TX-3).
     ///
+    /// `live_index` is a metadata entry that was committed before the client could have abandoned the request.
+    ///
     /// # Errors
     /// Those of [`Self::authorize`]; `INVALID_TRANSACTION_TIMEOUT`; `PRODUCER_FENCED` if `from` is not the current
-    /// instance; `REQUEST_TIMED_OUT`.
+    /// instance; `COORDINATOR_LOAD_IN_PROGRESS` if the request is for a new instance and another one has started after
+    /// `live_index`; `REQUEST_TIMED_OUT`.
     #[boxed('a)]
     pub async fn init(
         self,
         name: &str,
         timeout_ms: u32,
         from: Option<TransactionKey>,
+        live_index: RaftIndex,
     ) -> Result<TransactionKey, RequestError> {
         let id = self.authorize(Operation::Write, name).await?;
         let init = InitTransactions {
             from,
+            live_index: from.is_none().then_some(live_index),
             ..self.init_command(id, timeout_ms)?
         };
-        self.next_key(TransactionChange::Init(init)).await
+
+        // The `live_index` of the client's next request comes from this node's image, so let the image catch up with the
+        // running instance before responding.
+        match self.next_key(TransactionChange::Init(init)).await {
+            Ok(key) => {
+                self.wait_for_key(key).await;
+                Ok(key)
+            }
+            Err(error) if error.code == ErrorCode::ConcurrentTransactions => {
+                self.confirmed_image().await?;
+                // Java's admin client before 3.8 does not retry CONCURRENT_TRANSACTIONS in `fenceProducers`.
+                let why = "another instance with the same transactional id has started in the meantime; send the \
+                           request again to replace it";
+                Err(RequestError::new(ErrorCode::CoordinatorLoadInProgress, why))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Waits up to [`IMAGE_WAIT`] for an image that shows the transaction `key` or a later one. Returns whether this node
+    /// has one.
+    async fn wait_for_key(self, key: TransactionKey) -> bool {
+        let has_key = |image: &Arc<MetadataImage>| {
+            image
+                .transactions()
+                .producer(key.id)
+                .is_some_and(|producer| producer.open >= key)
+        };
+        if has_key(&self.gateway.image()) {
+            return true;
+        }
+
+        let mut images = self.gateway.quorum().images();
+        timeout(IMAGE_WAIT, images.wait_for(has_key)).await.is_ok()
     }
 
     /// Looks up the producer that `key` belongs to, and checks that the caller may write with it. If this node's image
@@ -251,22 +290,11 @@ impl<'a> Transactions<'a> {
             self.authorize(Operation::Write, name).await?;
         }
 
-        let has_key = |image: &Arc<MetadataImage>| {
-            image
-                .transactions()
-                .producer(key.id)
-                .is_some_and(|producer| producer.open >= key)
+        let image = if self.wait_for_key(key).await {
+            self.gateway.image()
+        } else {
+            self.confirmed_image().await?
         };
-        let mut image = self.gateway.image();
-        if !has_key(&image) {
-            let mut images = self.gateway.quorum().images();
-            let has_arrived = timeout(IMAGE_WAIT, images.wait_for(has_key)).await.is_ok();
-            image = if has_arrived {
-                self.gateway.image()
-            } else {
-                self.confirmed_image().await?
-            };
-        }
 
         let mapping_error = || refusal(ErrorCode::InvalidProducerIdMapping);
         let producer = image

@@ -52,9 +52,10 @@ impl GrpcServices {
                     .min(DEFAULT_TRANSACTION_TIMEOUT_MS),
                 timeout_ms => timeout_ms,
             };
+            let live_index = caller.metadata().applied().index;
             let key = caller
                 .transactions()
-                .init(name, timeout_ms, previous)
+                .init(name, timeout_ms, previous, live_index)
                 .await?;
             return Ok((key.id, key.epoch));
         }

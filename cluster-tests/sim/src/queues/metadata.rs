@@ -165,6 +165,7 @@ impl QueueMetadata {
             timeout_ms: 1_000,
             client: String::new(),
             from: None,
+            live_index: None,
             node: None,
             tenant: Tenant::Privileged,
         };

@@ -71,6 +71,7 @@ fn init_of(name: &TransactionalId, from: Option<TransactionKey>) -> TransactionC
         timeout_ms,
         client,
         from,
+        live_index: None,
         node: None,
         tenant: Tenant::Privileged,
     })

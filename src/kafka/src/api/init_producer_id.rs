@@ -14,7 +14,7 @@ use crate::session::Session;
 const FENCED_FROM: i16 = 4;
 
 pub(crate) async fn handle(
-    session: &Session,
+    session: &mut Session,
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
@@ -30,10 +30,13 @@ pub(crate) async fn handle(
     let caller = &session.caller;
     let result = match transactional_id {
         Some(name) => {
-            caller
+            let live_index = session.connection.last_live_index();
+            let result = caller
                 .transactions()
-                .init(name, timeout_ms, previous_key)
-                .await
+                .init(name, timeout_ms, previous_key, live_index)
+                .await;
+            session.connection.on_init_response(&caller.metadata());
+            result
         }
         None => caller
             .allocate_producer_id()

@@ -83,6 +83,7 @@ impl PendingImage<'_> {
             begun: None,
             end_retried_at: RaftIndex::ZERO,
             offset_routes: Vec::new(),
+            started_at: None,
             last: None,
             known_from: open,
             used: self.image.cluster_uptime,
@@ -145,6 +146,13 @@ impl PendingImage<'_> {
         let existing = self.image.transactions.by_name(&init.name).cloned();
         let mut producer = match existing.map(Arc::unwrap_or_clone) {
             Some(mut producer) => {
+                // The client may have abandoned this request and started the running instance with a retry (TX-3).
+                if let (Some(started_at), Some(live_index)) = (producer.started_at, init.live_index)
+                    && started_at > live_index
+                {
+                    return Err(ErrorCode::ConcurrentTransactions);
+                }
+
                 producer.tenant = init.tenant.clone();
                 let last_end = producer.last.filter(|last| Some(last.named) == init.from);
                 match (init.from, last_end.map(|last| last.by)) {
@@ -175,6 +183,9 @@ impl PendingImage<'_> {
         producer.client = init.client.clone();
         producer.timeout_ms = init.timeout_ms;
         producer.node = init.node;
+        if init.live_index.is_some() {
+            producer.started_at = Some(self.at.index);
+        }
         // These fields help to detect delayed requests. The new epoch fences those of the old epoch anyway (TX-13).
         producer.end_retried_at = RaftIndex::ZERO;
         producer.offset_routes.clear();

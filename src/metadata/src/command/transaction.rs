@@ -5,7 +5,7 @@
 //! transaction. Older Kafka clients *keep their epoch*: they send the same ID and epoch for all transactions (TX-12).
 
 use quorate_auth::Tenant;
-use quorate_types::{ErrorCode, GroupId, NodeId, TransactionKey, TransactionalId};
+use quorate_types::{ErrorCode, GroupId, NodeId, RaftIndex, TransactionKey, TransactionalId};
 use serde::{Deserialize, Serialize};
 
 use crate::codec::code_by_name;
@@ -45,6 +45,10 @@ pub struct InitTransactions {
     /// The ID and epoch of a running instance that wants to continue after an error (KIP-360).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<TransactionKey>,
+    /// For a client's new instance, a log index that was committed before the client could have abandoned the request. The
+    /// change is refused with `CONCURRENT_TRANSACTIONS` if another instance has started after that index (TX-3).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_index: Option<RaftIndex>,
     /// The node that acts as the producer on behalf of its gRPC clients, if any (TX-14).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,

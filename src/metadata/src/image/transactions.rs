@@ -61,6 +61,9 @@ pub struct TransactionalProducer {
     /// Where this instance last sent offsets, at most one item for each group shard (TX-13).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offset_routes: Vec<OffsetRoute>,
+    /// The log index at which a client last started a new instance, if any did (TX-3).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) started_at: Option<RaftIndex>,
     /// How the previous transaction ended, so that a retry gets the same response.
     pub(crate) last: Option<LastEnd>,
     /// The first key whose outcome is known. The outcomes of earlier transactions may have been forgotten (TX-11).

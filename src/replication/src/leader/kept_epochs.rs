@@ -30,6 +30,17 @@ pub struct ClientConnection {
 }
 
 impl ClientConnection {
+    /// A metadata entry that was committed before the client could have abandoned its current request.
+    pub fn last_live_index(&self) -> RaftIndex {
+        self.last_live_index
+    }
+
+    /// Records that the node is about to respond to InitProducerId. The client sends its next request only after that
+    /// (TX-3).
+    pub fn on_init_response(&mut self, image: &MetadataImage) {
+        self.last_live_index = image.applied().index;
+    }
+
     /// Records that the client has announced a transaction on this connection. `image` need not show that yet.
     pub fn on_announced(&mut self, key: TransactionKey, image: &MetadataImage) {
         self.announced = Some(key);

@@ -26,6 +26,7 @@ pub(crate) fn init(id: &str) -> InitTransactions {
         timeout_ms: 60_000,
         client: "c (h)".to_owned(),
         from: None,
+        live_index: None,
         node: None,
         tenant: Tenant::Privileged,
     }
@@ -170,6 +171,49 @@ fn a_second_instance_fences_the_first_for_good() {
             second.next()
         );
     }
+}
+
+/// A client's request for a new instance that is sent now.
+fn new_instance(cluster: &Cluster) -> InitTransactions {
+    InitTransactions {
+        live_index: Some(cluster.image.applied().index),
+        ..init("a")
+    }
+}
+
+#[test]
+fn an_abandoned_initialization_does_not_fence_the_instance_that_its_retry_started() {
+    let mut cluster = cluster();
+
+    // The transactional ID is new in the first round, and exists in the second.
+    for _ in 0..2 {
+        let request = new_instance(&cluster);
+        let key = cluster.begin(request.clone());
+        assert_eq!(
+            cluster.change(Init(request)),
+            Refused(ErrorCode::ConcurrentTransactions)
+        );
+        assert_eq!(cluster.status(key), Open);
+    }
+}
+
+#[test]
+fn a_busy_instance_does_not_delay_a_new_one() {
+    let mut cluster = cluster();
+    let first = cluster.begin(new_instance(&cluster));
+    let request = new_instance(&cluster);
+
+    assert_eq!(cluster.end(first, true), Done(first.next()));
+    cluster.begin(InitTransactions {
+        from: Some(first.next()),
+        ..init("a")
+    });
+    let of_node = cluster.begin(InitTransactions {
+        node: Some(node(1)),
+        ..init("a")
+    });
+
+    assert_eq!(cluster.change(Init(request)), Done(of_node.next()));
 }
 
 #[test]

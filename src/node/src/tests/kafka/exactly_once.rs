@@ -152,6 +152,28 @@ async fn a_commit_after_an_abort_fails_and_abandoned_offsets_time_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_initialization_fences_the_running_instance_only_if_it_is_repeated() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, _) = start_kafka(root.path()).await;
+    let late = &mut KafkaClient::connect(&at).await;
+    late.call(0, &ApiVersionsRequest::default()).await;
+    let client = &mut KafkaClient::connect(&at).await;
+    let key = init(client, 4).await;
+
+    let response = late.call(4, &init_request(60_000)).await;
+    assert_eq!(
+        response.error_code,
+        ErrorCode::CoordinatorLoadInProgress.number()
+    );
+    assert_eq!(announce(client, key).await, 0);
+
+    init(late, 4).await;
+    let commit = end(client, key, true).await;
+    assert_eq!(commit, ErrorCode::ProducerFenced.number());
+    stop(running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn old_connections_are_served_but_late_requests_reach_no_later_transaction() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);

@@ -24,7 +24,11 @@ pub(super) fn transactions(life: &mut Life) {
         tenant: Tenant::Principal(Principal::new("alice").expect("a legal name")),
         ..init("b")
     };
-    life.run(alter(vec![Init(init("a")), Init(of_node)]));
+    let of_client = InitTransactions {
+        live_index: Some(life.image.applied().index),
+        ..init("a")
+    };
+    life.run(alter(vec![Init(of_client), Init(of_node)]));
     let a = open(life, "a");
     let b = open(life, "b");
     let numbered = |key| EndTransaction {
