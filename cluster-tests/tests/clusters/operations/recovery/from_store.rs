@@ -273,6 +273,12 @@ async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
         "{refusal:?}"
     );
 
+    let refusal = copy.recover(3, &restore.replace("--new-quorum", "")).await;
+    assert!(
+        refusal.code == Some(2) && refusal.text.contains("needs --new-quorum"),
+        "{refusal:?}"
+    );
+
     println!("{}", copy.recover(3, &restore).await.success());
     copy.start_nodes(&[2, 3]).await;
     let copy_id = copy.cluster_id(3).await;

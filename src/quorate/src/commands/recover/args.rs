@@ -41,7 +41,7 @@ pub struct RecoverArgs {
     /// Like --new-quorum, but take the metadata from a file that `quorate cluster backup` has written
     #[arg(long, value_name = "FILE")]
     pub image: Option<PathBuf>,
-    /// Restore this cluster from the object store into an empty data directory; without an ID, list the clusters there
+    /// With --new-quorum, restore this cluster from the object store into an empty data directory; without an ID, list the clusters there
     #[arg(long, value_name = "CLUSTER_ID", conflicts_with_all = ["image", "lost"])]
     pub from_store: Option<Option<String>>,
     /// Replace the restored cluster, and delete its objects when they expire; otherwise the result is a copy

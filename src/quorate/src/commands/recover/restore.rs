@@ -50,6 +50,13 @@ pub(super) async fn run(
     id: Option<&str>,
     args: &RecoverArgs,
 ) -> Outcome {
+    let what = "cannot restore a cluster; nothing was changed";
+    if id.is_some() && !args.new_quorum {
+        let why = "--from-store with a cluster ID needs --new-quorum";
+        let hint = "add --new-quorum to restore the cluster, or omit the ID to list the backups in the store";
+        return Err(Failure::usage(what, why).hint(hint));
+    }
+
     let backup = match id.and_then(|id| id.parse().ok()) {
         Some(cluster) => store.backups(cluster, 1).await?.pop(),
         None => None,
@@ -59,7 +66,6 @@ pub(super) async fn run(
     }
 
     let has_clusters = print_clusters(global, store).await?;
-    let what = "cannot restore a cluster; nothing was changed";
     let location = store.location();
     let hint = "pass one of the listed IDs to --from-store";
     match id {
