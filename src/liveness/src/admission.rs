@@ -146,7 +146,8 @@ impl Claims {
 
     /// Returns the addresses of the node's registered process, and of any process that has been admitted since.
     pub fn locations(&self, image: &MetadataImage, node: NodeId) -> Vec<Location> {
-        let from_registration = image.broker(node).map(|broker| Location {
+        let broker = image.broker(node).filter(|broker| broker.has_registered());
+        let from_registration = broker.map(|broker| Location {
             address: broker.internal.to_string(),
             directory: Some(broker.directory),
             is_from_check_in: false,

@@ -107,6 +107,12 @@ pub(crate) fn is_zero(number: &u64) -> bool {
 }
 
 impl Broker {
+    /// Whether a process has ever registered as this node. A restore adds nodes that have not started yet, and their
+    /// addresses and directories are placeholders (TS-28).
+    pub fn has_registered(&self) -> bool {
+        self.epoch != BrokerEpoch::ZERO
+    }
+
     /// Whether other replicas are preferred as leaders, because the broker's disk is full or it is being drained.
     pub fn avoids_leading(&self) -> bool {
         self.disk == DiskState::Full || !self.mark.stays()

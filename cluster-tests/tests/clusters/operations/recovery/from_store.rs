@@ -307,6 +307,12 @@ async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
             "the copy has called node {node}"
         );
     }
+    for node in [2, 3] {
+        assert!(
+            !copy.log(node).contains("at 127.0.0.1:1,"),
+            "node {node} has waited for a process at its placeholder address"
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
