@@ -17,7 +17,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, DynObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use quorate_replication::{ObjectStore, StoreError};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -48,6 +48,8 @@ struct StoreInner {
     runtime: Option<Runtime>,
     handle: Handle,
     turns: Semaphore,
+    /// The path of the cluster's marker, once this process has found it (TS-2).
+    marker: watch::Sender<Option<String>>,
 }
 
 impl Drop for StoreInner {
@@ -182,12 +184,40 @@ impl Store {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
             turns: Semaphore::new(MAX_REQUESTS),
+            marker: watch::Sender::new(None),
         })))
     }
 
     /// The value of the `store` setting.
     pub fn location(&self) -> &str {
         &self.0.location
+    }
+
+    /// Notes the path of the marker that this process has found, or `None` if it must not change the store (TS-2). The
+    /// node's report in the image cannot replace this, because it may be from before a restart.
+    pub fn set_marker(&self, path: Option<String>) {
+        self.0.marker.send_replace(path);
+    }
+
+    /// Whether [`Self::set_marker`] has noted a marker.
+    pub fn has_marker(&self) -> bool {
+        self.0.marker.borrow().is_some()
+    }
+
+    /// Checks that the store still has the marker, which an empty directory in place of an unmounted one does not.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`], also if no marker has been noted.
+    pub async fn check_marker(&self) -> Result<(), StoreError> {
+        let failed = |why: &str| StoreError::Failed(why.to_owned());
+        let path = self.0.marker.borrow().clone();
+        let path = path.ok_or_else(|| failed("this node has not found the cluster's marker"))?;
+
+        match self.get(&path, 0..1).await {
+            Ok(_) => Ok(()),
+            Err(StoreError::Missing(_)) => Err(failed("it does not have the cluster's marker")),
+            Err(error) => Err(error),
+        }
     }
 
     /// Lists the names of the folders directly in `folder`, in ascending order. An empty `folder` is the top of the store.
@@ -215,6 +245,19 @@ impl Store {
         Ok(Arc::clone(self.0.client.get_or_init(|| client)))
     }
 
+    /// Fails if the store is a directory that has disappeared. A write would create it again, and a read or a listing would
+    /// take it for an empty store.
+    async fn check_directory(&self) -> Result<(), StoreError> {
+        if bucket_of(self.location()).is_none()
+            && let Err(error) = tokio::fs::metadata(self.location()).await
+        {
+            return Err(StoreError::Failed(format!(
+                "cannot open its directory: {error}"
+            )));
+        }
+        Ok(())
+    }
+
     /// Runs a request on the store's threads. Dropping the future cancels it.
     async fn request<T: Send + 'static>(
         &self,
@@ -226,6 +269,7 @@ impl Store {
         let path = path.to_owned();
         let attempt = async move {
             let _turn = store.0.turns.acquire().await;
+            store.check_directory().await?;
             let client = store
                 .client()
                 .map_err(|error| StoreError::Failed(describe(&error)))?;
@@ -370,6 +414,29 @@ mod tests {
             .await
             .unwrap();
         assert!(!root.path().join("a/10").exists());
+    }
+
+    #[tokio::test]
+    async fn a_directory_that_has_disappeared_fails_and_is_not_created_again() {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join("store");
+        let elsewhere = root.path().join("elsewhere");
+        std::fs::create_dir(&directory).unwrap();
+        let store = Store::new(directory.to_str().unwrap()).unwrap();
+        store.put("a/x", vec!["abc".into()]).await.unwrap();
+
+        std::fs::rename(&directory, &elsewhere).unwrap();
+        for result in [
+            store.put("a/y", vec!["abc".into()]).await,
+            store.get("a/x", 0..1).await.map(drop),
+            store.list("a", None, 1).await.map(drop),
+        ] {
+            assert!(matches!(result, Err(StoreError::Failed(_))), "{result:?}");
+        }
+        assert!(!directory.exists());
+
+        std::fs::rename(&elsewhere, &directory).unwrap();
+        assert_eq!(store.get("a/x", 0..3).await.unwrap(), "abc");
     }
 
     #[test]

@@ -68,6 +68,9 @@ pub(crate) async fn watch_access(store: Option<Store>, quorum: QuorumHandle) {
         let mut access = None;
         if let Some(store) = &store {
             let result = check(store, &checked_image, last_marker).await;
+            if result.marker != last_marker {
+                store.set_marker(result.marker.and(checked_image.marker_path()));
+            }
             last_marker = result.marker;
             access = Some(result);
         }

@@ -66,10 +66,8 @@ pub(crate) struct RemoteLeaders {
 impl RemoteLeaders {
     pub(crate) fn new(parts: RemoteParts) -> Arc<Self> {
         Arc::new(Self {
-            upload_store: NodeStore::new(parts.store.clone(), MAX_UPLOADS)
-                .with_marker_check(parts.quorum.clone()),
-            cleanup_store: NodeStore::new(parts.store.clone(), MAX_CLEANUP_REQUESTS)
-                .with_marker_check(parts.quorum.clone()),
+            upload_store: NodeStore::new(parts.store.clone(), MAX_UPLOADS),
+            cleanup_store: NodeStore::new(parts.store.clone(), MAX_CLEANUP_REQUESTS),
             memory: SharedLimit::new(parts.upload_bytes),
             log_reads: WorkQueue::new(MAX_LOG_READS),
             settings_changed: watch::Sender::new(()),
@@ -157,6 +155,15 @@ struct Schedule {
     failures: u32,
 }
 
+/// The reason that operators see for overdue uploads. Without the store, the uploader attempts none and reports no error.
+fn upload_error(error: Option<&RemoteError>, has_store: bool) -> Option<String> {
+    match error {
+        Some(error) => Some(error.to_string()),
+        None if has_store => None,
+        None => Some("its leader cannot use the object store".to_owned()),
+    }
+}
+
 impl LeaderHost<'_> {
     async fn upload(&self) {
         let mut uploader = Uploader::new(ObjectSizes::default());
@@ -172,7 +179,7 @@ impl LeaderHost<'_> {
             {
                 let mut progress = self.leader.hosted.remote_progress.lock();
                 progress.waiting_since = uploader.waiting_since();
-                progress.upload_error = result.as_ref().err().map(ToString::to_string);
+                progress.upload_error = upload_error(result.as_ref().err(), state.has_store);
             }
             self.wait(&mut schedule, result, "upload records").await;
         }
@@ -330,5 +337,16 @@ impl RemoteHost for LeaderHost<'_> {
 
     async fn propose(&self, change: AlterRemoteLog) -> ProposalResult {
         self.shared.parts.changes.propose(change).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upload_that_waits_for_the_store_has_an_error() {
+        assert_eq!(upload_error(None, true), None);
+        assert!(upload_error(None, false).is_some());
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
-use quorate_quorum::QuorumHandle;
 use quorate_replication::{ObjectHead, ObjectStore, StoreError};
 use quorate_store::Store;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -18,14 +17,15 @@ const CACHED_HEADS: usize = 16_384;
 const HEAD: Range<u64> = 0..ObjectHead::LEN as u64;
 
 /// Limits the concurrent requests of one kind of work, so that it cannot delay the others.
+///
+/// Writes and listings, on which all deletions are based, fail unless the store has the cluster's marker (TS-2). The report
+/// in the image may be from before a restart with another setting, or before a directory was unmounted.
 pub(crate) struct NodeStore {
     /// `None` if this node has no `store` setting. All requests then fail.
     store: Option<Store>,
     turns: Semaphore,
     /// The intact heads that were read last, by path. Searches read the same ones again and again.
     heads: Option<Cache<String, Bytes>>,
-    /// If set, writes and listings count only if the store has this cluster's marker afterward.
-    marker_source: Option<QuorumHandle>,
 }
 
 impl NodeStore {
@@ -34,36 +34,12 @@ impl NodeStore {
             store,
             turns: Semaphore::new(max_requests),
             heads: None,
-            marker_source: None,
         }
     }
 
     pub(crate) fn with_head_cache(self) -> Self {
         let heads = self.store.is_some().then(|| Cache::new(CACHED_HEADS));
         Self { heads, ..self }
-    }
-
-    /// Makes sure that the results of writes and listings come from the cluster's store (TS-2). The report in the image
-    /// may be from before a restart with another setting, or before a directory was unmounted.
-    pub(crate) fn with_marker_check(self, quorum: QuorumHandle) -> Self {
-        Self {
-            marker_source: Some(quorum),
-            ..self
-        }
-    }
-
-    async fn check_marker(&self, store: &Store) -> Result<(), StoreError> {
-        let Some(quorum) = &self.marker_source else {
-            return Ok(());
-        };
-
-        let marker_path = quorum.image().marker_path();
-        let no_marker = || StoreError::Failed("it does not have the cluster's marker".to_owned());
-        match store.get(&marker_path.ok_or_else(no_marker)?, 0..1).await {
-            Ok(_) => Ok(()),
-            Err(StoreError::Missing(_)) => Err(no_marker()),
-            Err(error) => Err(error),
-        }
     }
 
     async fn turn(&self) -> Result<(&Store, SemaphorePermit<'_>), StoreError> {
@@ -84,8 +60,9 @@ impl NodeStore {
 impl ObjectStore for NodeStore {
     async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
         let (store, _turn) = self.turn().await?;
+        store.check_marker().await?;
         store.put(path, parts).await?;
-        self.check_marker(store).await
+        store.check_marker().await
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
@@ -117,12 +94,36 @@ impl ObjectStore for NodeStore {
     ) -> Result<Vec<String>, StoreError> {
         let (store, _turn) = self.turn().await?;
         let paths = store.list(folder, before, limit).await?;
-        self.check_marker(store).await?;
+        store.check_marker().await?;
         Ok(paths)
     }
 
     async fn delete(&self, paths: Vec<String>) -> Result<(), StoreError> {
         let (store, _turn) = self.turn().await?;
         store.delete(paths).await
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn nothing_is_written_to_a_store_without_the_marker() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::new(directory.path().to_str().unwrap()).unwrap();
+        let uploads = NodeStore::new(Some(store.clone()), 1);
+        store.put("marker", vec!["x".into()]).await.unwrap();
+
+        // This process has not looked for the marker yet.
+        assert!(uploads.put("early", vec!["x".into()]).await.is_err());
+        store.set_marker(Some("marker".to_owned()));
+        uploads.put("object", vec!["x".into()]).await.unwrap();
+
+        // An empty mount point has no marker either.
+        store.delete(vec!["marker".to_owned()]).await.unwrap();
+        assert!(uploads.put("late", vec!["x".into()]).await.is_err());
+        assert_eq!(store.list("", None, 10).await.unwrap(), ["object"]);
     }
 }

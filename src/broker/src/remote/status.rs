@@ -21,7 +21,7 @@ pub struct RemoteStatus {
     pub upload_lag: Duration,
     /// The size of the local batches that are not in the store yet, in bytes.
     pub pending_bytes: u64,
-    /// Why the last upload failed, unless a later one has succeeded.
+    /// Why the last upload failed or could not begin, unless a later one has succeeded.
     pub upload_error: Option<String>,
     /// The last object that was found unreadable, until it is read successfully or its records are deleted.
     pub unreadable: Option<UnreadableObject>,

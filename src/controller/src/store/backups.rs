@@ -72,6 +72,8 @@ async fn back_up_if_due(
         .await
         .map_err(|error| DutyError::Other(error.to_string()))?;
 
+    // A backup has the users' password hashes, so it must not end up in an empty mount point.
+    context.store.check_marker().await?;
     let index = image.applied().index;
     write_backup(context.store, context.cluster_id, index, file).await?;
     debug!(%index, "backed up the metadata to the object store");

@@ -37,7 +37,7 @@ pub(super) struct DutyContext<'a> {
 impl DutyContext<'_> {
     /// Whether this node's store is the cluster's. If not, the node must neither write backups nor delete objects.
     pub(super) fn has_shared_store(self, image: &MetadataImage) -> bool {
-        image.store().is_shared_with(self.quorum.node())
+        self.store.has_marker() && image.store().is_shared_with(self.quorum.node())
     }
 
     pub(super) async fn propose(self, change: StoreChange) -> Result<(), DutyError> {
