@@ -4,6 +4,7 @@
 //! through one cache for all partitions. The replica loop takes no part in either, and nothing waits for the store in line.
 
 pub(crate) mod access;
+mod backups;
 mod block_map;
 pub(crate) mod cache;
 pub(crate) mod changes;

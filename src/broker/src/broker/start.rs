@@ -240,7 +240,7 @@ impl Broker {
         let cancel = || inner.cancel.clone();
         inner.tasks.lock().extend([
             spawn_until_cancelled(cancel(), leaders.run(new_leaders)),
-            spawn_until_cancelled(cancel(), watch_access(store, quorum())),
+            spawn_until_cancelled(cancel(), watch_access(store, quorum(), inner.incarnation)),
             spawn_until_cancelled(cancel(), free_space),
             spawn_until_cancelled(cancel(), evict_blocks),
         ]);

@@ -82,10 +82,6 @@ async fn back_up_if_due(
     Ok(delete_old_backups(context.store, context.cluster_id).await?)
 }
 
-fn backup_folder(cluster_id: ClusterId) -> String {
-    format!("{cluster_id}/images")
-}
-
 /// Writes a backup under a name that sorts by its log index.
 pub(super) async fn write_backup(
     store: &Store,
@@ -93,7 +89,7 @@ pub(super) async fn write_backup(
     index: RaftIndex,
     file: Vec<u8>,
 ) -> Result<(), StoreError> {
-    let path = format!("{}/{:020}", backup_folder(cluster_id), index.get());
+    let path = format!("{}/{:020}", Backup::folder(cluster_id), index.get());
     store.put(&path, vec![file.into()]).await
 }
 
@@ -108,7 +104,7 @@ pub(super) async fn delete_old_backups(
     };
 
     let mut paths = store
-        .list(&backup_folder(cluster_id), None, MAX_LISTED)
+        .list(&Backup::folder(cluster_id), None, MAX_LISTED)
         .await?;
     paths.retain(is_backup);
     paths.truncate(paths.len().saturating_sub(KEPT_BACKUPS));

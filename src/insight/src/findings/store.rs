@@ -146,6 +146,11 @@ fn access_findings(store: &StoreState, access: &[(NodeId, &StoreAccess)]) -> Vec
         (Severity::Critical, consequence)
     };
 
+    // No node uses the store then, so their other problems do not matter.
+    if store.is_ahead() {
+        return vec![ahead_finding(severity)];
+    }
+
     let failing = access.iter().filter(|(_, access)| access.problem.is_some());
     let (unreachable, unmarked): (Vec<_>, Vec<_>) =
         failing.partition(|(node, _)| store.is_shared_with(*node));
@@ -175,6 +180,27 @@ fn access_findings(store: &StoreState, access: &[(NodeId, &StoreAccess)]) -> Vec
          share, that it exists, and that their credentials allow reading and writing it.",
     );
     unreachable.into_iter().chain(unmarked).collect()
+}
+
+/// The finding for a cluster that was started from an older copy of its data directories (TS-31).
+fn ahead_finding(severity: Severity) -> Finding {
+    let why = "The store has a backup of metadata that this cluster has never committed, so the nodes were probably \
+               started from an older copy of their data directories, such as a cold backup. To protect the newer \
+               objects, the cluster uploads no records, writes no backups and deletes no objects. Writes continue.";
+    let advice = "Export the records that were written since that start, if you need them. Then stop all nodes, \
+                  restore the copy of their data directories once more, and recover the cluster with \
+                  `quorate recover --new-quorum` before you start any of them. See \"Backup and restore\" in \
+                  deploy/operations.md.";
+    Finding {
+        severity,
+        subject: Subject::Cluster,
+        other_nodes: Vec::new(),
+        transaction: None,
+        what: "The object store is ahead of the cluster's metadata".to_owned(),
+        since: None,
+        why: why.to_owned(),
+        advice: advice.to_owned(),
+    }
 }
 
 fn no_store_finding(affected: &[NodeId]) -> Option<Finding> {
@@ -346,6 +372,18 @@ mod tests {
             "Node 2 cannot find the cluster's marker in the object store"
         );
         assert!(unmarked.why.contains("NoSuchBucket"), "{}", unmarked.why);
+    }
+
+    #[test]
+    fn a_store_that_is_ahead_is_one_finding_with_the_remedy() {
+        let ahead = (None, Some(StoreAccess::STORE_IS_AHEAD));
+        let findings = findings_for(MARKER, &[ahead, ahead, (MARKER, None)]);
+
+        let [finding] = &findings[..] else {
+            panic!("{findings:?}");
+        };
+        assert!(finding.what.contains("is ahead"), "{}", finding.what);
+        assert!(finding.advice.contains("quorate recover --new-quorum"));
     }
 
     #[test]

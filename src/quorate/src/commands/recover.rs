@@ -120,6 +120,15 @@ async fn form_quorum(
     let plan = stopped.plan_recovery(lost.clone(), backup).await;
     let mut plan = plan.map_err(|error| failure(me, &error))?;
     if plan.old_image.store().is_in_use() {
+        if plan.old_image.store().is_ahead() {
+            output::notice(
+                "This cluster has run while the object store was ahead of its metadata. If topics with remote storage \
+                 were written to since then, the disks and the store have different records at the same offsets, and \
+                 a recovery keeps both. To avoid that, first restore the older copy of the data directories once more.",
+            );
+            confirm_change("Recover from these data directories anyway?", args.yes)?;
+        }
+
         // The store may be ahead of the metadata, and the disks have deleted what it has (TS-27).
         let store = RecoveryStore::open(store)?;
         plan.old_image = store

@@ -29,6 +29,11 @@ impl Backup {
     /// The first bytes of a backup file of any version.
     pub const PREFIX: &[u8] = MAGIC.split_at(MAGIC.len() - 1).0;
 
+    /// The folder of a cluster's backups in the object store. Each is named after its log index (TS-26).
+    pub fn folder(cluster: ClusterId) -> String {
+        format!("{cluster}/images")
+    }
+
     /// Returns the content of a backup file. It omits the cluster's secret key, with which a reader of the file could
     /// forge console cookies. The time and memory that this takes grow with the size of the image.
     pub fn encode(image: &MetadataImage, taken_at: Timestamp) -> Vec<u8> {

@@ -1,8 +1,10 @@
-//! Recoveries of clusters that have records in an object store (TS-20, TS-27 to TS-29). `.ci/store` repeats them with a
+//! Recoveries of clusters that have records in an object store (TS-20, TS-27 to TS-29, TS-31). `.ci/store` repeats them with a
 //! bucket.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 use std::time::Instant;
 
 use cluster_tests::eventually;
@@ -391,5 +393,100 @@ async fn the_store_fills_in_for_lost_replicas_and_for_outdated_metadata() {
     assert_eq!(
         read_numbers(&client, "orders").await,
         Vec::from_iter(1..=100)
+    );
+}
+
+/// Replaces the directory `to`, if it exists, with a copy of `from`.
+fn copy_directory(from: &Path, to: &Path) {
+    if to.exists() {
+        fs::remove_dir_all(to).unwrap();
+    }
+    let status = Command::new("cp").arg("-a").arg(from).arg(to).status();
+    assert!(status.unwrap().success());
+}
+
+async fn wait_until_store_is_ahead(machines: &Machines) {
+    eventually("the status to say that the store is ahead", || async {
+        let status = machines.quorate(1, "cluster status").await.text;
+        let words: Vec<&str> = status.split_whitespace().collect();
+        let is_reported = words.join(" ").contains("The object store is ahead");
+        is_reported.then_some(()).ok_or(status)
+    })
+    .await;
+}
+
+/// Waits until records of `orders` have been waiting for more than two intervals, in which they would have been uploaded.
+async fn wait_for_overdue_upload(client: &Client) {
+    eventually("an overdue upload", || async {
+        let result = client.describe_topic("orders").await;
+        let topic = result.map_err(|error| error.to_string())?;
+        let logs = topic
+            .partitions
+            .iter()
+            .filter_map(|partition| partition.log.as_ref());
+        let is_overdue = logs
+            .filter_map(|log| log.remote.as_ref())
+            .any(|remote| remote.upload_lag_ms > 2_000);
+        is_overdue.then_some(()).ok_or(format!("{topic:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_is_started_from_a_cold_backup_leaves_the_store_alone_until_it_is_recovered()
+{
+    let store = TestStore::from_env();
+    let is_secure = false;
+    let mut machines = Machines::prepare(1, &[1], is_secure).await;
+    machines.use_store(&store);
+    machines.start_nodes(&[1]).await;
+    create_orders(&machines, 1).await;
+    machines.kill(1).await;
+    let cold_backup = machines.path("cold-backup");
+    copy_directory(&machines.data_dir(1), &cold_backup);
+
+    machines.start_nodes(&[1]).await;
+    let client = machines.client(&[1]);
+    write_numbers(&client, "orders", 1..=10).await;
+    wait_for_uploads(&client, 2, 10).await;
+    create_topic(&client, "later", 1, 1).await;
+    wait_for_backup(&machines, &store, 2).await;
+    machines.kill(1).await;
+    let paths = store.objects().await;
+    // An empty prefix selects the objects of all clusters.
+    let objects = objects_of_cluster(&store, "").await;
+
+    copy_directory(&cold_backup, &machines.data_dir(1));
+    machines.start_nodes(&[1]).await;
+    let client = machines.client(&[1]);
+    write_numbers(&client, "orders", 11..=30).await;
+    wait_until_store_is_ahead(&machines).await;
+
+    // The next process registers at a higher index than that of any backup, so it depends on the earlier report.
+    for partitions in 3..20 {
+        client.add_partitions("orders", partitions).await.unwrap();
+    }
+    machines.kill(1).await;
+    machines.start_nodes(&[1]).await;
+    wait_for_overdue_upload(&machines.client(&[1])).await;
+    wait_until_store_is_ahead(&machines).await;
+    machines.kill(1).await;
+    assert_eq!(store.objects().await, paths);
+    assert!(
+        objects == objects_of_cluster(&store, "").await,
+        "objects were overwritten"
+    );
+
+    copy_directory(&cold_backup, &machines.data_dir(1));
+    let recover = format!("--new-quorum --store {}", store.location());
+    machines.recover(1, &recover).await.success();
+    machines.start_nodes(&[1]).await;
+    let client = machines.client(&[1]);
+    wait_for_isr(&client, "orders", 1).await;
+    write_numbers(&client, "orders", 31..=35).await;
+    wait_for_uploads(&client, 2, 15).await;
+    assert_eq!(
+        read_numbers(&client, "orders").await,
+        Vec::from_iter((1..=10).chain(31..=35))
     );
 }

@@ -20,8 +20,19 @@ pub struct StoreAccess {
     pub location: String,
     /// The marker that the node has found. An outage of the store does not clear it.
     pub marker: Option<u64>,
-    /// Why the node's last attempt to read the marker failed, for display only.
+    /// Why the node's last attempt to read the marker failed, for display only, or else [`Self::STORE_IS_AHEAD`].
     pub problem: Option<String>,
+}
+
+impl StoreAccess {
+    /// The problem of a node that knows that the store is ahead of the metadata (TS-31). Nodes recognize this text in the
+    /// stored reports, so it must never change.
+    pub const STORE_IS_AHEAD: &str = "the store is ahead of the cluster's metadata";
+
+    /// Whether the problem is [`Self::STORE_IS_AHEAD`].
+    pub fn is_ahead(&self) -> bool {
+        self.problem.as_deref() == Some(Self::STORE_IS_AHEAD)
+    }
 }
 
 /// Identifies a [`DeletedTopic`] by the log entry that deleted it, and its topic ID.
@@ -82,6 +93,11 @@ impl StoreState {
     pub fn is_shared_with(&self, node: NodeId) -> bool {
         let marker = self.access.get(&node).and_then(|access| access.marker);
         marker.is_some() && marker == self.marker
+    }
+
+    /// Whether any node has reported that the store is ahead of the metadata (TS-31).
+    pub fn is_ahead(&self) -> bool {
+        self.access.values().any(StoreAccess::is_ahead)
     }
 
     /// Whether any topic has, or had, records in the store.

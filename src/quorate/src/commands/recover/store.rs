@@ -91,7 +91,7 @@ impl RecoveryStore {
     ) -> Result<Vec<Backup>, Failure> {
         let listing = self
             .0
-            .list(&format!("{cluster}/images"), None, usize::MAX)
+            .list(&Backup::folder(cluster), None, usize::MAX)
             .await;
         let mut paths = listing.map_err(|error| self.failure(&error))?;
 
