@@ -102,6 +102,13 @@ fn a_plan_whose_records_have_expired_is_completed() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// The winner of an unclean election discards its log after the final deletion was requested.
+#[test]
+fn a_deletion_ends_although_the_log_has_become_shorter() {
+    let seed = std::iter::once(5_000_531_049);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// A copy is elected while its reset waits for a stalled disk (OPS-8).
 #[test]
 fn a_copy_may_complete_its_reset_after_its_election() {

@@ -79,18 +79,22 @@ pub(crate) fn undropped_objects(
     world: &World,
     ends: &[(TopicPartition, Offset)],
 ) -> Option<Violation> {
-    working_leaders(world).into_iter().find_map(|(id, ..)| {
-        let (_, end) = ends.iter().find(|(other, _)| *other == id)?;
-        let remote = world.quorum.latest().remote_log(&id)?;
-        let is_dropped =
-            remote.start >= *end && (remote.numbers().is_empty() || remote.end() > remote.start);
-        (!is_dropped).then(|| {
-            (
-                Some(id),
-                format!("{NAME}: all before {end} is deleted, but there is {remote:?}"),
-            )
+    working_leaders(world)
+        .into_iter()
+        .find_map(|(id, _, view)| {
+            let (_, end) = ends.iter().find(|(other, _)| *other == id)?;
+            // The log is shorter now if its replica had not yet acted on an unclean election (TS-20).
+            let end = view.log_end.min(*end);
+            let remote = world.quorum.latest().remote_log(&id)?;
+            let is_dropped =
+                remote.start >= end && (remote.numbers().is_empty() || remote.end() > remote.start);
+            (!is_dropped).then(|| {
+                (
+                    Some(id),
+                    format!("{NAME}: all before {end} is deleted, but there is {remote:?}"),
+                )
+            })
         })
-    })
 }
 
 /// The first object that is still in the store although its partition's image has none.
