@@ -109,6 +109,13 @@ fn a_deletion_ends_although_the_log_has_become_shorter() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A replica is killed while it discards records that the leader has deleted, and is then elected (TS-18).
+#[test]
+fn an_interrupted_reset_keeps_the_producers() {
+    let seed = std::iter::once(5_000_564_640);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// A copy is elected while its reset waits for a stalled disk (OPS-8).
 #[test]
 fn a_copy_may_complete_its_reset_after_its_election() {

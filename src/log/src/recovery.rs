@@ -337,7 +337,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
         if end < log_start {
             // The remaining segments do not belong to the log. Either the log was about to start over above them (R15),
             // or the records above them were never written.
-            self.remove_all()?;
+            self.remove_all(log_start)?;
             end = log_start;
         }
         if self.segments.is_empty() {
@@ -491,14 +491,15 @@ impl<'a, D: Dir> Recovery<'a, D> {
         self.dir.sync_dir(self.path).map_err(at(self.path))
     }
 
-    /// Removes the loaded segments, with the epochs and producers that were derived from them.
-    fn remove_all(&mut self) -> Result<(), LogError> {
+    /// Removes the loaded segments, with the epochs and producers that were derived from them. A snapshot at
+    /// `log_start` is kept, because it may have been written to replace them (TS-18).
+    fn remove_all(&mut self, log_start: Offset) -> Result<(), LogError> {
         for segment in std::mem::take(&mut self.segments) {
             remove_segment(&**self.dir, self.path, segment.base)?;
         }
         self.unsaved.clear();
         self.epochs = LeaderEpochCache::default();
-        remove_snapshots(&**self.dir, self.path, |_| true)?;
+        remove_snapshots(&**self.dir, self.path, |offset| offset != log_start)?;
         Ok(())
     }
 

@@ -286,10 +286,9 @@ impl ReplicaFollower {
 
         // Delete the records and epochs that the leader could not compare with its own. This must happen before the
         // first ack, which would count them as replicated.
-        let log_end = log.log_end();
         if (has_uncompared_records(log, leader_start)
             || self.has_uncompared_epochs(log, leader_start))
-            && let Err(error) = log.truncate_fully_and_start_at(log_end)
+            && let Err(error) = log.replace_records_with_producers(&accepted.producers)
         {
             return MessageOutcome::DiskFailed(error.to_string());
         }

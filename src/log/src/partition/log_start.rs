@@ -97,16 +97,19 @@ impl<D: Dir> PartitionLog<D> {
     /// # Errors
     /// A disk error; the log then accepts nothing until it is opened again.
     pub fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<(), LogError> {
-        self.check_usable()?;
-        self.next_generation();
+        self.restart(start, None)
+    }
 
-        self.restart_empty(start).map_err(|error| {
-            self.needs_reopen = true;
-            self.fail(error)
-        })?;
-
-        self.assert_positions_ordered();
-        Ok(())
+    /// Empties the log at its end, and replaces its producers (TS-18). Durable on return. No crash leaves the log
+    /// without both its records and these producers.
+    ///
+    /// # Errors
+    /// As for [`Self::truncate_fully_and_start_at`].
+    pub fn replace_records_with_producers(
+        &mut self,
+        producers: &ProducerStates,
+    ) -> Result<(), LogError> {
+        self.restart(self.log_end, Some(producers.clone()))
     }
 
     /// Adds producers whose batches lie below this log, and which it does not know yet (TS-18). Durable on return.
@@ -116,17 +119,40 @@ impl<D: Dir> PartitionLog<D> {
     pub fn add_producers(&mut self, producers: &ProducerStates) -> Result<(), LogError> {
         self.check_usable()?;
         self.producers.add_unknown(producers);
-
-        let name = SegmentFile::Snapshot.name(self.log_end);
-        let snapshot = frame(&self.producers.encode());
-        let gate = Arc::clone(&self.save_gate);
-        let _no_other_save = gate.lock();
-        replace_file(&*self.dir, &self.path, &name, &snapshot)
-            .map_err(at(&self.path))
-            .map_err(|error| self.fail(error))
+        self.save_producers().map_err(|error| self.fail(error))
     }
 
-    fn restart_empty(&mut self, start: Offset) -> Result<(), LogError> {
+    /// Writes a durable snapshot at the log end.
+    fn save_producers(&self) -> Result<(), LogError> {
+        let name = SegmentFile::Snapshot.name(self.log_end);
+        let snapshot = frame(&self.producers.encode());
+        let _no_other_save = self.save_gate.lock();
+        replace_file(&*self.dir, &self.path, &name, &snapshot).map_err(at(&self.path))
+    }
+
+    /// Empties the log. `producers` may be given only if `start` is the log end.
+    fn restart(
+        &mut self,
+        start: Offset,
+        producers: Option<ProducerStates>,
+    ) -> Result<(), LogError> {
+        self.check_usable()?;
+        self.next_generation();
+
+        self.restart_empty(start, producers).map_err(|error| {
+            self.needs_reopen = true;
+            self.fail(error)
+        })?;
+
+        self.assert_positions_ordered();
+        Ok(())
+    }
+
+    fn restart_empty(
+        &mut self,
+        start: Offset,
+        producers: Option<ProducerStates>,
+    ) -> Result<(), LogError> {
         let empty_at = |start| Positions {
             high_watermark: start,
             recovery_point: start,
@@ -143,10 +169,16 @@ impl<D: Dir> PartitionLog<D> {
 
         // Then reset the state that is derived from the old log, so that the new log cannot inherit it after a crash.
         self.epochs = LeaderEpochCache::default();
-        self.producers = ProducerStates::default();
+        let kept_snapshot = producers.is_some().then_some(start);
+        self.producers = producers.unwrap_or_default();
+        if kept_snapshot.is_some() {
+            self.save_producers()?;
+        }
         self.closed_saves.clear();
         self.unsaved_bytes = 0;
-        remove_snapshots(&*self.dir, &self.path, |offset| offset > Offset::ZERO)?;
+        remove_snapshots(&*self.dir, &self.path, |offset| {
+            offset > Offset::ZERO && Some(offset) != kept_snapshot
+        })?;
         self.dir.sync_dir(&self.path).map_err(at(&self.path))?;
 
         let segments = self.shared.segments.read().clone();
