@@ -36,7 +36,7 @@ use crate::segment::file::{
     SegmentFile, remove_derived, remove_leftovers, remove_segment, remove_snapshots,
 };
 use crate::segment::index::{Index, StoredIndex};
-use crate::segment::snapshot::{keep_producers, load_producers};
+use crate::segment::snapshot::{keep_producers, load_producers, read_snapshot};
 use crate::segment::walk::{SegmentWalk, read_batch};
 use crate::segment::{LogStart, Segment};
 
@@ -491,15 +491,18 @@ impl<'a, D: Dir> Recovery<'a, D> {
         self.dir.sync_dir(self.path).map_err(at(self.path))
     }
 
-    /// Removes the loaded segments, with the epochs and producers that were derived from them. A snapshot at
-    /// `log_start` is kept, because it may have been written to replace them (TS-18).
+    /// Removes the loaded segments, with the epochs and producers that were derived from them. An intact snapshot
+    /// at `log_start` is kept, because it may have been written to replace them (TS-18).
     fn remove_all(&mut self, log_start: Offset) -> Result<(), LogError> {
         for segment in std::mem::take(&mut self.segments) {
             remove_segment(&**self.dir, self.path, segment.base)?;
         }
         self.unsaved.clear();
         self.epochs = LeaderEpochCache::default();
-        remove_snapshots(&**self.dir, self.path, |offset| offset != log_start)?;
+        let has_snapshot = read_snapshot(&**self.dir, self.path, log_start)?.is_some();
+        remove_snapshots(&**self.dir, self.path, |offset| {
+            offset != log_start || !has_snapshot
+        })?;
         Ok(())
     }
 

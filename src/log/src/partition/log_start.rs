@@ -100,8 +100,8 @@ impl<D: Dir> PartitionLog<D> {
         self.restart(start, None)
     }
 
-    /// Empties the log at its end, and replaces its producers (TS-18). Durable on return. No crash leaves the log
-    /// without both its records and these producers.
+    /// Empties the log at its end, and replaces its producers (TS-18). Durable on return. The producers are
+    /// durable before any segment is removed.
     ///
     /// # Errors
     /// As for [`Self::truncate_fully_and_start_at`].
@@ -158,6 +158,13 @@ impl<D: Dir> PartitionLog<D> {
             recovery_point: start,
             log_start: start,
         };
+
+        // Recovery keeps a snapshot at the log start, which must not be one of the old log.
+        let first_base = self.shared.segments.read()[0].base;
+        if start > first_base && remove_snapshots(&*self.dir, &self.path, |offset| offset == start)?
+        {
+            self.dir.sync_dir(&self.path).map_err(at(&self.path))?;
+        }
 
         // First write the new start to the checkpoint. After a crash, recovery then finds a log that ends below its
         // start, and finishes emptying it. If the new start is below the current one, it is written only once the old

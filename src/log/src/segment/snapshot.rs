@@ -16,7 +16,7 @@ use crate::segment::Segment;
 use crate::segment::file::SegmentFile;
 
 /// `None` if the snapshot is missing or damaged.
-fn read_snapshot<D: Dir>(
+pub(crate) fn read_snapshot<D: Dir>(
     dir: &D,
     folder: &str,
     offset: Offset,
