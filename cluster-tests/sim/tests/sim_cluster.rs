@@ -116,6 +116,13 @@ fn an_interrupted_reset_keeps_the_producers() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A leader whose disk fails truncates its log during a lookup by time.
+#[test]
+fn a_lookup_does_not_answer_from_a_truncated_log() {
+    let seed = std::iter::once(5_000_670_477);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// A copy is elected while its reset waits for a stalled disk (OPS-8).
 #[test]
 fn a_copy_may_complete_its_reset_after_its_election() {

@@ -209,6 +209,7 @@ impl Broker {
         current_epoch: Option<LeaderEpoch>,
     ) -> Result<ListedOffset, FetchError> {
         let hosted = self.hosted_replica(&partition)?;
+        let generation = hosted.reader.generation();
         let state = hosted.state();
         state.check_leading(current_epoch)?;
 
@@ -227,6 +228,10 @@ impl Broker {
                 };
                 // The lookup may have to decompress a batch.
                 let local = self.search_log(look_up).await?;
+                // The search has missed records if this node has stopped leading and truncated its log in the meantime.
+                if hosted.reader.generation() != generation {
+                    return Err(FetchError::NotLeader);
+                }
                 self.look_up_remote(partition, &hosted, position, local, up_to)
                     .await?
             }

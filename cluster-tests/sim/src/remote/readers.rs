@@ -54,6 +54,9 @@ async fn look_up(host: SimHost, position: OffsetPosition, isolation: Isolation) 
         _ => local_reader.offset_of_max_timestamp(up_to),
     };
     let local = host.read_log(search).await.ok()?;
+    if host.reader.generation() != view.generation {
+        return None;
+    }
 
     let local_start = host.reader.log_start();
     let log = Arc::clone(host.snapshot().await?.image.remote_log(&host.owner.id)?);
