@@ -77,6 +77,25 @@ async fn monitoring_shows_the_outage(survivor: &Endpoint) {
     assert!(!ready(survivor).await.unwrap());
 }
 
+/// `cluster quorum` names no leader, even on the node that led last.
+fn assert_no_quorum_is_shown(survivor: &Endpoint) {
+    let show = |format: &str| {
+        let output = Command::new(BINARY)
+            .args(["cluster", "quorum", "--output", format, "--bootstrap"])
+            .arg(survivor.to_string())
+            .output()
+            .unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+
+    let text = show("text");
+    assert!(text.contains(", no quorum, "), "{text}");
+    assert!(!text.contains("leader"), "{text}");
+
+    let quorum: serde_json::Value = serde_json::from_str(&show("json")).unwrap();
+    assert!(quorum["leader"].is_null(), "{quorum}");
+}
+
 /// A consumer can start to read where the leader is up, and the description names no dead leader.
 async fn can_be_read(cluster: &Cluster, survivor: NodeId) {
     let described = cluster.client.describe_topic(TOPIC).await.unwrap();
@@ -187,4 +206,5 @@ async fn a_controller_whose_followers_are_frozen_reports_the_outage() {
         cluster.processes.pause(node).unwrap();
     }
     monitoring_shows_the_outage(&address).await;
+    assert_no_quorum_is_shown(&address);
 }

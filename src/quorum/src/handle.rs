@@ -44,7 +44,7 @@ pub struct QuorumMember {
 pub struct QuorumDescription {
     /// The newest term that this node has seen.
     pub term: Term,
-    /// The leader of that term.
+    /// The leader of that term. `None` during an election or an outage.
     pub leader: Option<RaftId>,
     /// Sorted by id.
     pub voters: Vec<QuorumMember>,
@@ -314,15 +314,22 @@ impl QuorumHandle {
             .map(|(id, node)| describe(*id, &node.address))
             .partition(|member| voter_ids.contains(&member.id));
 
+        // Raft keeps naming a leader that has lost its majority.
+        let outage = self.outage();
+        let leader = match outage {
+            Some(_) => None,
+            None => metrics.current_leader,
+        };
+
         QuorumDescription {
             term: Term::new(metrics.current_term),
-            leader: metrics.current_leader,
+            leader,
             voters,
             observers,
             last_log: metrics.last_log_index.map(RaftIndex::new),
             snapshot: metrics.snapshot.map(|id| RaftIndex::new(id.index)),
             purged: metrics.purged.map(|id| RaftIndex::new(id.index)),
-            outage: self.outage().map(|outage| outage.why),
+            outage: outage.map(|outage| outage.why),
             controller_list_mismatch: describe_list_mismatch(membership.membership()),
         }
     }

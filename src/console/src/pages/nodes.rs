@@ -147,8 +147,7 @@ pub(crate) fn table(console: &Console, image: &MetadataImage, reports: &Reports)
 fn quorum_table(quorum: &QuorumDescription) -> Markup {
     let newest = quorum.last_log.unwrap_or_default().get();
     let row = |member: &QuorumMember, is_voter: bool| {
-        // During an outage, Raft may still name the last leader.
-        let is_leader = quorum.leader == Some(member.id) && quorum.outage.is_none();
+        let is_leader = quorum.leader == Some(member.id);
         let role = match (is_leader, is_voter) {
             (true, _) => "leader",
             (false, true) => "voter",

@@ -185,11 +185,15 @@ fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outco
         }));
     }
 
+    let leadership = match quorum.leader {
+        Some(leader) => format!("leader {leader}"),
+        None if cluster.outage.is_some() => "no quorum".to_owned(),
+        None => "no leader".to_owned(),
+    };
     output::line(format!(
-        "term {}, leader {}, as seen by node {}\n\
+        "term {}, {leadership}, as seen by node {}\n\
          metadata log: last entry {}, snapshot up to {}, purged up to {}",
         quorum.term,
-        output::or_dash(quorum.leader),
         cluster.node_id,
         quorum.last_log_index,
         quorum.snapshot_index,
