@@ -11,7 +11,7 @@ use toml::Spanned;
 
 use crate::key::{SettingDefinition, SettingKind, SettingValue};
 use crate::keys::KEYS;
-use crate::topic::TopicSettings;
+use crate::topic::{TopicSettings, convert_units};
 use crate::{derived, kafka_names, store_location};
 
 const PREFIX: &str = "QUORATE_";
@@ -201,6 +201,7 @@ impl Layers {
             })?;
 
             if is_topic_setting(&name) {
+                let text_value = convert_units(&name, text_value);
                 let config = BTreeMap::from([(name.clone(), text_value.clone())]);
                 TopicSettings::parse(&config)
                     .map_err(|invalid| ConfigError::new(&place, invalid.to_string()))?;
@@ -394,6 +395,31 @@ mod tests {
         assert_eq!(setting("produce-bytes"), ("128MiB", "default"));
         assert!(!resolved.node.contains_key("node-id"));
         assert_eq!(resolved.topic["segment.bytes"].source, "q.toml:6");
+    }
+
+    #[test]
+    fn a_topic_default_may_have_a_unit() {
+        let read = |name: &str, value: &str| {
+            Layers::default().toml("q.toml", &format!("{name:?} = {value:?}"))
+        };
+        for (name, value, expected) in [
+            ("retention.ms", "3d", "259200000"),
+            ("retention.ms", "-1", "-1"),
+            ("local.retention.ms", "1h", "3600000"),
+            ("segment.bytes", "64MiB", "67108864"),
+            ("local.retention.bytes", "1GB", "1000000000"),
+        ] {
+            let resolved = read(name, value).unwrap().resolve();
+            assert_eq!(resolved.topic[name].value, expected, "{name}");
+        }
+
+        for (name, value) in [
+            ("retention.ms", "1GiB"),
+            ("segment.bytes", "3GiB"),
+            ("min.insync.replicas", "2m"),
+        ] {
+            assert!(read(name, value).is_err(), "{name}={value}");
+        }
     }
 
     #[test]

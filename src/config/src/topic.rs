@@ -18,6 +18,7 @@ use crate::other_settings::{
 use crate::topic_setting::{
     INT_MAX, InvalidSetting, LONG_MAX, NEVER, TopicSetting, TopicValue, key, list_items,
 };
+use crate::units::{parse_bytes, parse_duration};
 
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 /// The largest batch that nodes replicate, regardless of `max.message.bytes`.
@@ -119,6 +120,24 @@ pub(crate) fn normalized(text: &str) -> String {
     let mut words = ["true", "false"].into_iter();
     let word = words.find(|word| word.eq_ignore_ascii_case(value));
     word.unwrap_or(value).to_owned()
+}
+
+/// Converts a duration or size with a unit, such as `3d`, to the milliseconds or bytes that the topic or group setting
+/// `name` expects. Any other value is returned unchanged, and is not validated.
+pub fn convert_units(name: &str, value: String) -> String {
+    let is_size = TopicSetting::find(name).is_some_and(|setting| {
+        matches!(setting.kind, TopicValue::Bytes(_) | TopicValue::MaxBytes)
+            || name.ends_with(".bytes")
+    });
+    if is_size && let Ok(bytes) = parse_bytes(&value) {
+        return bytes.to_string();
+    }
+    if name.ends_with(".ms")
+        && let Ok(duration) = parse_duration(&value)
+    {
+        return duration.as_millis().to_string();
+    }
+    value
 }
 
 impl Default for TopicSettings {

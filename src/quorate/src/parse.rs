@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, NaiveDate};
-use quorate_config::{TopicSetting, TopicValue, parse_bytes, parse_duration};
+use quorate_config::convert_units;
 use quorate_types::{Offset, Timestamp};
 
 /// The formats of a time, for errors and hints.
@@ -91,19 +91,7 @@ pub fn no_directory_flag(_: &str) -> Result<String, String> {
 /// that the cluster expects. Other values are left for the cluster to validate.
 pub fn config_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = pair(text, "min.insync.replicas=2")?;
-
-    let is_size = TopicSetting::find(&key).is_some_and(|setting| {
-        matches!(setting.kind, TopicValue::Bytes(_) | TopicValue::MaxBytes)
-            || key.ends_with(".bytes")
-    });
-    if is_size && let Ok(bytes) = parse_bytes(&value) {
-        return Ok((key, bytes.to_string()));
-    }
-    if key.ends_with(".ms")
-        && let Ok(duration) = parse_duration(&value)
-    {
-        return Ok((key, duration.as_millis().to_string()));
-    }
+    let value = convert_units(&key, value);
     Ok((key, value))
 }
 
