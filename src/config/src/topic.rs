@@ -158,6 +158,41 @@ impl TopicSettings {
         (level != -1).then_some(level)
     }
 
+    /// Why the setting `name` has no effect on a topic with these settings, or `None` if it has one.
+    pub fn why_no_effect(&self, name: &str) -> Option<&'static str> {
+        let reason = match name {
+            "retention.ms" | "retention.bytes" if !self.cleanup.deletes => {
+                "cleanup.policy does not include delete"
+            }
+            "min.cleanable.dirty.ratio"
+            | "min.compaction.lag.ms"
+            | "max.compaction.lag.ms"
+            | "delete.retention.ms"
+                if !self.cleanup.compacts =>
+            {
+                "cleanup.policy does not include compact"
+            }
+            "local.retention.ms" | "local.retention.bytes" if !self.remote_storage => {
+                "remote.storage.enable is false"
+            }
+            "compression.gzip.level" if self.compression != Some(Compression::Gzip) => {
+                "compression.type is not gzip"
+            }
+            "compression.lz4.level" if self.compression != Some(Compression::Lz4) => {
+                "compression.type is not lz4"
+            }
+            "compression.zstd.level" if self.compression != Some(Compression::Zstd) => {
+                "compression.type is not zstd"
+            }
+            _ => {
+                return TopicSetting::find(name)?
+                    .help
+                    .strip_prefix("Has no effect: ");
+            }
+        };
+        Some(reason)
+    }
+
     /// The names of the settings in [`TOPIC_SETTINGS`].
     pub fn names() -> impl Iterator<Item = &'static str> {
         TOPIC_SETTINGS.iter().map(|setting| setting.name)

@@ -23,6 +23,33 @@ fn the_defaults_of_the_table_are_in_force() {
     }
 }
 
+#[test]
+fn a_setting_has_no_effect_without_the_feature_that_it_controls() {
+    for (name, key, off, on) in [
+        (
+            "retention.ms",
+            "cleanup.policy",
+            "compact",
+            "compact,delete",
+        ),
+        ("delete.retention.ms", "cleanup.policy", "delete", "compact"),
+        (
+            "local.retention.ms",
+            "remote.storage.enable",
+            "false",
+            "true",
+        ),
+        ("compression.zstd.level", "compression.type", "lz4", "zstd"),
+    ] {
+        let reason = parse(key, off).unwrap().why_no_effect(name);
+        assert!(
+            reason.is_some_and(|reason| reason.starts_with(key)),
+            "{name}"
+        );
+        assert_eq!(parse(key, on).unwrap().why_no_effect(name), None, "{name}");
+    }
+}
+
 fn config(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     let pairs = pairs.iter();
     pairs

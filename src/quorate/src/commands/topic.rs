@@ -6,6 +6,7 @@ mod deleted;
 use std::time::Duration;
 
 use futures::future::join;
+use quorate_config::TopicSettings;
 use quorate_proto::v1;
 use quorate_types::words::duration;
 use quorate_types::{ByteSize, Offset, PartitionId, Timestamp};
@@ -79,11 +80,14 @@ pub(crate) async fn run(global: &Global, command: TopicCommand) -> Outcome {
 async fn create(global: &Global, args: CreateArgs) -> Outcome {
     let name = args.name;
     let replicas = args.replication_factor.unwrap_or(0);
-    let config = args.config.into_iter().collect();
+    let config = args.config.iter().cloned().collect();
     let topic = client(global)?
         .create_topic(&name, args.partitions, replicas, config)
         .await
         .map_err(|error| client_failure(format!("topic {name} was not created"), &error))?;
+    for warning in no_effect_warnings(&topic, &args.config) {
+        output::notice(warning);
+    }
 
     if global.output == OutputFormat::Json {
         return output::json(&as_json(&topic));
@@ -212,9 +216,13 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
     }
 
     let topic = client(global)?
-        .alter_topic(&name, args.config.into_iter().collect(), args.unset)
+        .alter_topic(&name, args.config.iter().cloned().collect(), args.unset)
         .await
         .map_err(|error| client_failure(what, &error))?;
+    for warning in no_effect_warnings(&topic, &args.config) {
+        output::notice(warning);
+    }
+
     match global.output {
         OutputFormat::Json => output::json(&as_json(&topic)),
         OutputFormat::Text => {
@@ -223,6 +231,27 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
             print_settings(&topic, all)
         }
     }
+}
+
+/// Returns a warning for each of the `requested` settings that has no effect on the topic.
+fn no_effect_warnings(topic: &v1::TopicDescription, requested: &[(String, String)]) -> Vec<String> {
+    let config = topic.config.clone().into_iter().collect();
+    // A newer cluster may have settings that this version does not know.
+    let Ok(settings) = TopicSettings::parse(&config) else {
+        return Vec::new();
+    };
+
+    requested
+        .iter()
+        // Without the DescribeConfigs permission, the settings are hidden and nothing can be concluded.
+        .filter(|(name, _)| topic.config.contains_key(name))
+        .filter_map(|(name, _)| {
+            let reason = settings.why_no_effect(name)?;
+            Some(format!(
+                "warning: {name} is stored but has no effect: {reason}"
+            ))
+        })
+        .collect()
 }
 
 /// Prints the settings that are set on the topic, or with `all`, every effective setting.
@@ -386,6 +415,32 @@ fn as_json(topic: &v1::TopicDescription) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_requested_and_visible_settings_without_effect_get_a_warning() {
+        let config = [
+            ("local.retention.ms", "1000"),
+            ("preallocate", "true"),
+            ("retention.ms", "5000"),
+            ("delete.retention.ms", "0"),
+        ]
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let requested = &config[..3];
+        let topic = v1::TopicDescription {
+            config: config.iter().cloned().collect(),
+            ..v1::TopicDescription::default()
+        };
+        assert_eq!(
+            no_effect_warnings(&topic, requested),
+            [
+                "warning: local.retention.ms is stored but has no effect: remote.storage.enable is false",
+                "warning: preallocate is stored but has no effect: segments grow as they are written",
+            ]
+        );
+
+        let hidden = v1::TopicDescription::default();
+        assert!(no_effect_warnings(&hidden, requested).is_empty());
+    }
 
     #[test]
     fn a_topic_of_three_large_partitions_fits_100_columns() {
