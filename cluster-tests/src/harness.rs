@@ -1,5 +1,6 @@
 //! A cluster of real processes for a test. The processes end with the test, even if it fails.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
@@ -187,6 +188,15 @@ impl Cluster {
             })
             .await;
         }
+    }
+
+    /// Creates a topic with three replicas of each partition, and waits until [all are in sync](Self::all_in_sync).
+    pub async fn create_in_sync(&self, topic: &str, partitions: u32) {
+        self.client
+            .create_topic(topic, partitions, 3, BTreeMap::new())
+            .await
+            .unwrap();
+        self.all_in_sync(topic).await;
     }
 
     /// The client address of a node.

@@ -109,11 +109,7 @@ async fn a_python_client_of_one_node_reaches_every_partition() {
     let _machine = MachineLock::exclusive();
     let python = Python::new().await;
     let cluster = Cluster::start(Path::new(BINARY)).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new());
-    created.await.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let node = cluster.processes.addresses()[0].clone();
 
     let (at, count) = (node.to_string(), RECORDS.to_string());
@@ -374,11 +370,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     assert!(source.lines().count() < 40, "a short program");
     let python = Python::new().await;
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new());
-    created.await.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let nodes = cluster.processes.node_ids();
     let mut addresses: Vec<String> = cluster
         .processes

@@ -2,7 +2,6 @@
 //! directly. Consumers get an error with topic, partition, offset and where to continue, can skip
 //! the batch and miss nothing around it. A lookup by time still works.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -217,12 +216,7 @@ fn consume(node: &Endpoint, more: &[&str]) -> Output {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_are_told_what_cannot_be_decoded_and_go_past_it() {
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, 1, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, 1).await;
     let nodes = cluster.processes.addresses();
     let written = fill(&mut cluster).await;
     let end = written.readable.last().unwrap().0 + 1;

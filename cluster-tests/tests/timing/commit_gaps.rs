@@ -209,12 +209,7 @@ async fn commits_go_on_soon_after_the_kill_of_a_coordinator() {
     // Thousands of commits go through the metadata log: snapshots at the default interval suffice.
     let flags = ["--log-level", &levels, "--snapshot-every-entries", "10000"];
     let mut cluster = Cluster::start_with(binary, &flags).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let committers = Committers::start(&cluster.client, EVERY);
     let mut figures: [GapStats; 4] = Default::default();
     let mut returns = GapStats::default();

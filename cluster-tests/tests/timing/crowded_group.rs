@@ -2,7 +2,6 @@
 //! limit and refuses the others with a typed error, and the nodes' memory hardly grows. The silent members
 //! are removed when their sessions time out, and the group works for new ones.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -74,12 +73,7 @@ async fn taken(channel: Channel, number: usize) -> bool {
 async fn a_group_takes_as_many_as_may_be_and_keeps_none_that_is_silent() {
     let _machine = MachineLock::exclusive();
     let cluster = Cluster::start(Path::new(BINARY)).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let nodes = cluster.processes.node_ids();
     let pids: Vec<u32> = nodes
         .iter()

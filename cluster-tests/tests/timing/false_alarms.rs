@@ -70,7 +70,7 @@ async fn many_partitions_come_and_go() {
         while Instant::now() < until {
             topics += 1;
             let topic = format!("many-{topics}");
-            steady::create(&cluster, &topic, partitions).await;
+            cluster.create_in_sync(&topic, partitions).await;
             cluster.client.delete_topic(&topic).await.unwrap();
         }
         println!("{partitions} partitions were created and deleted {topics} times");
@@ -85,7 +85,7 @@ async fn many_partitions_come_and_go() {
 async fn the_metadata_log_stalls_for_400_ms() {
     let _machine = MachineLock::exclusive();
     let cluster = full_load::start(patience()).await;
-    steady::create(&cluster, commit_gaps::TOPIC, PARTITIONS).await;
+    cluster.create_in_sync(commit_gaps::TOPIC, PARTITIONS).await;
     let committers = Committers::start(&cluster.client, Duration::from_millis(100));
     let watched = Watched::begin(&cluster).await;
     let nodes = cluster.processes.node_ids();

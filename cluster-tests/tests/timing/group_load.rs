@@ -209,12 +209,7 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
     let window = Duration::from_secs(variable("SECONDS", 6));
     let binary = Path::new(BINARY);
     let cluster = Cluster::start_with(binary, &["--snapshot-every-entries", "10000"]).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let idle = share(&cluster, window).await;
 
     let channels = connect(&cluster).await;

@@ -5,7 +5,6 @@
 //! `CONNECTIONS=10000 SLOW=1000 SECONDS=30 cargo test --release --test timing overload:: --
 //! --nocapture` runs it at full size (the limit of open files must allow it).
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -153,12 +152,7 @@ async fn more_than_a_node_can_take_leaves_it_well() {
     let settings = settings(connections, consumers);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();
     let cluster = Cluster::start_with(binary, &given).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, 6, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, 6).await;
     let nodes = cluster.processes.addresses();
     let pids: Vec<u32> = cluster
         .processes

@@ -26,7 +26,7 @@ async fn the_gap_after_a_kill_is_short() {
     let flags = [FLAGS, ["--log-level", &levels]].concat();
     let mut cluster = Cluster::start_with(&binary(), &flags).await;
     if idle > 0 {
-        steady::create(&cluster, "idle", idle).await;
+        cluster.create_in_sync("idle", idle).await;
     }
     let writer = steady::write(&cluster).await;
     let mut each_kill = GapStats::default();

@@ -72,12 +72,7 @@ async fn start(flags: &[&str]) -> Cluster {
 async fn create(cluster: &Cluster, topic: &str, partitions: u32) {
     assert!(partitions <= A_TOPIC, "{partitions} partitions");
     let begun = Instant::now();
-    let created = cluster
-        .client
-        .create_topic(topic, partitions, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(topic).await;
+    cluster.create_in_sync(topic, partitions).await;
     println!(
         "{topic}: {partitions} partitions are in sync after {:.1} s",
         begun.elapsed().as_secs_f64()

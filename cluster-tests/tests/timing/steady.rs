@@ -55,17 +55,9 @@ pub fn joined(addresses: &[Endpoint]) -> String {
     each.join(",")
 }
 
-/// Creates a topic with three replicas of each partition, and waits until all are in sync.
-pub async fn create(cluster: &Cluster, topic: &str, partitions: u32) {
-    let client = &cluster.client;
-    let created = client.create_topic(topic, partitions, 3, BTreeMap::new());
-    created.await.unwrap();
-    cluster.all_in_sync(topic).await;
-}
-
 /// Creates [`TOPIC`], and writes 250 records a second to each of its partitions with `acks=all`.
 pub async fn write(cluster: &Cluster) -> Writer {
-    create(cluster, TOPIC, PARTITIONS).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let options = WriterOptions {
         topic: TOPIC.to_owned(),
         partitions: PARTITIONS,

@@ -6,7 +6,6 @@
 //! `CALLS=1000 cargo test --release --test timing unread_subscriptions:: -- --nocapture` runs it at
 //! full size.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -113,12 +112,7 @@ async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();
     let binary = Path::new(BINARY);
     let cluster = Cluster::start_with(binary, &given).await;
-    let created = cluster
-        .client
-        .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
-        .await;
-    created.unwrap();
-    cluster.all_in_sync(TOPIC).await;
+    cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let nodes = cluster.processes.addresses();
     fill(&nodes[0]).await;
     let pids: Vec<u32> = cluster

@@ -36,7 +36,7 @@ struct Clients {
 
 impl Clients {
     async fn start(cluster: &Cluster) -> Self {
-        steady::create(cluster, commit_gaps::TOPIC, PARTITIONS).await;
+        cluster.create_in_sync(commit_gaps::TOPIC, PARTITIONS).await;
         Self {
             writer: steady::write(cluster).await,
             committers: Committers::start(&cluster.client, COMMIT_EVERY),

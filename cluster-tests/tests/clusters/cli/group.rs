@@ -3,7 +3,6 @@
 mod protocols;
 mod queues;
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -36,12 +35,7 @@ struct Shell {
 impl Shell {
     async fn start() -> Self {
         let cluster = Cluster::start(Path::new(BINARY)).await;
-        let created = cluster
-            .client
-            .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
-            .await;
-        created.unwrap();
-        cluster.all_in_sync(TOPIC).await;
+        cluster.create_in_sync(TOPIC, PARTITIONS).await;
         let nodes = cluster.processes.addresses();
         let bootstrap: Vec<String> = nodes.iter().map(ToString::to_string).collect();
         Self {

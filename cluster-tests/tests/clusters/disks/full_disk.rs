@@ -2,7 +2,6 @@
 //! are full, writes get a typed error and everything else works. The cluster recovers without a restart
 //! once there is free space. With retention, a small disk takes writes for ever. The disks are small tmpfs.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -93,9 +92,7 @@ async fn send_large(cluster: &Cluster) -> Vec<Result<(), String>> {
 }
 
 async fn make_ballast(cluster: &Cluster) {
-    let made = cluster.client.create_topic(BALLAST, 3, 3, BTreeMap::new());
-    made.await.unwrap();
-    cluster.all_in_sync(BALLAST).await;
+    cluster.create_in_sync(BALLAST, 3).await;
 }
 
 fn all_run(cluster: &mut Cluster) {

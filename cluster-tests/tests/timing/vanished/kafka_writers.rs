@@ -73,7 +73,7 @@ pub struct KafkaWriters(Vec<KafkaWriter>);
 
 impl KafkaWriters {
     pub async fn start(cluster: &Cluster) -> Self {
-        steady::create(cluster, TOPIC, PARTITIONS).await;
+        cluster.create_in_sync(TOPIC, PARTITIONS).await;
         let bootstrap = steady::joined(&cluster.processes.kafka_addresses());
         let mut writers = Vec::new();
         if let Some(python) = env::var_os("KAFKA_PYTHON") {
