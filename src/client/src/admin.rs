@@ -143,9 +143,7 @@ impl Client {
             })
             .await?;
 
-        response
-            .topic
-            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
+        response.topic.ok_or_else(missing_topic)
     }
 
     /// Changes a topic's settings; those in `unset` return to the cluster's defaults. The topic may
@@ -177,9 +175,7 @@ impl Client {
             })
             .await?;
 
-        response
-            .topic
-            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
+        response.topic.ok_or_else(missing_topic)
     }
 
     /// Adds partitions to a topic until it has `partitions`. Groups that read the topic read the new ones from
@@ -209,9 +205,7 @@ impl Client {
             })
             .await?;
 
-        response
-            .topic
-            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
+        response.topic.ok_or_else(missing_topic)
     }
 
     /// Deletes a topic and its data. Returns a description of the deleted topic if [`Self::restore_topic`] can restore it.
@@ -352,9 +346,7 @@ impl Client {
             })
             .await?;
 
-        response
-            .topic
-            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
+        response.topic.ok_or_else(missing_topic)
     }
 
     /// Describes a topic's partitions in full, ordered by number, or only `partition` if that is set. `history` adds their
@@ -654,6 +646,11 @@ impl Client {
         });
         response.await.map(|_| ())
     }
+}
+
+/// The error for a response that lacks the description of its topic.
+fn missing_topic() -> ClientError {
+    ClientError::Protocol("the response contains no topic".into())
 }
 
 #[cfg(test)]

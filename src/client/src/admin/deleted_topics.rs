@@ -5,7 +5,7 @@ use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 
-use crate::admin::Resend;
+use crate::admin::{Resend, missing_topic};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -54,8 +54,6 @@ impl Client {
             })
             .await?;
 
-        response
-            .topic
-            .ok_or_else(|| ClientError::Protocol("the response contains no topic".into()))
+        response.topic.ok_or_else(missing_topic)
     }
 }
