@@ -61,20 +61,26 @@ impl ReservedPorts {
             .map(|number| {
                 let client = self.reserve()?;
                 let internal = self.reserve()?;
-                Ok(NodePlan {
-                    kafka: Some(self.reserve()?),
-                    node: NodeId::new(number),
-                    advertised: client.clone(),
-                    client,
-                    internal_advertised: internal.clone(),
-                    internal,
-                })
+                let kafka = self.reserve()?;
+                Ok(NodePlan::direct(number, client, internal, kafka))
             })
             .collect()
     }
 }
 
 impl NodePlan {
+    /// Plans a node without a proxy, which advertises the addresses on which it listens.
+    fn direct(number: u32, client: Endpoint, internal: Endpoint, kafka: Endpoint) -> Self {
+        Self {
+            node: NodeId::new(number),
+            advertised: client.clone(),
+            client,
+            internal_advertised: internal.clone(),
+            internal,
+            kafka: Some(kafka),
+        }
+    }
+
     /// Plans nodes 1 to `count` on 127.0.0.1. Node i listens for clients on port `base` + 10·(i−1), for other nodes on
     /// the next port, and for Kafka clients on the one after that. With the default base, the Kafka port is 9092 +
     /// (i−1) instead.
@@ -101,14 +107,7 @@ impl NodePlan {
                     BASE_PORT => endpoint(KAFKA_PORT + number - 1)?,
                     _ => endpoint(port + 2)?,
                 };
-                Ok(Self {
-                    kafka: Some(kafka),
-                    node: NodeId::new(number),
-                    advertised: client.clone(),
-                    client,
-                    internal_advertised: internal.clone(),
-                    internal,
-                })
+                Ok(Self::direct(number, client, internal, kafka))
             })
             .collect()
     }
@@ -149,14 +148,10 @@ impl NodePlan {
                     host: host.clone(),
                     port,
                 };
-                Ok(Self {
-                    kafka: Some(endpoint(first_port + 2)),
-                    node: NodeId::new(number),
-                    advertised: endpoint(first_port),
-                    client: endpoint(first_port),
-                    internal_advertised: endpoint(first_port + 1),
-                    internal: endpoint(first_port + 1),
-                })
+                let client = endpoint(first_port);
+                let internal = endpoint(first_port + 1);
+                let kafka = endpoint(first_port + 2);
+                Ok(Self::direct(number, client, internal, kafka))
             })
             .collect()
     }
