@@ -91,10 +91,6 @@ async fn send_large(cluster: &Cluster) -> Vec<Result<(), String>> {
     answers
 }
 
-async fn make_ballast(cluster: &Cluster) {
-    cluster.create_in_sync(BALLAST, 3).await;
-}
-
 fn all_run(cluster: &mut Cluster) {
     for node in cluster.processes.node_ids() {
         assert_eq!(cluster.processes.state(node).unwrap(), NodeState::Running);
@@ -123,7 +119,7 @@ async fn the_others_go_on_without_a_node_whose_disk_is_full_and_it_heals() {
     .await;
     let mount = mounted.unwrap();
     let writer = cluster.write_to(TOPIC).await;
-    make_ballast(&cluster).await;
+    cluster.create_in_sync(BALLAST, 3).await;
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
     let filler = mount.0.join("filler");
     let take = mount.available().saturating_sub(SIZE / 4 + LEFT);
@@ -170,7 +166,7 @@ async fn when_all_disks_are_full_nodes_live_and_start_and_a_deleted_topic_makes_
     })
     .await;
     let writer = cluster.write_to(TOPIC).await;
-    make_ballast(&cluster).await;
+    cluster.create_in_sync(BALLAST, 3).await;
     let refusal = eventually("typed errors for all partitions", || async {
         let answers = send_large(&cluster).await;
         let full = |answer: &&Result<(), String>| {
