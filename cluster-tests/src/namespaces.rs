@@ -74,7 +74,7 @@ fn attach(number: u32) -> io::Result<()> {
         &format!("address add {}/29 dev {link}", address(number)),
     )?;
     ip(number, &format!("link set {link} up"))?;
-    // Without fixed neighbours ARP would fail, and tell the sender that the machine is gone.
+    // Without fixed neighbors ARP would fail, and tell the sender that the machine is gone.
     for other in (1..=TEST).filter(|other| *other != number) {
         let neighbour = format!("{} lladdr {}", address(other), mac(other));
         ip(number, &format!("neighbour replace {neighbour} dev {link}"))?;

@@ -1,5 +1,5 @@
 """CONNECTIONS (default 1,000) connections that never log in, and as many clients that log in again after their node is killed
-(SEC-20). Other clients go on meanwhile, memory stays within its bound, and no further broker is fenced."""
+(SEC-20). Other clients continue meanwhile, memory stays within its bound, and no further broker is fenced."""
 
 import os
 import re

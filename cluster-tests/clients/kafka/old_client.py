@@ -41,7 +41,7 @@ def read(consumer, count):
 
 
 def check_alone(topic, values):
-    """A consumer without a group, then one that goes on where it stopped."""
+    """A consumer without a group, then one that continues where it stopped."""
     settings = {"auto_offset_reset": OffsetType.EARLIEST, "consumer_timeout_ms": 20_000}
     consumer = topic.get_simple_consumer(consumer_group=b"alone", **settings)
     first = read(consumer, len(values) - 10)

@@ -39,7 +39,7 @@ class Java(Writer):
 
 
 class Clients:
-    """Three writers and a member of a gRPC group. A client moves over by starting anew before its old process ends."""
+    """Three writers and a member of a gRPC group. A client moves over by starting a new process before its old one ends."""
 
     def __init__(self, cluster):
         self.cluster, self.writers, self.running, self.member, self.gap = cluster, [], {}, None, 0

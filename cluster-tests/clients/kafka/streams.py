@@ -1,4 +1,4 @@
-"""The word count of Kafka Streams runs while nodes are killed, and begins anew without its local state, which it then
+"""The word count of Kafka Streams runs while nodes are killed, and starts over without its local state, which it then
 restores from its compacted topic. No word may be missing from the counts.
 
 KILLS sets how often a node is killed (default 2)."""

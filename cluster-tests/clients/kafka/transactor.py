@@ -51,7 +51,7 @@ def librdkafka():
             producer.flush()
             if commits:
                 after = confluent_kafka.TopicPartition(INPUT, record.partition(), record.offset() + 1)
-                # Version 2.16 can wait here for ever, even with a timeout, after the group's coordinator was away (its issue 5511).
+                # Version 2.16 can wait here forever, even with a timeout, after the group's coordinator was away (its issue 5511).
                 faulthandler.dump_traceback_later(30, exit=True)
                 producer.send_offsets_to_transaction([after], consumer.consumer_group_metadata())
                 faulthandler.cancel_dump_traceback_later()
@@ -61,7 +61,7 @@ def librdkafka():
 
 
 def kafka_python():
-    # Version 3.0.12 drops a request if its coordinator refuses the connection, and then waits for the answer for ever.
+    # Version 3.0.12 drops a request if its coordinator refuses the connection, and then waits for the answer forever.
     lost = "Got an exception when trying to find a node"
     logging.getLogger("kafka.producer.sender").addFilter(lambda line: lost in line.getMessage() and os._exit(1))
     producer = kafka.KafkaProducer(**PRODUCER)

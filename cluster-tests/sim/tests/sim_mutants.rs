@@ -185,7 +185,7 @@ mutants! {
     seeds_with_compaction_and_moves() => {
         a_move_whose_copy_the_horizon_passes: HorizonPassesCopy,
         a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
-        a_move_after_which_a_log_begins_anew_silently: BeginAnewSilently,
+        a_move_after_which_a_log_starts_over_silently: StartOverSilently,
     }
     seeds_with_recoveries().take(RECOVERIES_WITHIN) => {
         a_recovery_that_keeps_the_log_index: KeepLogIndex,

@@ -1,5 +1,5 @@
 //! Fuzz target for batches: parses, iterates, recompresses and stamps a batch, and splits it from its
-//! neighbours.
+//! neighbors.
 
 use bytes::Bytes;
 use quorate_record::{Batch, BatchHeader, Compression, ProducerTag};

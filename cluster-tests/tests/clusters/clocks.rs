@@ -120,7 +120,7 @@ async fn clocks_a_day_apart_fence_nobody_and_lose_nothing() {
         times.push((leader.get(), offset, time));
         let at = Instant::now();
         cluster.processes.kill(leader).unwrap();
-        acknowledged_after(&writer, at, "every partition to go on").await;
+        acknowledged_after(&writer, at, "every partition to continue").await;
         eventually("another leader", || async {
             let now = cluster.leader(STAMPED, 0).await;
             (now != leader).then_some(()).ok_or("the one before")

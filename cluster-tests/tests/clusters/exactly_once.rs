@@ -103,7 +103,7 @@ async fn each_record_is_there_once_whatever_is_lost_on_the_way() {
         answers += answered(&at).await;
         cluster.processes.kill(leader).unwrap();
         kills += 1;
-        acknowledged_after(&writer, Instant::now(), "every partition to go on").await;
+        acknowledged_after(&writer, Instant::now(), "every partition to continue").await;
         cluster.processes.start_node(leader).unwrap();
         cluster.all_active().await;
         cluster.all_in_sync(TOPIC).await;

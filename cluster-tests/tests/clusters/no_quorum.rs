@@ -167,9 +167,9 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     can_be_read(&cluster, node).await;
     let back = Instant::now();
     cluster.processes.start_node(dead[0]).unwrap();
-    acknowledged_after(&writer, back, "every partition to go on with two nodes").await;
+    acknowledged_after(&writer, back, "every partition to continue with two nodes").await;
     println!(
-        "went on {} ms after a second node was started",
+        "continued {} ms after a second node was started",
         back.elapsed().as_millis()
     );
     cluster.processes.start_node(dead[1]).unwrap();

@@ -400,7 +400,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     caught_up(&cluster, &[&first, &second], "the start").await;
     assert_eq!(again(&[&first, &second]), [].into(), "moved without a copy");
 
-    // The node of the first, which goes on through that of the second.
+    // The node of the first, which continues through that of the second.
     let asked = cluster.client.committed_offsets(GROUP).await.unwrap();
     let floor: BTreeMap<u32, i64> = asked
         .iter()
@@ -424,7 +424,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     }
     restart(&mut cluster, nodes[0]).await;
 
-    // A leader that is nobody's node: the calls go on over it.
+    // A leader that is nobody's node: the calls continue without interruption.
     let members: BTreeSet<String> = shared(&cluster, 2).await.into_keys().collect();
     eventually("the third node to lead again", || async {
         let described = cluster.client.describe_topic(TOPIC).await;
@@ -441,7 +441,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     goes_on(&writer, "the kill of a leader").await;
     caught_up(&cluster, &[&first, &second], "the kill of a leader").await;
     let now: BTreeSet<String> = shared(&cluster, 2).await.into_keys().collect();
-    assert_eq!(now, members, "nobody had to join anew");
+    assert_eq!(now, members, "nobody had to rejoin");
     restart(&mut cluster, nodes[2]).await;
     goes_on(&writer, "the start of a leader").await;
 

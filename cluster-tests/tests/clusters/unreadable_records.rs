@@ -68,7 +68,7 @@ impl Segment {
                 .map(|entry| entry.unwrap().path());
             let is_ours = |path: &PathBuf| path.to_string_lossy().contains(&format!("/{TOPIC}-0."));
             let folder = folders.into_iter().find(is_ours).unwrap();
-            // Without its other files, the log is read anew.
+            // Without its other files, the log is read again.
             fs::remove_dir_all(&folder).unwrap();
             fs::create_dir(&folder).unwrap();
             fs::write(folder.join(format!("{:020}.log", 0)), &self.bytes).unwrap();

@@ -190,7 +190,7 @@ async fn clients_of_a_node_that_the_controller_does_not_reach_miss_nothing() {
         (!ready).then_some(()).ok_or("it is ready".to_owned())
     })
     .await;
-    acknowledged_after(&writer, Instant::now(), "the others to go on").await;
+    acknowledged_after(&writer, Instant::now(), "the others to continue").await;
     is_short(&writer, cut);
 
     // By its image it still leads partitions that have a new leader.
@@ -253,7 +253,7 @@ async fn a_leader_that_its_followers_do_not_reach_gives_way() {
     let cut = Instant::now();
     // Longer than messages in flight need.
     let later = cut + Duration::from_secs(2);
-    acknowledged_after(&writer, later, "every partition to go on").await;
+    acknowledged_after(&writer, later, "every partition to continue").await;
     is_short(&writer, cut);
 
     network.restore();
@@ -306,7 +306,7 @@ async fn members_read_on_within_a_session_after_all_nodes_stood_still() {
         cluster.processes.resume(node).unwrap();
     }
     let resumed = Instant::now();
-    acknowledged_after(&writer, resumed, "every partition to go on").await;
+    acknowledged_after(&writer, resumed, "every partition to continue").await;
     member.reads_on("the member to read on").await;
     let took = resumed.elapsed();
     println!("read on after {} ms", took.as_millis());

@@ -1,4 +1,4 @@
-//! A node, or only its replica loop, is frozen for longer than a session. The others go on without it, and it does
+//! A node, or only its replica loop, is frozen for longer than a session. The others continue without it, and it does
 //! no harm when it resumes.
 
 use std::collections::BTreeMap;
@@ -76,7 +76,7 @@ async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
         acknowledged_after(
             &writer,
             at + Duration::from_secs(8),
-            "every partition to go on",
+            "every partition to continue",
         )
         .await;
         let longest = writer.gaps(at).into_values().max().unwrap();
@@ -191,7 +191,7 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
             leads_nothing(&cluster, node).await;
         }
         let later = at + Duration::from_secs(2);
-        acknowledged_after(&writer, later, "every partition to go on").await;
+        acknowledged_after(&writer, later, "every partition to continue").await;
         let longest = writer.gaps(at).into_values().max().unwrap();
         println!("{thread}: longest gap {} ms", longest.as_millis());
         assert!(longest <= BOUND, "{longest:?}");

@@ -174,7 +174,12 @@ async fn many_leaders() {
     })
     .await;
     let leaders = at.elapsed();
-    acknowledged_after(&writer, at + PROMISED_GAP * 2, "every partition to go on").await;
+    acknowledged_after(
+        &writer,
+        at + PROMISED_GAP * 2,
+        "every partition to continue",
+    )
+    .await;
     let gaps = writer.gaps(at);
     let longest = gaps.values().max().copied().unwrap_or_default();
     println!(

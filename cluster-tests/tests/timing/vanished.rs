@@ -1,6 +1,6 @@
 //! How long clients wait when a machine vanishes without a word, or one link does. Each of `TIMES` rounds (default 2)
 //! gives one gap of each kind: the longest among the partitions or groups concerned. Every other round hits the active
-//! controller. The failure lasts `AWAY` seconds (default 2), or until our own clients go on.
+//! controller. The failure lasts `AWAY` seconds (default 2), or until our own clients continue.
 //!
 //! To measure, set `AWAY=15`: a node that is back within 10 s was a false alarm, and its limit doubles (M30).
 

@@ -137,11 +137,11 @@ mod tests {
     }
 
     #[test]
-    fn only_private_addresses_and_neighbours_are_nearby() {
+    fn only_private_addresses_and_neighbors_are_nearby() {
         let local = "203.0.113.5".parse().unwrap();
         let near = |text: &str| is_nearby(text.parse().unwrap(), local);
-        let neighbours = "127.0.0.9 10.1.2.3 172.17.0.1 100.100.0.1 fe80::1 fd00::1 203.0.113.200";
-        assert!(neighbours.split(' ').all(near));
+        let neighbors = "127.0.0.9 10.1.2.3 172.17.0.1 100.100.0.1 fe80::1 fd00::1 203.0.113.200";
+        assert!(neighbors.split(' ').all(near));
         let strangers = "203.0.114.5 100.128.0.1 172.32.0.1 2001:db8::1";
         assert!(!strangers.split(' ').any(near));
     }

@@ -595,7 +595,7 @@ fn a_run_for_a_thousand_brokers_takes_less_than_a_second() {
     }
     cluster.report();
     cluster.report();
-    // Unoptimised code is several times slower.
+    // Unoptimized code is several times slower.
     let limit = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 1 });
     for (drained, changes) in [(0, 256), (10, 1_000)] {
         (1..=drained).for_each(|id| cluster.mark(id, BrokerMark::Drains));

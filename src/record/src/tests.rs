@@ -287,7 +287,7 @@ fn a_small_batch_cannot_cost_much() {
     }
 }
 
-/// A decompressor that is asked again after an error may go on behind the damage.
+/// A decompressor that is asked again after an error may continue after the damage.
 #[test]
 fn what_is_checked_can_be_read() {
     let mut checked = 0;

@@ -248,7 +248,7 @@ pub enum Bug {
     /// An unclean election picks a replica that a move is still copying, although a complete one exists (violates OPS-8).
     ElectAnyCopy,
     /// A follower drops its records without telling the quorum (violates OPS-8).
-    BeginAnewSilently,
+    StartOverSilently,
     /// A new replica keeps its slot among the limited concurrent copies although its partition has no leader (violates
     /// OPS-9).
     KeepTurn,

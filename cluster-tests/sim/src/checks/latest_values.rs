@@ -1,7 +1,7 @@
 //! I23: a consumer that reads a compacted partition on, over changes of leaders, ends with the same values as one that
 //! begins now. So would one that read another in-sync replica, since that may be the next leader.
 //!
-//! A consumer that misses tombstones, because it took longer than `delete.retention.ms`, must begin anew. Consumers don't
+//! A consumer that misses tombstones, because it took longer than `delete.retention.ms`, must start over. Consumers don't
 //! ask former leaders or followers that have left the ISR here: neither stays unaware of that for as long as the setting.
 
 use quorate_replication::{Replica, Status};

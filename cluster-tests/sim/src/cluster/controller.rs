@@ -1,4 +1,4 @@
-//! Controllers: the elected node runs the shipped `Liveness`. A former active controller goes on in its
+//! Controllers: the elected node runs the shipped `Liveness`. A former active controller continues in its
 //! old term until it hears of the next election.
 
 use std::sync::Arc;

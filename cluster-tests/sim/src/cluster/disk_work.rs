@@ -67,7 +67,7 @@ impl World {
             return;
         };
         let has_records = |core: &Replica<NodeDisk>| core.log().last_record_epoch().is_some();
-        let may_begin_anew = has_records(&replica.core)
+        let may_start_over = has_records(&replica.core)
             && matches!(
                 &event,
                 Event::FromLeader {
@@ -77,7 +77,7 @@ impl World {
             );
         let status = replica.core.status();
         replica.core.handle(&cx, event, &mut actions);
-        if may_begin_anew
+        if may_start_over
             && !has_records(&replica.core)
             && let Some(monitor) = self.partitions.get_mut(&id)
             && !monitor.is_unaware_of_election(node, &status)
@@ -89,7 +89,7 @@ impl World {
                 .is_none_or(|it| it.copies.contains(&node) || !it.has_replica(node));
             if !is_known {
                 let what = format!(
-                    "I26 no copy leads: node {node} has begun anew, and is not listed as a copy"
+                    "I26 no copy leads: node {node} has started over, and is not listed as a copy"
                 );
                 self.report_violation(Some(id), what);
             }

@@ -143,7 +143,7 @@ impl World {
         };
         process.paused = false;
         let stash = std::mem::take(&mut process.stash);
-        note!(self, None, "node {node} goes on");
+        note!(self, None, "node {node} continues");
         for event in stash {
             self.handle(event);
         }

@@ -39,7 +39,7 @@ impl World {
         let Some(blocked) = self.process_mut(node).and_then(|p| p.blocked.take()) else {
             return;
         };
-        note!(self, None, "node {node}: its replica loop goes on");
+        note!(self, None, "node {node}: its replica loop continues");
         for (id, event) in blocked.mail {
             self.run_replica(node, id, event);
         }

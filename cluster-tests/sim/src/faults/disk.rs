@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// The quorum has recognised the disk as an old backup: the node restarts as if with another disk.
+    /// The quorum has recognized the disk as an old backup: the node restarts as if with another disk.
     pub(crate) fn restart_with_new_directory_id(&mut self, node: NodeId) {
         note!(self, None, "node {node} takes a new directory id");
         if let Some(process) = self.process(node)

@@ -122,7 +122,7 @@ impl World {
                 let member = &mut groups.seats[seat];
                 if beat.member == *member.core.id() {
                     note!(self, None, "member {} hears that it is none", beat.member);
-                    member.join_anew();
+                    member.join_as_new_member();
                 }
             }
             // The next heartbeat is the retry.

@@ -140,7 +140,9 @@ impl World {
                 member.core.join_again(member.core.id().clone());
             }
             // Another program has its instance id: this one starts again.
-            (_, ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId) => member.join_anew(),
+            (_, ErrorCode::UnknownMemberId | ErrorCode::FencedInstanceId) => {
+                member.join_as_new_member()
+            }
             _ => {}
         }
     }

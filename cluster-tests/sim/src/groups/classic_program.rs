@@ -27,7 +27,7 @@ pub(super) struct ClassicProgram {
 }
 
 impl ClassicProgram {
-    /// The request with which the member goes on. `plan` is the number of what it assigns, if it leads.
+    /// The request with which the member continues. `plan` is the number of what it assigns, if it leads.
     pub(super) fn next_request(
         &self,
         profile: &MemberProfile,

@@ -121,7 +121,7 @@ impl Seat {
         self.paused_until = Duration::ZERO;
         self.profile.topics = topics;
         self.core = Member::new(self.core.id().clone(), true, Duration::ZERO);
-        self.join_anew();
+        self.join_as_new_member();
     }
 
     /// Chooses the protocol of a program that has just started in a group with Kafka consumers.
@@ -137,7 +137,7 @@ impl Seat {
     }
 
     /// Joins under a new member id, without partitions.
-    pub(super) fn join_anew(&mut self) {
+    pub(super) fn join_as_new_member(&mut self) {
         self.joins += 1;
         let name = format!("g{}-m{}-{}", self.group, self.number, self.joins);
         self.core

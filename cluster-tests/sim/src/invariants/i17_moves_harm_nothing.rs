@@ -1,5 +1,5 @@
 //! I17: a move ends only as OPS-6 says. No command about replicas takes away a leader, makes a writable partition refuse
-//! writes, or drops an electable replica while the move goes on. A replica leaves only with a new leader epoch.
+//! writes, or drops an electable replica while the move continues. A replica leaves only with a new leader epoch.
 //!
 //! Not verified: condition 2 of OPS-6 if the same entry changes the ISR.
 

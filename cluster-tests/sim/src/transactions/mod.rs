@@ -117,7 +117,7 @@ impl Transactions {
 enum Kind {
     NewEpochs,
     KeepsEpoch,
-    /// Numbers its transactions. Without an answer it begins anew with the same number, as through another node (TX-14).
+    /// Numbers its transactions. Without an answer it starts over with the same number, as through another node (TX-14).
     Writer,
 }
 

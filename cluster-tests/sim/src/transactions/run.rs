@@ -82,7 +82,7 @@ impl World {
         }
     }
 
-    /// Gives the input to a new member. The former owner goes on until a commit of its is refused.
+    /// Gives the input to a new member. The former owner continues until a commit of its is refused.
     fn rebalance(&mut self) {
         let image = self.quorum.latest().clone();
         let Some(input) = self.txns().input.filter(|id| image.partition(id).is_some()) else {

@@ -2,14 +2,14 @@
 (() => {
   const found = []
   const name = element => `${element.tagName.toLowerCase()} "${element.textContent.trim().slice(0, 40)}"`
-  const channels = colour => colour.match(/[\d.]+/g).map(Number)
+  const channels = color => color.match(/[\d.]+/g).map(Number)
   const light = ([r, g, b]) => [r, g, b].map(value => value / 255)
     .map(value => value <= .03928 ? value / 12.92 : ((value + .055) / 1.055) ** 2.4)
     .reduce((sum, value, at) => sum + value * [.2126, .7152, .0722][at], 0)
   const behind = element => {
     for (let at = element; at; at = at.parentElement) {
-      const colour = channels(getComputedStyle(at).backgroundColor)
-      if (colour[3] !== 0) return colour
+      const color = channels(getComputedStyle(at).backgroundColor)
+      if (color[3] !== 0) return color
     }
     return [255, 255, 255]
   }

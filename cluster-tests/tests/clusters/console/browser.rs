@@ -27,7 +27,7 @@ pub struct Browser {
     _profile: TempDir,
 }
 
-/// A size of the window, and the colours that the system asks for.
+/// A size of the window, and the colors that the system asks for.
 #[derive(Debug, Clone, Copy)]
 pub struct Look {
     pub name: &'static str,
@@ -119,13 +119,13 @@ impl Browser {
         }
     }
 
-    /// Sets the size of the window and the colours.
+    /// Sets the size of the window and the colors.
     pub async fn set_look(&mut self, look: Look) {
         let size =
             json!({ "width": look.width, "height": 800, "deviceScaleFactor": 1, "mobile": false });
         self.call("Emulation.setDeviceMetricsOverride", size).await;
-        let colours = if look.is_dark { "dark" } else { "light" };
-        let features = json!([{ "name": "prefers-color-scheme", "value": colours }]);
+        let colors = if look.is_dark { "dark" } else { "light" };
+        let features = json!([{ "name": "prefers-color-scheme", "value": colors }]);
         self.call(
             "Emulation.setEmulatedMedia",
             json!({ "features": features }),

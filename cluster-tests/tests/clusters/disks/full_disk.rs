@@ -1,6 +1,6 @@
-//! Disks fill up while clients write (R19). If one node's disk is full, the others go on without it. If all
+//! Disks fill up while clients write (R19). If one node's disk is full, the others continue without it. If all
 //! are full, writes get a typed error and everything else works. The cluster recovers without a restart
-//! once there is free space. With retention, a small disk takes writes for ever. The disks are small tmpfs.
+//! once there is free space. With retention, a small disk takes writes forever. The disks are small tmpfs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -136,7 +136,7 @@ async fn the_others_go_on_without_a_node_whose_disk_is_full_and_it_heals() {
         (with == 0).then_some(()).ok_or(format!("in {with} ISRs"))
     })
     .await;
-    acknowledged_after(&writer, Instant::now(), "every partition to go on").await;
+    acknowledged_after(&writer, Instant::now(), "every partition to continue").await;
     let longest = writer.gaps(begun).into_values().max().unwrap();
     println!("longest gap {longest:?}");
     assert!(mount.available() > SIZE / 8, "the reserve is there");

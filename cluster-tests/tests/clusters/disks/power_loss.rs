@@ -149,7 +149,7 @@ async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
         cluster.power_on(&mut random);
         acknowledged_after(&writer, started, "every partition to be written again").await;
         let written = started.elapsed();
-        // Every write waits for a sync that is under way (see `power`), and the load goes on: a replica
+        // Every write waits for a sync that is under way (see `power`), and the load continues: a replica
         // that is behind would catch up in its own time.
         cluster.set_sync_time(Duration::ZERO);
         whole_and_never_without_isr(&cluster).await;

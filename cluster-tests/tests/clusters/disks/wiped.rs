@@ -126,7 +126,7 @@ async fn one_wiped_and_one_down_is_no_quorum_until_that_one_is_back() {
 
     let back = Instant::now();
     cluster.processes.start_node(down).unwrap();
-    acknowledged_after(&writer, back, "two voters to go on").await;
+    acknowledged_after(&writer, back, "two voters to continue").await;
     let went_on = back.elapsed().as_millis();
     cluster.all_active().await;
     cluster.all_in_sync(TOPIC).await;

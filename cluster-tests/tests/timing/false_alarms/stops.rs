@@ -1,4 +1,4 @@
-//! Nodes that stand still for long enough to be fenced, `TIMES` times (default 1), and then go on.
+//! Nodes that stand still for long enough to be fenced, `TIMES` times (default 1), and then continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use crate::full_load::{self, A_TOPIC, Load};
 use crate::steady::{self, Figures, TOPIC, longest, variable};
 
-/// A fencing that was under way when the node went on has been committed after this time.
+/// A fencing that was under way when the node continued has been committed after this time.
 const AFTERMATH: Duration = Duration::from_millis(500);
 
 /// The most nodes that were fenced at the same time.

@@ -77,7 +77,7 @@ function listen() {
   stream.onerror = () => leave()
 }
 
-// The node has died, or has too many streams: go on at the first one that answers.
+// The node has died, or has too many streams: continue at the first one that answers.
 async function leave() {
   if (leaving || paused) return
   leaving = true

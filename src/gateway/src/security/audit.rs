@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trial_lists_only_what_would_still_be_refused_and_begins_anew_with_the_mode() {
+    fn a_trial_lists_only_what_would_still_be_refused_and_starts_over_with_the_mode() {
         let (audit, mut security) = (Audit::default(), Security::default());
         let trial = SecurityChange::SetPolicy(Policy::new(Mode::Trial));
         security.apply(&trial, RaftIndex::new(1)).unwrap();

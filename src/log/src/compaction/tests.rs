@@ -311,7 +311,7 @@ fn records_that_expire_during_a_pass_leave_no_old_ones_behind() {
 }
 
 #[test]
-fn a_log_that_begins_anew_during_a_pass_is_not_damaged() {
+fn a_log_that_starts_over_during_a_pass_is_not_damaged() {
     // At every point of a pass, also while it rewrites the segments.
     for restarts_at in 1.. {
         let root = TempDir::new().unwrap();

@@ -1,5 +1,5 @@
 //! Three nodes in one process, one of them with a wrong metadata image. In any role, that node stops and says
-//! what differs. The other two go on.
+//! what differs. The other two continue.
 //!
 //! The test changes the node's snapshot while it is down, and corrects the checksums. It does not cover a
 //! changed image that gives the same outcomes: the hash covers only commands and outcomes.

@@ -222,7 +222,7 @@ async fn a_replaced_leader_gives_readers_no_final_error() {
     assert_eq!(replaced.fetch(2, None).await.unwrap(), 5, "it still reads");
 
     replaced.gate.open.send_replace(true);
-    eventually("the reader goes on", async || {
+    eventually("the reader continues", async || {
         let end = replaced.fetch(10, None).await;
         end.map_err(|status| status.to_string())
     })
@@ -250,7 +250,7 @@ async fn a_replaced_leader_gives_producers_no_final_error() {
     assert!(refused.is_retriable(), "{refused}");
     replaced.gate.open.send_replace(true);
     let produced = || write(former, partition, who, 2);
-    eventually("the producer goes on", produced).await;
+    eventually("the producer continues", produced).await;
     let gap = write(former, partition, who, 9).await;
     assert_eq!(gap, Err("OUT_OF_ORDER_SEQUENCE_NUMBER".to_owned()));
     stop(replaced.running).await;

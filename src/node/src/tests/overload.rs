@@ -1,5 +1,5 @@
 //! Three nodes in one process whose clients need more memory than the nodes may use. Refused requests get an
-//! error, and all others go on.
+//! error, and all others continue.
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ async fn unread_answers_hold_no_memory() {
     let mut client = ProducerClient::new(address.connect().await.unwrap());
     let unread = client.produce_stream(stream_of(&elsewhere, 3_000)).await;
     // More requests than fit are done, although the client has read no answer.
-    eventually("the unread stream goes on", || async {
+    eventually("the unread stream continues", || async {
         match record_count(at).await? {
             0..1_000 => Err("not yet".to_owned()),
             _ => Ok(()),

@@ -173,7 +173,7 @@ async fn a_producer_without_writes_is_forgotten_and_stays_so_after_a_restart() {
         }
     })
     .await;
-    // Our client does the same: it goes on with its next epoch.
+    // Our client does the same: it continues with its next epoch.
     assert_eq!(write(at, 0, (who.0, who.1 + 1), 0).await, Ok(2));
     stop(running).await;
 }

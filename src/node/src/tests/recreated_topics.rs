@@ -1,6 +1,6 @@
 //! A topic is deleted and created again under the same name while clients use it. Offsets of the old topic
 //! mean nothing in the new one, so a reader gets an error and no records of the new topic. A producer only
-//! uses the topic's name and goes on.
+//! uses the topic's name and continues.
 
 use std::time::Duration;
 

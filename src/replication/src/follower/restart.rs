@@ -34,7 +34,7 @@ impl ReplicaFollower {
         log: &PartitionLog<D>,
         timing: &Timing,
     ) -> Option<MessageOutcome> {
-        let must_report = log.last_record_epoch().is_some() && !is_injected(Bug::BeginAnewSilently);
+        let must_report = log.last_record_epoch().is_some() && !is_injected(Bug::StartOverSilently);
         let outcome = match self.copy_report {
             CopyReport::None if must_report => MessageOutcome::BeginCopy,
             CopyReport::Sent => MessageOutcome::Done,

@@ -65,7 +65,7 @@ fn leftover_segments_below_the_log_start_are_ignored() {
 }
 
 #[test]
-fn a_start_whose_sync_may_have_failed_is_written_anew() {
+fn a_start_whose_sync_may_have_failed_is_written_again() {
     let root = TempDir::new().unwrap();
     let mut log = filled(&root, 30);
     let bases = segment_bases(&root);

@@ -34,7 +34,7 @@ pub(crate) struct Subscribed {
     joined: usize,
     lost: usize,
     lost_topics: Vec<String>,
-    /// The reason of each interruption, and the offset at which reading went on.
+    /// The reason of each interruption, and the offset at which reading continued.
     pub(crate) interrupted: Vec<(String, Option<i64>)>,
 }
 
@@ -81,7 +81,7 @@ impl Subscribed {
                 .flat_map(|topic| topic.partitions.clone())
                 .collect()
         };
-        match next.expect("the call goes on").message.unwrap() {
+        match next.expect("the call continues").message.unwrap() {
             ServerMessage::Joined(_) => self.joined += 1,
             ServerMessage::Assigned(assigned) => {
                 let numbers = assigned.partitions.iter().map(|place| place.partition);
@@ -485,7 +485,7 @@ async fn only_records_sent_in_this_call_can_be_committed_and_none_of_a_deleted_t
         name: "t".to_owned(),
     };
     admin.delete_topic(delete).await.unwrap();
-    let second = eventually("a topic is created anew", || create_of(at, 1, 1)).await;
+    let second = eventually("a topic is recreated", || create_of(at, 1, 1)).await;
     assert_ne!(first.topic_id, second.topic_id);
     while member.lost == 0 || member.has.is_empty() {
         member.next(false).await.unwrap();
@@ -558,7 +558,7 @@ async fn a_committed_offset_outside_the_log_interrupts_only_its_partition() {
     }
     let expected = ("OFFSET_OUT_OF_RANGE".to_owned(), Some(0));
     assert_eq!(member.interrupted, [expected]);
-    // In the end, the offset from which it went on is committed.
+    // In the end, the offset from which it continued is committed.
     let done = async || match committed(at).await? {
         offsets if offsets == [(0, 1), (1, 1)].into() => Ok(()),
         offsets => Err(format!("{offsets:?}")),

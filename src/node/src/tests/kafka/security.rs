@@ -62,14 +62,14 @@ pub(crate) async fn security(client: &mut KafkaClient) {
     let users = vec![UserName::default().with_name(text("a"))];
     let one = DescribeUserScramCredentialsRequest::default().with_users(Some(users));
     assert_eq!(client.call(0, &one).await.results[0].error_code, missing);
-    // Nobody plants a user before security is on (SEC-14).
-    let planted = ScramCredentialUpsertion::default()
+    // Nobody can create a user before security is on (SEC-14).
+    let upsertion = ScramCredentialUpsertion::default()
         .with_name(text("a"))
         .with_mechanism(1)
         .with_iterations(4_096)
         .with_salt(vec![1; 16].into())
         .with_salted_password(vec![1; 32].into());
-    let alter = AlterUserScramCredentialsRequest::default().with_upsertions(vec![planted]);
+    let alter = AlterUserScramCredentialsRequest::default().with_upsertions(vec![upsertion]);
     let altered = client.call(0, &alter).await;
     let refused = ErrorCode::ClusterAuthorizationFailed.number();
     assert_eq!(altered.results[0].error_code, refused);

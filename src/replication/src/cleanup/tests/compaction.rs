@@ -61,7 +61,7 @@ pub(crate) fn restart(cluster: &mut Cluster, id: u32) {
 }
 
 #[test]
-fn a_log_that_has_lost_replacements_begins_anew() {
+fn a_log_that_has_lost_replacements_starts_over() {
     let mut cluster = compacted(Timing::default());
     write(&mut cluster, "key", Some("old"));
     end(&mut cluster, 3);
@@ -107,7 +107,7 @@ pub(crate) fn half_copied() -> Cluster {
 }
 
 #[test]
-fn a_leader_that_had_copied_half_a_compacted_log_lets_others_begin_anew() {
+fn a_leader_that_had_copied_half_a_compacted_log_lets_others_start_over() {
     let mut cluster = half_copied();
     restart(&mut cluster, 2);
     assert_eq!(cluster.values(2), cluster.values(3));
@@ -115,7 +115,7 @@ fn a_leader_that_had_copied_half_a_compacted_log_lets_others_begin_anew() {
 }
 
 #[test]
-fn a_replica_that_missed_a_removed_tombstone_begins_anew() {
+fn a_replica_that_missed_a_removed_tombstone_starts_over() {
     let mut cluster = compacted(Timing::default());
     write(&mut cluster, "key", Some("deleted"));
     end(&mut cluster, 3);

@@ -55,8 +55,8 @@ fn every_replica_forgets_a_silent_producer_on_time() {
     }
     assert_eq!(cluster.values(1), ["0", "1", "2"]);
     // A producer that starts again is accepted as always.
-    let anew = cluster.produce_as(1, 3, (7, 1, 0));
-    assert_eq!(cluster.offset(anew), 3);
+    let restarted = cluster.produce_as(1, 3, (7, 1, 0));
+    assert_eq!(cluster.offset(restarted), 3);
     for id in 1..=3 {
         assert_eq!(known(&cluster, id), [7, 8]);
     }

@@ -237,7 +237,7 @@ fn a_copy_of_a_compacted_log_survives_a_failover_and_need_not_compact() {
     cluster.pass(SECOND * 2);
     assert_eq!(cluster.isr(), [2, 3]);
     let log = cluster.replica(3).log();
-    assert_eq!(log.generation(), 0, "it has not begun anew");
+    assert_eq!(log.generation(), 0, "it has not started over");
     assert!(log.clean_end() >= horizon);
 }
 
