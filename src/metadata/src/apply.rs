@@ -63,6 +63,8 @@ pub(crate) struct PendingImage<'a> {
     pub(crate) request_reason: Reason,
     /// The partitions under reassignment that the current command has changed. Their moves may now be complete (OPS-6).
     pub(crate) touched_moves: BTreeSet<TopicPartition>,
+    /// Whether an earlier command of this envelope has given the cluster its ID.
+    pub(crate) creates_cluster: bool,
 }
 
 impl<'a> PendingImage<'a> {
@@ -75,6 +77,7 @@ impl<'a> PendingImage<'a> {
             last_cause: None,
             request_reason: Reason::Asked,
             touched_moves: BTreeSet::new(),
+            creates_cluster: false,
         }
     }
 

@@ -17,6 +17,7 @@ impl PendingImage<'_> {
             }
             Some(_) => {}
             None => {
+                self.creates_cluster = true;
                 self.image.cluster_id = Some(id);
                 self.image.feature_level = self.image.feature_level.max(level);
             }

@@ -23,9 +23,6 @@ impl PendingImage<'_> {
         }
 
         let mut refused = Vec::new();
-        // The initial settings of a new cluster are not reported as events.
-        let is_bootstrap = self.image.brokers.is_empty();
-
         for (group, change) in (0..).zip(changes) {
             let security = std::sync::Arc::make_mut(&mut self.image.security);
             match security.apply(change, self.at.index) {
@@ -34,7 +31,8 @@ impl PendingImage<'_> {
                     item: 0,
                     code: error.code,
                 }),
-                Ok(()) if is_bootstrap || matches!(change, SecurityChange::InitKey(_)) => {}
+                // The initial settings of a new cluster are not reported as events.
+                Ok(()) if self.creates_cluster || matches!(change, SecurityChange::InitKey(_)) => {}
                 // Logouts are not reported, because any user could repeat them until the bounded list of recent events
                 // holds nothing else.
                 Ok(()) if matches!(change, SecurityChange::LogOut(_)) => {}

@@ -1,7 +1,7 @@
 //! An envelope is applied once, as a whole, and only if this version understands all of it.
 
 use quorate_auth::{Mode, Policy, SecurityChange};
-use quorate_types::{ErrorCode, Term};
+use quorate_types::{ClusterId, ErrorCode, Term};
 
 use crate::test_cluster::{Cluster, TOPIC, code, create, node};
 use crate::{BrokerState, Command, Envelope, Outcome};
@@ -99,4 +99,24 @@ fn security_cannot_change_before_the_cluster_is_created() {
     let changes = vec![SecurityChange::SetPolicy(Policy::new(Mode::Trial))];
     let outcome = Cluster::default().run(Command::AlterSecurity { changes });
     assert_eq!(code(outcome), Some(ErrorCode::NotController));
+}
+
+#[test]
+fn the_initial_security_mode_is_no_event_even_if_brokers_registered_first() {
+    let set_mode = |mode| Command::AlterSecurity {
+        changes: vec![SecurityChange::SetPolicy(Policy::new(mode))],
+    };
+    let bootstrap = Command::BootstrapCluster {
+        cluster_id: ClusterId::from_bytes([1; 16]),
+        level: 1,
+    };
+    let mut cluster = Cluster::of_three();
+
+    let envelope = cluster.envelope(vec![bootstrap, set_mode(Mode::On)]);
+    let at = cluster.at();
+    let events = cluster.image.apply(&envelope, at).events;
+    assert!(events.is_empty(), "{events:?}");
+    assert_eq!(cluster.image.security().policy.mode, Mode::On);
+
+    assert_eq!(cluster.events(set_mode(Mode::Trial)).len(), 1);
 }
