@@ -1,5 +1,6 @@
 //! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
 
+mod certificates;
 mod monitoring;
 mod queue_monitoring;
 mod recorded_data;

@@ -5,7 +5,7 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-use quorate_replication::Event;
+use quorate_replication::{Event, Peer};
 use quorate_types::TopicPartition;
 
 use crate::replicas::deferred_events::StreamChange;
@@ -111,9 +111,14 @@ impl ReplicaLoop {
             deferred.sweep = partitions.last().map(|last| (*last, count_at_start));
             if partitions.is_empty() {
                 // The sweep is complete, so every replica has received the changes from before its start.
-                deferred
-                    .changes
-                    .drain(..(count_at_start - deferred.dropped_changes) as usize);
+                let delivered = (count_at_start - deferred.dropped_changes) as usize;
+                for change in deferred.changes.drain(..delivered) {
+                    // Only the beats show that the follower of an idle partition was caught up until its stream closed
+                    // (R5). If they were forgotten earlier, the leader would remove it from the ISR at once.
+                    if let StreamChange::FollowerClosed(stream) = change {
+                        self.streams.beats.on_closed(Peer::Follower(stream));
+                    }
+                }
                 deferred.dropped_changes = count_at_start;
             }
         }

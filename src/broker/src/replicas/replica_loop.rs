@@ -314,9 +314,9 @@ impl ReplicaLoop {
                 self.streams.beats.on_opened(Peer::Follower(stream));
             }
             Mail::FollowerStreamClosed { stream } => {
+                // The stream's beats are kept until the idle replicas have been notified too.
                 self.on_stream_change(StreamChange::FollowerClosed(stream));
                 self.streams.followers.remove(&stream);
-                self.streams.beats.on_closed(Peer::Follower(stream));
             }
             Mail::FromFollower {
                 stream,

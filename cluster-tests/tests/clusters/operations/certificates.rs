@@ -1,0 +1,82 @@
+//! Changes to the certificates of running nodes (SEC-10, SEC-11).
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+use std::time::Duration;
+
+use cluster_tests::{Cluster, eventually};
+use quorate::NodePlan;
+use quorate_types::NodeId;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use crate::BINARY;
+
+/// Starts nodes without certificates. Also returns the directory that contains their data directories.
+async fn start(plans: Vec<NodePlan>) -> (Cluster, PathBuf) {
+    let mut root = PathBuf::new();
+    let note_root = |directory: &Path| directory.clone_into(&mut root);
+    let cluster = Cluster::start_at_in(Path::new(BINARY), &[], plans, note_root).await;
+    (cluster, root)
+}
+
+/// Runs a command in `root` as a super user, against one node.
+async fn run(cluster: &Cluster, root: &Path, node: NodeId, arguments: &[&str]) -> Output {
+    let mut command = Command::new(BINARY);
+    command.current_dir(root).args(arguments);
+    command.args(["--tls-dir", "certs/root"]);
+    command.args(["--bootstrap", &cluster.address_of(node).to_string()]);
+    command.output().await.unwrap()
+}
+
+/// Gives each node its own certificate, and turns security on once all nodes reach each other over TLS.
+async fn secure(cluster: &Cluster, root: &Path) {
+    let mut create = Command::new(BINARY);
+    create.current_dir(root);
+    create.args(["cert", "create", "certs", "--admin", "root"]);
+    for node in cluster.processes.node_ids() {
+        let host = cluster.address_of(node).host;
+        create.args(["--node", &format!("node{node},{host}")]);
+    }
+    let output = create.output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    for node in cluster.processes.node_ids() {
+        let credentials = root.join(format!("certs/node{node}"));
+        fs::rename(credentials, root.join(format!("node-{node}/tls"))).unwrap();
+    }
+
+    eventually("security to be on", || async {
+        let arguments = ["security", "on", "--force"];
+        let output = run(cluster, root, NodeId::new(1), &arguments).await;
+        if output.status.success() {
+            Ok(())
+        } else {
+            Err(format!("{output:?}"))
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn idle_replicas_stay_in_sync_while_the_nodes_reconnect_with_tls() {
+    let (cluster, root) = start(NodePlan::on_free_ports(3).unwrap()).await;
+    let creation = cluster.client.create_topic("idle", 6, 3, BTreeMap::new());
+    creation.await.unwrap();
+    cluster.all_in_sync("idle").await;
+
+    // After `replica-lag-time-max` without records, only beats show that the followers are caught up (R5).
+    sleep(Duration::from_secs(11)).await;
+    let count_proposals = || -> usize {
+        let nodes = cluster.processes.node_ids().into_iter();
+        let logs = nodes.map(|node| cluster.log_of(node));
+        logs.map(|log| log.matches("proposing a new ISR").count())
+            .sum()
+    };
+    let earlier_proposals = count_proposals();
+
+    secure(&cluster, &root).await;
+    assert_eq!(count_proposals(), earlier_proposals);
+}
