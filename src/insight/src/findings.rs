@@ -115,6 +115,19 @@ impl Evidence<'_> {
     /// Reports that too few controllers are up to change the metadata, so dead nodes keep their partition roles. This one
     /// finding covers all the consequences.
     fn add_missing_nodes(&mut self, missing: &MissingNodes) {
+        if !missing.rejecting.is_empty() {
+            let why = sentence(self.quorum.outage.as_deref().unwrap_or_default());
+            let advice = "Ask another node for the state of the cluster, which may be working without this one.";
+            self.add(
+                Severity::Critical,
+                Subject::Cluster,
+                missing.describe(),
+                why,
+                advice,
+            );
+            return;
+        }
+
         let me = self.insight.state.me;
         let counts = self.counts.all;
         let unwritable = counts.offline + counts.below_min_isr;

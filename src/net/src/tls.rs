@@ -18,4 +18,4 @@ pub use self::certificate::{Certificate, NODE_GRACE};
 pub use self::client::ClientFolder;
 pub use self::folder::{CA_FILE, CERTIFICATE_FILE, FolderError, KEY_FILE, LOGIN_FILE, TOKEN_FILE};
 pub use self::node::{FailedHandshake, NodeTls, TlsPolicy};
-pub(crate) use self::verifiers::{explain, web_client};
+pub(crate) use self::verifiers::{CertificateRejected, explain, web_client};

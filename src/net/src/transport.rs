@@ -18,12 +18,16 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::conn::{Conn, dial};
-use crate::tls::{ClientFolder, NodeTls, chain_fingerprints, explain, web_client};
+use crate::tls::{
+    CertificateRejected, ClientFolder, NodeTls, chain_fingerprints, explain, web_client,
+};
 
 /// The timeout of a TLS handshake. It is long, because a busy node rate-limits handshakes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of each step of [`NodeTls::probe`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of [`NodeTls::rejection_by`]. It is short, because it delays the report of a node that has vanished.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of each request of [`NodeTls::get`].
 const GET_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum size of a document that [`NodeTls::get`] fetches, in bytes.
@@ -130,6 +134,21 @@ impl NodeTls {
     pub async fn probe(&self, node: &Endpoint) -> io::Result<()> {
         self.probe_on(timeout(PROBE_TIMEOUT, dial(node)).await??, node)
             .await
+    }
+
+    /// Finds out why another node rejects this node's certificate, which the error of a gRPC call does not show. The
+    /// reason is a clause that can follow "it", such as "is revoked".
+    ///
+    /// Returns `None` if this node has no certificate, or if the other node does not reject it within 1 s.
+    pub async fn rejection_by(&self, node: &Endpoint) -> Option<&'static str> {
+        if !self.has_certificate() {
+            return None;
+        }
+
+        let outcome = timeout(REJECTION_TIMEOUT, self.probe(node)).await.ok()?;
+        let error = outcome.err()?;
+        let rejection = error.get_ref()?.downcast_ref::<CertificateRejected>()?;
+        Some(rejection.0)
     }
 
     async fn probe_on(&self, stream: TcpStream, node: &Endpoint) -> io::Result<()> {

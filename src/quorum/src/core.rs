@@ -72,7 +72,7 @@ pub(crate) struct LastReadIndex(pub(crate) tokio::sync::Mutex<Option<(Instant, b
 pub struct Outage {
     /// The reason, and what to do.
     pub why: String,
-    /// The voters that do not respond to this node, together with those in `foreign` and `wrong_directory`. Sorted.
+    /// The voters that do not respond to this node, together with those in the lists below. Sorted.
     pub silent: Vec<NodeId>,
     /// Whether calls to any voter in `silent` time out instead of being refused, which suggests that the voter is frozen
     /// or cut off.
@@ -81,6 +81,8 @@ pub struct Outage {
     pub foreign: Vec<NodeId>,
     /// The silent voters that run on a different data directory or on an older copy (M1, M2).
     pub wrong_directory: Vec<NodeId>,
+    /// The silent voters that are running, but reject this node's certificate (SEC-11).
+    pub rejecting: Vec<NodeId>,
 }
 
 impl From<String> for Outage {

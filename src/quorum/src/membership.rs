@@ -16,7 +16,7 @@ pub(crate) mod directory_age;
 pub(crate) mod former_clusters;
 pub(crate) mod older_copy;
 pub(crate) mod other_clusters;
-mod rejection;
+pub(crate) mod rejection;
 pub(crate) mod removal;
 pub(crate) mod voters;
 
@@ -98,7 +98,7 @@ enum JoinProgress {
     Member,
     /// Not a member yet, for this reason.
     Waiting(String),
-    /// Not a member, because the controllers close its connections. An operator must act on this explanation.
+    /// Not a member, because the controllers reject its connections. An operator must act on this explanation.
     Rejected(String),
     /// Already a member, but it has not checked in, or the leader does not have its new address or `--controllers`
     /// yet.

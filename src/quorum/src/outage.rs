@@ -14,13 +14,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_net::aligned_interval;
 use quorate_proto::internal as proto;
-use quorate_types::NodeId;
+use quorate_types::{Endpoint, NodeId};
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use crate::core::{Core, Outage};
 use crate::ids::RaftId;
 use crate::membership::conflicts::ConflictKind;
+use crate::membership::rejection;
 
 /// While enough voters are up to elect a leader, an outage is reported only after this time, which is longer than an
 /// election.
@@ -41,6 +42,8 @@ enum VoterState {
     Replaced(RaftId),
     /// A node of another cluster responds at its address.
     Foreign,
+    /// It rejects this node's certificate, for this reason.
+    Rejects(&'static str),
 }
 
 /// A voter, its address and its state.
@@ -109,6 +112,7 @@ async fn watch_for_outages(core: &Core) {
             why: explain(&voters),
             silent: silent(&voters),
             wrong_directory: wrong_directory(&voters),
+            rejecting: rejections(&voters).iter().map(|(node, _)| *node).collect(),
             may_be_frozen: voters
                 .iter()
                 .any(|(.., state)| *state == VoterState::TimesOut),
@@ -156,12 +160,30 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
                 Ok(identity) if identity.id == voter => VoterState::Up,
                 Ok(identity) => VoterState::Replaced(identity.id),
                 Err(status) if status.code() == Code::DeadlineExceeded => VoterState::TimesOut,
-                Err(_) => VoterState::Unreachable,
+                Err(_) => diagnose_failed_call(core, &address).await,
             }
         };
         (voter, address, state)
     }))
     .await
+}
+
+/// Tells a voter that is down from one that rejects this node's certificate. Calls to both fail at once.
+async fn diagnose_failed_call(core: &Core, address: &str) -> VoterState {
+    let Ok(endpoint) = address.parse::<Endpoint>() else {
+        return VoterState::Unreachable;
+    };
+    let why = core.config.tls.rejection_by(&endpoint).await;
+    why.map_or(VoterState::Unreachable, VoterState::Rejects)
+}
+
+/// The voters that reject this node's certificate, each with its reason.
+fn rejections(voters: &[VoterCheck]) -> Vec<(NodeId, &'static str)> {
+    let rejections = voters.iter().filter_map(|(voter, _, state)| match state {
+        VoterState::Rejects(why) => Some((voter.node, *why)),
+        _ => None,
+    });
+    rejections.collect()
 }
 
 /// The voters that cannot participate, as far as this node can tell.
@@ -200,12 +222,17 @@ fn explain(voters: &[VoterCheck]) -> String {
         );
     }
 
+    // The other voters may well have a leader, which this node cannot see.
+    if let Some(why) = rejection::describe(&rejections(voters)) {
+        return why;
+    }
+
     let mut why = format!("{up} of {total} voters can vote, but an election needs {needed}");
     let mut down = Vec::new();
     for (voter, address, state) in voters {
         let node = voter.node;
         match state {
-            VoterState::Up => {}
+            VoterState::Up | VoterState::Rejects(_) => {}
             VoterState::Unreachable | VoterState::TimesOut => {
                 down.push(node.to_string());
                 why.push_str(&format!("; node {node} at {address} is not responding"));
@@ -283,6 +310,20 @@ mod tests {
         ];
         assert_eq!(silent(&voters), [2, 3, 4].map(NodeId::new));
         assert_eq!(wrong_directory(&voters), [NodeId::new(3)]);
+    }
+
+    #[test]
+    fn voters_that_reject_the_certificate_are_not_reported_as_down() {
+        let why = explain(&[
+            voter(1, VoterState::Rejects("is revoked")),
+            voter(2, VoterState::Rejects("is revoked")),
+            voter(3, VoterState::Up),
+        ]);
+        assert_eq!(
+            why,
+            "this node's certificate is rejected by nodes 1 and 2 because it is revoked. Create a new one with \
+             `quorate cert create CERTS --node NAMES --renew`, and copy it to this node's tls-dir"
+        );
     }
 
     #[test]

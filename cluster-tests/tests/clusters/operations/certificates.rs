@@ -1,7 +1,7 @@
 //! Changes to the certificates of running nodes (SEC-10, SEC-11).
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
@@ -79,4 +79,50 @@ async fn idle_replicas_stay_in_sync_while_the_nodes_reconnect_with_tls() {
 
     secure(&cluster, &root).await;
     assert_eq!(count_proposals(), earlier_proposals);
+}
+
+#[tokio::test]
+async fn a_node_with_a_revoked_certificate_says_that_it_is_rejected() {
+    let mut plans = NodePlan::on_free_ports(4).unwrap();
+    let new_plan = plans.pop().unwrap();
+    let controllers = format!("1@{}", plans[0].internal);
+    let (cluster, root) = start(plans).await;
+    secure(&cluster, &root).await;
+
+    let revoke = ["cert", "revoke", "node-3/tls", "--force"];
+    let output = run(&cluster, &root, NodeId::new(1), &revoke).await;
+    assert!(output.status.success(), "{output:?}");
+
+    eventually("the member to report the rejection", || async {
+        let output = run(&cluster, &root, NodeId::new(3), &["cluster", "status"]).await;
+        let status = String::from_utf8_lossy(&output.stdout);
+        if status.contains("rejected by nodes 1 and 2 because it is revoked") {
+            Ok(())
+        } else {
+            Err(format!("{output:?}"))
+        }
+    })
+    .await;
+
+    let log_path = root.join("new-node.log");
+    let _new_node = Command::new(BINARY)
+        .current_dir(&root)
+        .args(["server", "--node-id", "4", "--controllers", &controllers])
+        .args(["--data-dir", "node-4", "--tls-dir", "node-3/tls"])
+        .args(["--listen", &new_plan.client.to_string()])
+        .args(["--internal-listen", &new_plan.internal.to_string()])
+        .args(["--kafka-listen", "none"])
+        .stderr(File::create(&log_path).unwrap())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    eventually("the new node to report the rejection", || async {
+        let log = fs::read_to_string(&log_path).unwrap();
+        if log.contains("rejected by node 1 because it is revoked") {
+            Ok(())
+        } else {
+            Err(log)
+        }
+    })
+    .await;
 }

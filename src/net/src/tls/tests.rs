@@ -187,6 +187,23 @@ async fn each_port_accepts_its_own_certificates() {
     assert!(why.contains("not valid for name"), "{why}");
 }
 
+#[tokio::test]
+async fn a_node_finds_out_that_its_certificate_is_revoked() {
+    let authority = TestAuthority::new();
+    let folders = [(); 2].map(|()| authority.folder(Node, "x", 0));
+    let caller = node(&folders[0], Mode::On);
+    let callee = node(&folders[1], Mode::On);
+    let port = serve(Handshakes::with_nodes(callee.clone())).await;
+    assert_eq!(caller.rejection_by(&port).await, None);
+
+    let [certificate, _] = caller.certificates().unwrap();
+    callee.set_policy(TlsPolicy {
+        mode: Some(Mode::On),
+        revoked: [certificate.fingerprint].into(),
+    });
+    assert_eq!(caller.rejection_by(&port).await, Some("is revoked"));
+}
+
 #[test]
 fn credentials_in_a_subdirectory_are_a_problem_until_they_are_moved() {
     let issued = TestAuthority::new().folder(Node, "x", 0);

@@ -244,10 +244,15 @@ pub(crate) fn describe(error: &Error) -> String {
     clause.to_owned()
 }
 
+/// The peer has rejected our certificate. The reason is a clause that can follow "it".
+#[derive(Debug, thiserror::Error)]
+#[error("TLS: the peer rejected our certificate because it {0}")]
+pub(crate) struct CertificateRejected(pub(crate) &'static str);
+
 /// Replaces a TLS error with a message that helps the user find the cause. Other errors are returned unchanged.
 pub(crate) fn explain(error: io::Error) -> io::Error {
     use AlertDescription as A;
-    let rejection = |why| format!("the peer rejected our certificate because it {why}");
+    let rejection = |why| io::Error::new(error.kind(), CertificateRejected(why));
     let why = match error
         .get_ref()
         .and_then(|cause| cause.downcast_ref::<Error>())
@@ -256,14 +261,14 @@ pub(crate) fn explain(error: io::Error) -> io::Error {
             format!("the peer's certificate {}", describe(invalid))
         }
         Some(Error::AlertReceived(A::UnknownCA | A::DecryptError)) => {
-            rejection("is not signed by a CA in the peer's ca.crt")
+            return rejection("is not signed by a CA in the peer's ca.crt");
         }
         Some(Error::AlertReceived(A::CertificateExpired)) => {
-            rejection("has expired or is not valid yet")
+            return rejection("has expired or is not valid yet");
         }
-        Some(Error::AlertReceived(A::CertificateRevoked)) => rejection("is revoked"),
+        Some(Error::AlertReceived(A::CertificateRevoked)) => return rejection("is revoked"),
         Some(Error::AlertReceived(A::AccessDenied)) => {
-            rejection("does not belong to a node of the peer's cluster")
+            return rejection("does not belong to a node of the peer's cluster");
         }
         Some(Error::InvalidMessage(_)) => "the peer is not using TLS".to_owned(),
         _ => return error,

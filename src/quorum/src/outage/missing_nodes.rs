@@ -21,6 +21,8 @@ pub struct MissingNodes {
     pub foreign: Vec<NodeId>,
     /// The missing controllers that run on a different data directory, or on an outdated copy of their own (M1, M2).
     pub wrong_directory: Vec<NodeId>,
+    /// The missing controllers that are running, but reject this node's certificate (SEC-11).
+    pub rejecting: Vec<NodeId>,
 }
 
 impl MissingNodes {
@@ -34,6 +36,7 @@ impl MissingNodes {
             may_be_frozen: false,
             foreign: Vec::new(),
             wrong_directory: Vec::new(),
+            rejecting: Vec::new(),
         })
     }
 
@@ -48,6 +51,11 @@ impl MissingNodes {
 
     /// A short message for users, such as `2 of 3 nodes are down. Start one of them`.
     pub fn describe(&self) -> String {
+        if !self.rejecting.is_empty() {
+            let rejecting = nodes(self.rejecting.iter().copied(), "and");
+            return format!("This node's certificate is rejected by {rejecting}. Replace it");
+        }
+
         if !self.foreign.is_empty() {
             let foreign = nodes(self.foreign.iter().copied(), "and");
             return format!(
@@ -89,9 +97,9 @@ impl MissingNodes {
     }
 
     /// Like [`Self::describe`], but prefixed with the effect if all writes have stopped. In a cluster that also has
-    /// other nodes, some partitions may still accept writes.
+    /// other nodes, or that only rejects this node, some partitions may still accept writes.
     pub fn headline(&self) -> String {
-        let effect = if self.has_other_nodes {
+        let effect = if self.has_other_nodes || !self.rejecting.is_empty() {
             ""
         } else {
             "No writes: "
@@ -129,6 +137,7 @@ impl QuorumHandle {
         let missing = MissingNodes::new(down, voters, self.image().brokers().len());
         missing.map(|missing| MissingNodes {
             foreign: outage.foreign,
+            rejecting: outage.rejecting,
             wrong_directory,
             ..missing.with_may_be_frozen(outage.may_be_frozen)
         })
