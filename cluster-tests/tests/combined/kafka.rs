@@ -1,6 +1,6 @@
 //! The Kafka clients, which are processes of `clients/kafka/combined_client.py`, and the events that they report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::sync::Arc;
 
@@ -25,6 +25,9 @@ const SCRIPT: &str = concat!(
 pub struct KafkaEvents {
     /// The producer's records. Their numbers begin at 1.
     pub history: History,
+    /// The numbers of the records that were acknowledged without an offset. That happens if the response to a batch is lost
+    /// or an error, and librdkafka concludes from the success of the next batch that it was stored.
+    pub implicitly_acknowledged: BTreeSet<u64>,
     pub deliveries: Deliveries,
     /// The errors that a client could not handle.
     pub failures: Vec<String>,
@@ -46,6 +49,9 @@ impl KafkaEvents {
                 number: number.parse().unwrap(),
                 acknowledged: None,
             }),
+            ["acknowledged", number, _, "None"] => {
+                self.implicitly_acknowledged.insert(number.parse().unwrap());
+            }
             ["acknowledged", number, partition, offset] => {
                 let record = &mut self.history[number.parse::<usize>().unwrap() - 1];
                 record.acknowledged = Some((partition.parse().unwrap(), offset.parse().unwrap()));

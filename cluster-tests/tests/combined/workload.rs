@@ -13,7 +13,7 @@ use cluster_tests::{acknowledged_after, eventually};
 use parking_lot::Mutex;
 use quorate_client::{Client, ProducerRecord};
 use quorate_types::ErrorCode;
-use quorate_workload::{StoredRecord, Writer, WriterOptions, check, read_all};
+use quorate_workload::{StoredRecord, Violation, Writer, WriterOptions, check, read_all};
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};
@@ -324,7 +324,14 @@ impl Workload {
 
         let events = self.events.lock();
         println!("{:?}", events.counts);
-        let violations = check(&events.history, &input);
+        let mut violations = check(&events.history, &input);
+        let mut missing = events.implicitly_acknowledged.clone();
+        println!("{} records were acknowledged implicitly", missing.len());
+        for record in &input {
+            missing.remove(&record.number);
+        }
+        let lost = |number| Violation::Lost(events.history[number as usize - 1].clone());
+        violations.extend(missing.into_iter().map(lost));
         anomalies.extend(
             violations
                 .iter()
