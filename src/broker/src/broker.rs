@@ -209,7 +209,6 @@ impl Broker {
         current_epoch: Option<LeaderEpoch>,
     ) -> Result<ListedOffset, FetchError> {
         let hosted = self.hosted_replica(&partition)?;
-        let generation = hosted.reader.generation();
         let state = hosted.state();
         state.check_leading(current_epoch)?;
 
@@ -227,12 +226,10 @@ impl Broker {
                     _ => reader.offset_of_max_timestamp(up_to),
                 };
                 // The lookup may have to decompress a batch.
-                let local = self.search_log(look_up).await?;
-                // The search has missed records if this node has stopped leading and truncated its log in the meantime.
-                if hosted.reader.generation() != generation {
-                    return Err(FetchError::NotLeader);
-                }
-                self.look_up_remote(partition, &hosted, position, local, up_to)
+                let local = self.search_log(look_up).await;
+                // A truncation makes the search miss records, or fail.
+                hosted.check_not_truncated(&state)?;
+                self.look_up_remote(partition, &hosted, position, local?, up_to)
                     .await?
             }
         };

@@ -541,9 +541,7 @@ impl FetchSet {
         state: &ReadView,
         slice: &LogSlice,
     ) -> Result<(), FetchError> {
-        if hosted.reader.generation() != state.generation {
-            return Err(FetchError::NotLeader);
-        }
+        hosted.check_not_truncated(state)?;
 
         if state.serves_as_follower {
             hosted.note_follower_read();
