@@ -1,6 +1,5 @@
 //! Changes to the certificates of running nodes (SEC-10, SEC-11).
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -63,9 +62,7 @@ async fn secure(cluster: &Cluster, root: &Path) {
 #[tokio::test]
 async fn idle_replicas_stay_in_sync_while_the_nodes_reconnect_with_tls() {
     let (cluster, root) = start(NodePlan::on_free_ports(3).unwrap()).await;
-    let creation = cluster.client.create_topic("idle", 6, 3, BTreeMap::new());
-    creation.await.unwrap();
-    cluster.all_in_sync("idle").await;
+    cluster.create_in_sync("idle", 6).await;
 
     // After `replica-lag-time-max` without records, only beats show that the followers are caught up (R5).
     sleep(Duration::from_secs(11)).await;
