@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -20,9 +21,10 @@ use quorate_types::{Endpoint, NodeId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 
 /// The most bytes that are forwarded at once.
 const CHUNK: usize = 64 << 10;
@@ -163,12 +165,14 @@ impl NodeProxy {
 
     /// Returns when the node refuses a connection.
     async fn accept(&self, listener: &TcpListener, connections: &mut JoinSet<io::Result<()>>) {
+        let lookups = Arc::new(Semaphore::new(1));
         loop {
             tokio::select! {
                 // A connection that is gone before it is accepted does not matter.
                 accepted = listener.accept() => if let Ok((caller, from)) = accepted {
                     let connection = Connection {
                         caller: self.caller,
+                        lookups: Arc::clone(&lookups),
                         to: self.node,
                         listener: self.listener.clone(),
                         conditions: self.conditions.clone(),
@@ -189,8 +193,31 @@ async fn connect(to: &Endpoint) -> io::Result<TcpStream> {
     TcpStream::connect((to.host.as_str(), to.port)).await
 }
 
+/// Starts [`caller_of`] as soon as `lookups` has a permit, unless the future is dropped before that.
+///
+/// Lookups are slow. If they all ran at once on a busy machine, they would starve the nodes, whose calls would time out
+/// and cause more connections.
+fn look_up_caller(
+    lookups: Arc<Semaphore>,
+    from: SocketAddr,
+    to: SocketAddr,
+) -> BoxFuture<'static, Option<NodeId>> {
+    let task = tokio::spawn(async move {
+        let permit = lookups.acquire_owned().await.ok()?;
+        let lookup = spawn_blocking(move || {
+            let _permit = permit;
+            caller_of(from, to)
+        });
+        lookup.await.ok()?
+    });
+    AbortOnDropHandle::new(task)
+        .map(Result::unwrap_or_default)
+        .boxed()
+}
+
 struct Connection {
     caller: Option<NodeId>,
+    lookups: Arc<Semaphore>,
     to: NodeId,
     listener: Endpoint,
     conditions: watch::Receiver<Conditions>,
@@ -201,10 +228,11 @@ impl Connection {
     /// If the node refuses the connection.
     async fn run(self, caller: TcpStream, from: SocketAddr) -> io::Result<()> {
         let to = self.to;
-        let at = caller.local_addr();
-        let fixed_caller = self.caller;
-        let lookup = spawn_blocking(move || fixed_caller.or_else(|| caller_of(from, at.ok()?)));
-        let node = lookup.map(Result::unwrap_or_default).boxed().shared();
+        let node = match (self.caller, caller.local_addr()) {
+            (None, Ok(at)) => look_up_caller(self.lookups, from, at),
+            (node, _) => std::future::ready(node).boxed(),
+        };
+        let node = node.shared();
         let [mut there, back] = [true, false].map(|is_from_caller| Direction {
             caller: node.clone(),
             callee: to,
@@ -245,8 +273,8 @@ impl Connection {
 /// One direction of a connection.
 #[derive(Clone)]
 struct Direction {
-    /// None if the caller is no node. On a busy machine, finding it takes longer than nodes wait for a connection, and
-    /// their retries make that worse. So traffic waits for it only while there is a delay or a cut.
+    /// None if the caller is no node. On a busy machine, finding it takes longer than nodes wait for a connection,
+    /// so traffic waits for it only while there is a delay or a cut.
     caller: Shared<BoxFuture<'static, Option<NodeId>>>,
     callee: NodeId,
     is_from_caller: bool,
