@@ -158,7 +158,11 @@ impl PowerDisk {
     /// starting has this one's files open until its `exec`.
     fn unmount(&self, session: BackgroundSession) -> io::Result<()> {
         umount2(&self.at, MntFlags::MNT_DETACH)?;
-        session.join()
+        match session.join() {
+            // The kernel reports this to a thread that is just reading a request when the connection closes.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(()),
+            result => result,
+        }
     }
 
     /// Fails all pending requests. A killed process ends only after that.
