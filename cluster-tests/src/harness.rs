@@ -195,7 +195,7 @@ impl Cluster {
         self.client
             .create_topic(topic, partitions, 3, BTreeMap::new())
             .await
-            .unwrap();
+            .expect("the topic can be created");
         self.all_in_sync(topic).await;
     }
 
