@@ -142,7 +142,7 @@ impl PartitionMonitor {
             .extend(before.into_iter().map(|acked| (epoch, acked)));
         self.acked_version += 1;
         if self.latest_values.is_some() {
-            // Consumers are told of the loss, and start over.
+            // Consumers are notified of the data loss and restart.
             self.latest_values = Some(LatestValues::default());
             // Compaction may have removed records because of later ones that are lost now. So from here on, only the
             // last values are checked.
