@@ -15,7 +15,7 @@ pub struct LogOptions {
     /// reads after a crash (S21).
     pub save_bytes: u64,
     /// How many bytes of the newest batches to keep in memory for readers, as far as
-    /// [`TailBudget`](crate::TailBudget) allows.
+    /// [`TailBudget`](crate::TailBudget) allows. At most 4,000 batches are kept.
     pub tail_cache_bytes: usize,
 }
 

@@ -13,6 +13,11 @@ use crate::reader::slice::LogSlice;
 
 /// The number of newest batches that are searched linearly before falling back to a binary search.
 const LINEAR_SEARCH_LEN: usize = 8;
+/// What a cached batch takes from the budget in addition to its size. It is more than a batch of one small record.
+const BATCH_OVERHEAD: usize = 128;
+/// The most batches that one log caches. A log with a trickle of small batches would otherwise take more memory for hours.
+/// The number is below a power of two, so that the queue does not double for the one batch by which a push exceeds it.
+const MAX_BATCHES: usize = 4_000;
 
 /// The memory budget for the newest batches of all logs of a node. Each log gets an equal share.
 ///
@@ -76,7 +81,7 @@ impl Tail {
     /// Makes this tail count toward a shared budget.
     pub(crate) fn join_budget(&mut self, budget: Arc<TailBudget>) {
         self.leave_budget();
-        budget.used.fetch_add(self.bytes, Ordering::Relaxed);
+        budget.used.fetch_add(self.memory(), Ordering::Relaxed);
         budget.logs.fetch_add(1, Ordering::Relaxed);
         self.budget = Some(budget);
         self.trim();
@@ -84,31 +89,40 @@ impl Tail {
 
     fn leave_budget(&mut self) {
         if let Some(budget) = self.budget.take() {
-            budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+            budget.used.fetch_sub(self.memory(), Ordering::Relaxed);
             budget.logs.fetch_sub(1, Ordering::Relaxed);
         }
+    }
+
+    /// What this tail takes from the budget, in bytes.
+    fn memory(&self) -> usize {
+        self.bytes + self.batches.len() * BATCH_OVERHEAD
     }
 
     fn count_added(&mut self, bytes: usize) {
         self.bytes += bytes;
         if let Some(budget) = &self.budget {
-            budget.used.fetch_add(bytes, Ordering::Relaxed);
+            budget
+                .used
+                .fetch_add(bytes + BATCH_OVERHEAD, Ordering::Relaxed);
         }
     }
 
     fn count_removed(&mut self, bytes: usize) {
         self.bytes -= bytes;
         if let Some(budget) = &self.budget {
-            budget.used.fetch_sub(bytes, Ordering::Relaxed);
+            budget
+                .used
+                .fetch_sub(bytes + BATCH_OVERHEAD, Ordering::Relaxed);
         }
     }
 
     fn is_over_limit(&self) -> bool {
         self.bytes > self.limit
-            || self
-                .budget
-                .as_ref()
-                .is_some_and(|budget| self.bytes > budget.share() || budget.used() > budget.limit)
+            || self.batches.len() > MAX_BATCHES
+            || self.budget.as_ref().is_some_and(|budget| {
+                self.memory() > budget.share() || budget.used() > budget.limit
+            })
     }
 
     /// Drops the oldest batches until the tail is within its limits.
@@ -227,8 +241,21 @@ mod tests {
     }
 
     #[test]
+    fn small_batches_count_with_their_overhead_and_are_limited_in_number() {
+        let cached_batches = |budget| {
+            let mut tail = Tail::new(4 << 20);
+            tail.join_budget(TailBudget::new(budget));
+            (0..10_000).for_each(|offset| tail.push(&batch(offset)));
+            tail.batches.len()
+        };
+
+        assert!(cached_batches(100 * batch(0).size()) < 60);
+        assert_eq!(cached_batches(usize::MAX), MAX_BATCHES);
+    }
+
+    #[test]
     fn tails_stay_within_their_shared_budget() {
-        let size = batch(0).size();
+        let size = batch(0).size() + BATCH_OVERHEAD;
         let budget = TailBudget::new(4 * size);
         let mut tails: Vec<Tail> = (0..2).map(|_| Tail::new(100 * size)).collect();
         let fill = |tail: &mut Tail, from: u64| {
@@ -241,7 +268,7 @@ mod tests {
         assert_eq!(budget.used(), 4 * size, "one log alone has everything");
         tails[1].join_budget(Arc::clone(&budget));
         fill(&mut tails[1], 0);
-        assert_eq!(tails[1].bytes, 0, "the first still holds it all");
+        assert_eq!(tails[1].memory(), 0, "the first still holds it all");
         assert_eq!(
             tails[1].read(Offset::new(9), Offset::new(10), 1),
             None,
@@ -249,8 +276,8 @@ mod tests {
         );
         fill(&mut tails[0], 10);
         fill(&mut tails[1], 10);
-        assert_eq!(tails[0].bytes, 2 * size);
-        assert_eq!(tails[1].bytes, 2 * size);
+        assert_eq!(tails[0].memory(), 2 * size);
+        assert_eq!(tails[1].memory(), 2 * size);
         tails[1].truncate_to(Offset::new(19));
         assert_eq!(budget.used(), 3 * size);
         drop(tails);
