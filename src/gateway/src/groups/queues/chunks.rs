@@ -21,13 +21,17 @@ use quorate_types::{
 
 /// The size of a node's cache.
 const CACHE_BYTES: usize = 64 << 20;
+/// The most chunks in a node's cache. Workers that keep up read a few records at a time, and such chunks would otherwise
+/// pile up for hours after their records are finished.
+const MAX_CACHED_CHUNKS: usize = 16_384;
 /// The bounds for the bytes that are read from a log at a time. A larger batch is read whole.
 const MIN_READ_BYTES: usize = 16 << 10;
 const MAX_READ_BYTES: usize = 256 << 10;
 /// A chunk ends after the record with which it reaches this size, even inside a batch.
 const MAX_CHUNK_BYTES: usize = CACHE_BYTES / 2;
-/// The memory of a chunk without its records, and of a record without its content.
+/// The memory of a chunk without its batches, of a batch without its records, and of a record without its content.
 const CHUNK_OVERHEAD: usize = 256;
+const BATCH_OVERHEAD: usize = 128;
 const RECORD_OVERHEAD: usize = size_of::<QueueRecord>() + size_of::<StoredRecord>();
 /// Uncompressed reads up to this size are decoded on the reading task.
 const INLINE_DECODE_BYTES: usize = 32 << 10;
@@ -113,6 +117,7 @@ impl Chunk {
         let mut is_complete = true;
         let mut has_skipped = false;
 
+        self.bytes += BATCH_OVERHEAD;
         for record in batch.iter(Batch::MAX_DECOMPRESSED)? {
             let record = record?;
             if record.offset < self.range.start {
@@ -210,7 +215,7 @@ impl ChunkCache {
         self.bytes += chunk.bytes;
         self.by_use.insert(self.clock, key);
         self.chunks.insert(key, (chunk, self.clock));
-        while self.bytes > CACHE_BYTES
+        while (self.bytes > CACHE_BYTES || self.chunks.len() > MAX_CACHED_CHUNKS)
             && let Some((_, &oldest)) = self.by_use.first_key_value()
         {
             self.remove(oldest);
@@ -377,6 +382,17 @@ mod tests {
         let times = chunk.summaries.iter().map(|record| record.deliver_at);
         let expected = [Some(Timestamp::from_millis(1_234)), None, None, None];
         assert_eq!(times.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn small_chunks_do_not_pile_up() {
+        let mut cache = ChunkCache::default();
+        for start in 0..50_000 {
+            cache.insert(Arc::new(chunk(start, start + 1)));
+        }
+
+        assert_eq!(cache.chunks.len(), MAX_CACHED_CHUNKS);
+        assert!(cache.get(SOURCE, Offset::new(49_999)).is_some());
     }
 
     #[test]
