@@ -3,6 +3,7 @@
 mod absences;
 mod catch_up;
 mod closing;
+mod deadlines;
 mod deferred_events;
 pub(crate) mod hosted;
 mod hosting;

@@ -10,8 +10,7 @@
 //! A *beat* is one heartbeat that covers all partitions on a replication stream. A *view* is the metadata of one
 //! partition, taken from the image.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +40,7 @@ use crate::metrics::ProduceMetrics;
 use crate::progress::Progress;
 use crate::quorum::proposals::Proposals;
 use crate::quorum::transaction_changes::TransactionChanges;
+use crate::replicas::deadlines::Deadlines;
 use crate::replicas::deferred_events::{DeferredEvents, StreamChange, brings_records, is_view};
 use crate::replicas::hosted::{HostedReplicas, NewLeader};
 use crate::replicas::mailbox::{EndedProposals, Inbox, Mail, Mailbox};
@@ -108,8 +108,7 @@ pub(crate) struct ReplicaLoop {
     pub(crate) streams: ReplicaLoopStreams,
     /// Responses to the leaders' beats. They are held back until the replicas have sent their pending acknowledgments.
     pub(crate) beat_answers: Vec<(NodeId, BeatAnswer)>,
-    /// When replicas need a tick, earliest first. An entry is stale unless its time equals [`Slot::wakes_at`].
-    deadlines: BinaryHeap<Reverse<(Duration, TopicPartition)>>,
+    deadlines: Deadlines,
     pub(crate) unanswered: BTreeMap<RequestId, UnansweredProduce>,
     /// Produce responses. They are sent after the state is published, so that acknowledged records are readable.
     pub(crate) answers: Vec<(RequestId, Result<Produced, ProduceError>)>,
@@ -187,7 +186,7 @@ impl ReplicaLoop {
                 parts.clock.now(),
             ),
             beat_answers: Vec::new(),
-            deadlines: BinaryHeap::new(),
+            deadlines: Deadlines::default(),
             unanswered: BTreeMap::new(),
             answers: Vec::new(),
             next_request: 0,
@@ -503,11 +502,8 @@ impl ReplicaLoop {
         }
 
         self.streams.beats.update(&mut slot.replica);
-        if let Some(at) = slot.replica.next_deadline()
-            && slot.wakes_at.is_none_or(|wakes_at| at < wakes_at)
-        {
-            slot.wakes_at = Some(at);
-            self.deadlines.push(Reverse((at, partition)));
+        if let Some(at) = slot.replica.next_deadline() {
+            self.deadlines.schedule(partition, at);
         }
         self.touched_replicas.insert(partition);
 
@@ -520,8 +516,6 @@ impl ReplicaLoop {
 
     /// Takes back a replica that was lent to another thread.
     pub(crate) fn host_again(&mut self, partition: TopicPartition, mut slot: Slot) {
-        // Its deadline may have passed in the meantime, so it is scheduled again when it settles.
-        slot.wakes_at = None;
         // The stream changes that it missed are already among its queued events.
         slot.known_changes = self.deferred.change_count();
         let previous = self.slots.insert(partition, slot);
@@ -530,6 +524,7 @@ impl ReplicaLoop {
             "{partition} was hosted again while another thread had its replica"
         );
         self.touched_replicas.insert(partition);
+        // Its deadline may have passed in the meantime. It is scheduled again when the replica settles.
         self.unsettled.insert(partition);
     }
 
@@ -577,7 +572,7 @@ impl ReplicaLoop {
 
     /// How long the replica loop may sleep if no mail comes.
     fn time_to_sleep(&self, last_tick: Duration) -> Duration {
-        let deadline = self.deadlines.peek().map(|Reverse((at, _))| *at);
+        let deadline = self.deadlines.next_at();
         let beat = self.streams.beats.next_at();
         let next = deadline.map_or(beat, |at| at.min(beat));
         let tick = next.max(last_tick + MIN_TICK);
@@ -592,18 +587,8 @@ impl ReplicaLoop {
         let contact = self.contact.last();
         self.confirmed_image = Some((self.quorum.image(), contact));
 
-        let mut due_partitions = BTreeSet::new();
-        while let Some(Reverse((at, partition))) = self.deadlines.peek().copied()
-            && at <= now
-        {
-            self.deadlines.pop();
-            if let Some(slot) = self.slots.get_mut(&partition)
-                && slot.wakes_at == Some(at)
-            {
-                slot.wakes_at = None;
-                due_partitions.insert(partition);
-            }
-        }
+        let mut due_partitions = self.deadlines.take_due(now);
+        due_partitions.retain(|partition| self.slots.contains_key(partition));
 
         let DueBeats { beats, silent } = self.streams.beats.due(now);
         due_partitions.extend(silent);

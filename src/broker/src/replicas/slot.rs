@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use quorate_replication::{Action, Event, Replica};
 
@@ -13,8 +12,6 @@ use crate::replicas::hosted::HostedReplica;
 pub(crate) struct Slot {
     pub(crate) replica: Replica<Disk>,
     pub(crate) hosted: Arc<HostedReplica>,
-    /// The time of its current entry in the replica loop's deadline queue. Any other entries are stale.
-    pub(crate) wakes_at: Option<Duration>,
     /// The number of stream changes (openings and closings) that the replica has been told about.
     pub(crate) known_changes: u64,
 }
@@ -28,7 +25,6 @@ impl Slot {
         Self {
             replica,
             hosted,
-            wakes_at: None,
             known_changes,
         }
     }
