@@ -7,7 +7,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage};
 use quorate_quorum::{QuorumDescription, VoterSet};
-use quorate_types::{ErrorCode, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, NodeId, RequestError, TopicPartition};
 
 use crate::caller::{Caller, Replicas, Topics};
 
@@ -175,7 +175,8 @@ impl Caller {
     /// Describes the metadata quorum. The request is forwarded to its leader, which alone knows the members' progress.
     ///
     /// # Errors
-    /// `LEADER_NOT_AVAILABLE` if there is no leader; `BROKER_NOT_AVAILABLE` if the leader does not respond.
+    /// `LEADER_NOT_AVAILABLE` if there is no leader or it has just changed; `BROKER_NOT_AVAILABLE` if the leader does
+    /// not respond.
     #[boxed]
     pub async fn describe_quorum(&self) -> Result<QuorumDescription, RequestError> {
         self.authorize(Operation::Describe, Resource::CLUSTER)
@@ -192,16 +193,63 @@ impl Caller {
             RequestError::new(ErrorCode::LeaderNotAvailable, why)
         })?;
 
-        if leader.node == self.gateway.me() {
-            return Ok(self.gateway.quorum().describe());
-        }
+        let description = if leader.node == self.gateway.me() {
+            self.gateway.quorum().describe()
+        } else {
+            let response = self
+                .gateway
+                .forward()
+                .describe_quorum(&leader.internal, self.login());
+            response
+                .await
+                .map_err(|error| error.into_node_error(leader.node))?
+        };
 
-        let response = self
-            .gateway
-            .forward()
-            .describe_quorum(&leader.internal, self.login());
-        response
-            .await
-            .map_err(|error| error.into_node_error(leader.node))
+        check_still_leader(leader.node, &description)?;
+        Ok(description)
+    }
+}
+
+/// Checks that `node` was still the leader when it described the quorum. A former leader names another leader or none,
+/// and does not know the members' progress.
+fn check_still_leader(node: NodeId, description: &QuorumDescription) -> Result<(), RequestError> {
+    if description.leader.is_some_and(|leader| leader.node == node) {
+        return Ok(());
+    }
+
+    let why = format!("node {node} is no longer the leader of the metadata quorum; try again");
+    Err(RequestError::new(ErrorCode::LeaderNotAvailable, why))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_quorum::RaftId;
+    use quorate_types::{DirectoryId, Term};
+
+    use super::*;
+
+    #[test]
+    fn a_former_leader_does_not_describe_the_quorum() {
+        let check = |leader: Option<u32>| {
+            let description = QuorumDescription {
+                term: Term::new(2),
+                leader: leader.map(|node| RaftId {
+                    node: NodeId::new(node),
+                    directory: DirectoryId::from_bytes([1; 16]),
+                }),
+                voters: Vec::new(),
+                observers: Vec::new(),
+                last_log: None,
+                snapshot: None,
+                purged: None,
+                outage: None,
+                controller_list_mismatch: None,
+            };
+            check_still_leader(NodeId::new(1), &description).map_err(|error| error.code)
+        };
+
+        assert_eq!(check(Some(1)), Ok(()));
+        assert_eq!(check(Some(2)), Err(ErrorCode::LeaderNotAvailable));
+        assert_eq!(check(None), Err(ErrorCode::LeaderNotAvailable));
     }
 }
