@@ -43,8 +43,23 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Whether a call may be sent again after a node may have received it. A call that was never sent is always retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Resend {
+    /// After any retriable error.
     Allowed,
+    /// Unless a node has refused the call with an error code. This suits a lookup of a topic by name, because
+    /// `UNKNOWN_TOPIC_OR_PARTITION` is retriable: with `Allowed`, a missing topic would be reported only at the deadline.
+    UnlessRefused,
     Forbidden,
+}
+
+impl Resend {
+    /// Whether to send the call again after it has failed with `error` on a node that may have received it.
+    fn allows(self, error: &ClientError) -> bool {
+        match self {
+            Self::Allowed => error.is_retriable() && !error.is_topic_gone(),
+            Self::UnlessRefused => matches!(error, ClientError::Connection(_)),
+            Self::Forbidden => false,
+        }
+    }
 }
 
 impl Client {
@@ -60,11 +75,9 @@ impl Client {
     {
         let mut budget = RetryBudget::new(self.options().call_timeout);
         let mut wait_reason = self.new_wait_reason();
-        let may_resend = resend == Resend::Allowed;
-        let mut attempt_timeout = if may_resend {
-            FIRST_ATTEMPT_TIMEOUT
-        } else {
-            ATTEMPT_TIMEOUT
+        let mut attempt_timeout = match resend {
+            Resend::Allowed | Resend::UnlessRefused => FIRST_ATTEMPT_TIMEOUT,
+            Resend::Forbidden => ATTEMPT_TIMEOUT,
         };
 
         loop {
@@ -92,8 +105,7 @@ impl Client {
                     }
                 };
 
-                let may_retry =
-                    is_unsent || (may_resend && error.is_retriable() && !error.is_topic_gone());
+                let may_retry = is_unsent || resend.allows(&error);
                 if !may_retry {
                     self.detect_foreign_server(&mut budget, &error).await?;
                     return Err(error);
@@ -336,7 +348,7 @@ impl Client {
         };
 
         let response = self
-            .call(Resend::Forbidden, |channel| {
+            .call(Resend::UnlessRefused, |channel| {
                 let message = request.clone();
                 async move {
                     let mut client =
@@ -374,7 +386,7 @@ impl Client {
         let mut topic_id = None;
         loop {
             let mut page = self
-                .call(Resend::Forbidden, |channel| {
+                .call(Resend::UnlessRefused, |channel| {
                     let message = request.clone();
                     async move {
                         let mut client =
@@ -640,6 +652,7 @@ impl Client {
             ..v1::ListOffsetsRequest::default()
         };
 
+        // The callers have their own retry loops.
         let response = self.call(Resend::Forbidden, |channel| {
             let message = request.clone();
             async move { ConsumerClient::new(channel).list_offsets(message).await }

@@ -6,13 +6,14 @@ pub mod groups;
 pub mod log;
 pub mod work;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::Stream;
+use parking_lot::Mutex;
 use quorate_client::{Client, ClientOptions};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_server::{Cluster, ClusterServer};
@@ -42,6 +43,8 @@ pub struct FakeCluster {
     /// The topic's partition count.
     pub partitions: Arc<AtomicUsize>,
     pub leader_epoch: Arc<AtomicI32>,
+    /// The errors with which the next calls of `DescribePartitions` fail.
+    pub describe_errors: Arc<Mutex<VecDeque<Status>>>,
 }
 
 impl FakeCluster {
@@ -51,6 +54,7 @@ impl FakeCluster {
             leader_port,
             partitions: Arc::new(AtomicUsize::new(partitions)),
             leader_epoch: Arc::new(AtomicI32::new(EPOCH)),
+            describe_errors: Arc::default(),
         }
     }
 
@@ -142,7 +146,10 @@ impl Cluster for FakeCluster {
         &self,
         _: Request<v1::DescribePartitionsRequest>,
     ) -> Result<Response<v1::DescribePartitionsResponse>, Status> {
-        unimplemented()
+        match self.describe_errors.lock().pop_front() {
+            Some(status) => Err(status),
+            None => unimplemented(),
+        }
     }
 
     async fn describe_node(
