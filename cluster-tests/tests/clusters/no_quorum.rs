@@ -89,7 +89,7 @@ fn assert_no_quorum_is_shown(survivor: &Endpoint) {
     };
 
     let text = show("text");
-    assert!(text.contains(", no quorum, "), "{text}");
+    assert!(text.contains("cannot see a quorum"), "{text}");
     assert!(!text.contains("leader"), "{text}");
 
     let quorum: serde_json::Value = serde_json::from_str(&show("json")).unwrap();

@@ -101,6 +101,10 @@ async fn a_node_with_a_revoked_certificate_says_that_it_is_rejected() {
     })
     .await;
 
+    let output = run(&cluster, &root, NodeId::new(3), &["cluster", "quorum"]).await;
+    let quorum = String::from_utf8_lossy(&output.stdout);
+    assert!(quorum.contains("node 3 cannot see a quorum"), "{output:?}");
+
     let log_path = root.join("new-node.log");
     let _new_node = Command::new(BINARY)
         .current_dir(&root)

@@ -185,19 +185,17 @@ fn print_quorum(global: &Global, cluster: &v1::DescribeClusterResponse) -> Outco
         }));
     }
 
+    let node = cluster.node_id;
     let leadership = match quorum.leader {
-        Some(leader) => format!("leader {leader}"),
-        None if cluster.outage.is_some() => "no quorum".to_owned(),
-        None => "no leader".to_owned(),
+        Some(leader) => format!("leader {leader}, as seen by node {node}"),
+        // The other nodes may still have a quorum, if this one is cut off or its certificate is rejected.
+        None if cluster.outage.is_some() => format!("node {node} cannot see a quorum"),
+        None => format!("no leader, as seen by node {node}"),
     };
     output::line(format!(
-        "term {}, {leadership}, as seen by node {}\n\
+        "term {}, {leadership}\n\
          metadata log: last entry {}, snapshot up to {}, purged up to {}",
-        quorum.term,
-        cluster.node_id,
-        quorum.last_log_index,
-        quorum.snapshot_index,
-        quorum.purged_index
+        quorum.term, quorum.last_log_index, quorum.snapshot_index, quorum.purged_index
     ))?;
     if let Some(outage) = &quorum.outage {
         output::line(outage)?;
