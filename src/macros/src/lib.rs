@@ -1,9 +1,13 @@
-//! The [`macro@boxed`] attribute, which keeps the code of an async function in the crate that defines it.
+//! The attributes [`macro@boxed`] and [`macro@boxed_methods`], which make async functions cheaper to compile.
+
+mod methods;
 
 use proc_macro2::TokenStream;
 use quote::{ToTokens, format_ident, quote};
 use syn::visit_mut::{self, VisitMut};
-use syn::{Error, FnArg, ItemFn, Lifetime, ReturnType, Signature, parse_macro_input, parse_quote};
+use syn::{
+    Error, FnArg, ItemFn, ItemImpl, Lifetime, ReturnType, Signature, parse_macro_input, parse_quote,
+};
 
 /// Turns an `async fn` into a function that returns a boxed `Send` future.
 ///
@@ -43,6 +47,23 @@ pub fn boxed(
         .into()
 }
 
+/// Replaces `#[async_trait]` on the implementation of a trait that was declared with it, such as a gRPC service.
+///
+/// `async_trait` puts lifetime bounds on each method, and under such bounds rustc proves anew for every method that
+/// all types that its future can reach are `Send`. This attribute moves each body into a [`macro@boxed`] inherent method,
+/// which has no bounds. A call costs one allocation, as with `async_trait`. Neither the implementation nor its methods
+/// may have generic parameters. Arguments may borrow only through `&`, and a body must write `<Self as Trait>::Name` for an
+/// associated type. The attributes of a method apply to the inherent method.
+#[proc_macro_attribute]
+pub fn boxed_methods(
+    _attribute: proc_macro::TokenStream,
+    item: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
+    methods::expand(parse_macro_input!(item as ItemImpl))
+        .unwrap_or_else(Error::into_compile_error)
+        .into()
+}
+
 fn expand(mut function: ItemFn, lifetime: Option<Lifetime>) -> syn::Result<TokenStream> {
     let signature = &mut function.sig;
     if signature.asyncness.take().is_none() || signature.generics.type_params().next().is_some() {
@@ -59,13 +80,8 @@ fn expand(mut function: ItemFn, lifetime: Option<Lifetime>) -> syn::Result<Token
     NameElidedLifetimes(&lifetime).visit_signature_mut(signature);
 
     let bindings = rebind_arguments(signature);
-    let output = match &signature.output {
-        ReturnType::Default => quote!(()),
-        ReturnType::Type(_, output) => output.to_token_stream(),
-    };
-    signature.output = parse_quote! {
-        -> ::std::pin::Pin<Box<dyn ::std::future::Future<Output = #output> + Send + #lifetime>>
-    };
+    let output = output_type(signature);
+    signature.output = boxed_future(&output, &lifetime);
 
     let body = &function.block;
     function.block = parse_quote!({
@@ -79,6 +95,19 @@ fn expand(mut function: ItemFn, lifetime: Option<Lifetime>) -> syn::Result<Token
         })
     });
     Ok(function.into_token_stream())
+}
+
+fn output_type(signature: &Signature) -> TokenStream {
+    match &signature.output {
+        ReturnType::Default => quote!(()),
+        ReturnType::Type(_, output) => output.to_token_stream(),
+    }
+}
+
+fn boxed_future(output: &TokenStream, lifetime: &Lifetime) -> ReturnType {
+    parse_quote! {
+        -> ::std::pin::Pin<Box<dyn ::std::future::Future<Output = #output> + Send + #lifetime>>
+    }
 }
 
 /// Returns the statements that move each argument into the future as a whole. An async block by itself captures only

@@ -12,6 +12,7 @@ use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_gateway::{
     Caller, OffsetLookup, PartitionMetadata, Route, TopicKey, Topics, fetch_error,
 };
+use quorate_macros::boxed_methods;
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_server::Consumer;
@@ -173,7 +174,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Consumer for GrpcServices {
     async fn fetch(
         &self,

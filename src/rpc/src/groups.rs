@@ -7,6 +7,7 @@ mod pages;
 mod settings;
 
 use quorate_gateway::{Caller, Retry, Route};
+use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_server::Groups;
 use quorate_wire::ErrorInfo;
@@ -55,7 +56,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Groups for GrpcServices {
     type SubscribeStream = Messages<v1::SubscribeResponse>;
 

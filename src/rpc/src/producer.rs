@@ -7,6 +7,7 @@ mod stream;
 pub(crate) mod transaction;
 
 use quorate_gateway::Caller;
+use quorate_macros::boxed_methods;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_server::Producer;
@@ -67,7 +68,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Producer for GrpcServices {
     async fn produce(
         &self,

@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
@@ -25,6 +24,7 @@ use quorate_broker::{
     Broker, LeaderStream, MessagesToFollower, ReplicationTransport, TransportError,
 };
 use quorate_log::Copied;
+use quorate_macros::boxed_methods;
 use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES, RuntimeChoice};
 use quorate_proto::internal as proto;
@@ -359,7 +359,7 @@ impl ReplicationLink {
     }
 }
 
-#[async_trait]
+#[boxed_methods]
 impl ReplicationTransport for ReplicationLink {
     async fn copy(
         &self,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use openraft::raft::{VoteRequest, VoteResponse};
 use parking_lot::Mutex;
+use quorate_macros::boxed_methods;
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_server::Raft as RaftRpc;
 use quorate_types::NodeId;
@@ -126,7 +127,7 @@ impl InterceptedService {
     }
 }
 
-#[async_trait::async_trait]
+#[boxed_methods]
 impl RaftRpc for InterceptedService {
     type AppendStreamStream = <RaftService as RaftRpc>::AppendStreamStream;
 

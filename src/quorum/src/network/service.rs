@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use openraft::errors::RaftError;
 use openraft::{ChangeMembers, Snapshot};
+use quorate_macros::boxed_methods;
 use quorate_metadata::MAX_SNAPSHOT_BYTES;
 use quorate_proto::internal as proto;
 use quorate_proto::internal::check_in_reply::Objection;
@@ -263,7 +264,7 @@ impl RaftService {
     }
 }
 
-#[async_trait::async_trait]
+#[boxed_methods]
 impl RaftRpc for RaftService {
     type AppendStreamStream = BoxStream<'static, Result<proto::RaftReply, Status>>;
 

@@ -3,6 +3,7 @@
 use quorate_auth::Login;
 use quorate_balance::{BrokerLoad, DiskUse, ReplicaLoad};
 use quorate_controller::LoadSource;
+use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_types::{Endpoint, LeaderEpoch, Offset, PartitionId, TopicId, TopicPartition};
 
@@ -60,7 +61,7 @@ fn load_from_proto(load: &v1::DescribeLoadResponse) -> BrokerLoad {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl LoadSource for Peers {
     async fn load(&self, endpoint: &Endpoint) -> Option<BrokerLoad> {
         let message = v1::DescribeLoadRequest {};

@@ -15,6 +15,7 @@ use quorate_broker::{
 use quorate_gateway::{Forward, ForwardError, OffsetLookup, PartitionMetadata};
 use quorate_group::QueueStatus;
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
+use quorate_macros::boxed_methods;
 use quorate_metadata::{BrokerState, MetadataImage};
 use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES};
@@ -263,7 +264,7 @@ impl Peers {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Forward for Peers {
     async fn fetch(
         &self,
@@ -441,7 +442,7 @@ impl Forward for Peers {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl OtherNodes for Peers {
     async fn open_transactions(&self, endpoint: &Endpoint) -> Option<Vec<PartitionTransaction>> {
         Forward::open_transactions(self, endpoint).await.ok()

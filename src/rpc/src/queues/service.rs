@@ -2,6 +2,7 @@
 
 use futures::StreamExt;
 use quorate_gateway::QueueInspector;
+use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
 use quorate_proto::internal::{
@@ -16,7 +17,7 @@ use crate::convert::status::into_status;
 use crate::messages::{Messages, SMALL_REQUEST_BYTES, requests_of, respond_with};
 use crate::services::GrpcServices;
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Queues for GrpcServices {
     type SessionStream = Messages<WorkerSessionResponse>;
 

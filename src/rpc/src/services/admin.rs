@@ -2,6 +2,7 @@
 
 use quorate_auth::Operation;
 use quorate_gateway::{Caller, NewTopic, RestorableTopic, Route, TopicKey};
+use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
 use quorate_types::{Offset, PartitionId, TopicPartition};
@@ -110,7 +111,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Admin for GrpcServices {
     async fn create_topic(
         &self,

@@ -10,6 +10,7 @@ use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
 use quorate_gateway::{Caller, LeadersVersion, Route, metadata_for_backup};
 use quorate_insight::ClusterHistory;
+use quorate_macros::boxed_methods;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_server::Cluster;
@@ -107,7 +108,7 @@ fn public_part(full: v1::DescribeClusterResponse) -> v1::DescribeClusterResponse
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Cluster for GrpcServices {
     async fn describe(
         &self,

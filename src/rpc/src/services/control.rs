@@ -3,13 +3,13 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::stream::FuturesOrdered;
 use futures::{Stream, StreamExt};
 use quorate_broker::{
     ControllerLink, ControllerSession, Heartbeat, HeartbeatReply, ImageDifference, TransportError,
 };
 use quorate_controller::{ControllerHandle, ProbeResult, Prober};
+use quorate_macros::boxed_methods;
 use quorate_net::tls::NodeTls;
 use quorate_net::{Conn, Connector, Reached};
 use quorate_proto::internal as proto;
@@ -99,7 +99,7 @@ impl ControllerService {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Controller for ControllerService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<proto::HeartbeatAnswer, Status>> + Send>>;
 
@@ -156,7 +156,7 @@ impl ControlLink {
     }
 }
 
-#[async_trait]
+#[boxed_methods]
 impl ControllerLink for ControlLink {
     async fn open(
         &self,
@@ -248,7 +248,7 @@ pub struct TcpProber {
     connector: Connector,
 }
 
-#[async_trait]
+#[boxed_methods]
 impl Prober for TcpProber {
     async fn probe(&self, to: &Endpoint) -> ProbeResult {
         match timeout(PROBE_TIMEOUT, self.identify(to)).await {

@@ -5,6 +5,7 @@
 use quorate_config::Throttle;
 use quorate_gateway::{ReassignOptions, Reassigned, Target};
 use quorate_insight::{Drain, MoveProgress};
+use quorate_macros::boxed_methods;
 use quorate_metadata::{BrokerMark, MetadataImage, ReplicaChange};
 use quorate_proto::v1;
 use quorate_proto::v1::replicas_server::Replicas;
@@ -77,7 +78,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Replicas for GrpcServices {
     async fn reassign(
         &self,

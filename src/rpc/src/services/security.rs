@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_auth::{Mode, Operation, Resource, SecurityChange, SecurityReport};
 use quorate_gateway::Caller;
+use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_proto::v1::security_server::Security;
 use quorate_types::{ErrorCode, NodeId, RequestError};
@@ -200,7 +201,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Security for GrpcServices {
     async fn describe(
         &self,

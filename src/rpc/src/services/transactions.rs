@@ -1,6 +1,7 @@
 //! The `Transactions` service: runs, ends, lists and aborts transactions.
 
 use quorate_gateway::Caller;
+use quorate_macros::boxed_methods;
 use quorate_metadata::EndTransaction;
 use quorate_proto::v1;
 use quorate_proto::v1::transactions_server::Transactions;
@@ -58,7 +59,7 @@ impl GrpcServices {
     }
 }
 
-#[tonic::async_trait]
+#[boxed_methods]
 impl Transactions for GrpcServices {
     async fn produce_transaction(
         &self,
