@@ -21,7 +21,7 @@ use tempfile::TempDir;
 use crate::ids::{RaftId, StoredMembership};
 use crate::inspect::log::{LogCheck, describe_entry};
 use crate::inspect::summary::{MetadataEntry, MetadataMember, MetadataSummary, NodeMetadata};
-use crate::store::disk::{Disk, LogMarks, remove_unfinished};
+use crate::store::disk::{Disk, LogMarks, SPARE_TABLE, remove_unfinished};
 use crate::store::promise_file::{self, PROMISE_FILE, PromiseFile};
 use crate::store::sled_guard::run_guarded;
 use crate::store::sled_tail::{
@@ -359,7 +359,7 @@ fn check_files(path: &Path, findings: &mut Findings) {
     }
 
     for name in names("log") {
-        let is_expected = ["db", CONF, "blobs", PROMISE_FILE].contains(&name.as_str())
+        let is_expected = ["db", CONF, "blobs", PROMISE_FILE, SPARE_TABLE].contains(&name.as_str())
             || name.starts_with("snap.");
         if !is_expected {
             let file = format!("metadata/log/{name}");

@@ -10,8 +10,8 @@
 
 use std::cmp::Ordering;
 use std::fs::File;
-use std::io;
-use std::path::Path;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -34,6 +34,11 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of keys that [`Disk::remove_purged`] removes at a time. sled reads and rewrites their pages, which
 /// delays the next sync.
 pub(crate) const PURGE_BATCH: usize = 16;
+
+/// A directory that makes sled's recovery fail. See [`recover_page_table`].
+const OBSTACLE: &str = "blobs/9223372036854775807";
+/// A copy of the page table, which exists while sled replaces that table.
+pub(crate) const SPARE_TABLE: &str = "spare-table";
 
 const VOTE: &[u8] = b"vote";
 const COMMITTED: &[u8] = b"committed";
@@ -103,13 +108,21 @@ fn sled_failure(path: &Path, why: &SledFailure) -> io::Error {
 }
 
 /// Removes page tables that sled was still writing when the process exited. sled renames a page table when it is
-/// complete, but would still load an incomplete one as the newest.
+/// complete, but would still load an incomplete one as the newest. Also cleans up after an interrupted
+/// [`recover_page_table`].
 pub(crate) fn remove_unfinished(path: &Path) -> io::Result<()> {
+    if path.join(OBSTACLE).exists() {
+        std::fs::remove_dir(path.join(OBSTACLE))?;
+    }
     for result in std::fs::read_dir(path)? {
         let entry = result?;
         if is_unfinished(&entry.file_name().to_string_lossy()) {
             std::fs::remove_file(entry.path())?;
         }
+    }
+
+    if path.join(SPARE_TABLE).exists() && newest_page_table(path)?.is_none() {
+        std::fs::rename(path.join(SPARE_TABLE), path.join("snap.0000000000000000"))?;
     }
     Ok(())
 }
@@ -166,6 +179,76 @@ fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
     }
 }
 
+fn sled_config(path: &Path) -> sled::Config {
+    sled::Config::new()
+        .path(path)
+        .flush_every_ms(None)
+        .cache_capacity(CACHE_BYTES)
+        .segment_size(SEGMENT)
+}
+
+/// Lets sled write the page table for the current content of its file, and makes that table durable.
+///
+/// When sled opens a file, it writes a new page table, renames it without syncing the directory, and at once overwrites the
+/// segments that this table does not refer to. The previous table needs them, so a power loss that undoes the renaming would
+/// leave a file that cannot be read. sled has no hook between the two steps. However, it deletes its newest large pages
+/// there, and gives up if one of them is a directory.
+pub(crate) fn recover_page_table(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{IsADirectory, PermissionDenied};
+
+    // After a crash of the process, the table would otherwise refer to pages that are only in the page cache.
+    File::open(path.join("db"))?.sync_data()?;
+    let has_spare = keep_spare_table(path)?;
+
+    let obstacle = path.join(OBSTACLE);
+    std::fs::create_dir_all(&obstacle)?;
+    // sled would warn that it is deleting a page.
+    let result = tracing::dispatcher::with_default(&tracing::Dispatch::none(), || {
+        open_when_free(&sled_config(path)).map_err(sled_error)
+    });
+    std::fs::remove_dir(&obstacle)?;
+
+    // Systems other than Linux report the obstacle as a lack of permission. If the file is empty, sled opens it.
+    if let Err(error) = result
+        && !matches!(error.kind(), IsADirectory | PermissionDenied)
+    {
+        return Err(error);
+    }
+    File::open(path)?.sync_all()?;
+    if has_spare {
+        std::fs::remove_file(path.join(SPARE_TABLE))?;
+    }
+    Ok(())
+}
+
+/// The page table that sled would load.
+fn newest_page_table(path: &Path) -> io::Result<Option<PathBuf>> {
+    let mut newest = None;
+    for result in std::fs::read_dir(path)? {
+        let entry = result?;
+        if entry.file_name().to_string_lossy().starts_with("snap.") {
+            newest = newest.max(Some(entry.path()));
+        }
+    }
+    Ok(newest)
+}
+
+/// Copies the page table to [`SPARE_TABLE`]. sled deletes the table right after it has renamed the next one, and a power
+/// loss may undo only the renaming. Returns whether there is a table.
+pub(crate) fn keep_spare_table(path: &Path) -> io::Result<bool> {
+    let Some(table) = newest_page_table(path)? else {
+        return Ok(false);
+    };
+
+    // A table that was restored from the spare must be durable before the spare is written again.
+    File::open(path)?.sync_all()?;
+    let mut spare = File::create(path.join(SPARE_TABLE))?;
+    spare.write_all(&std::fs::read(table)?)?;
+    spare.sync_all()?;
+    File::open(path)?.sync_all()?;
+    Ok(true)
+}
+
 impl Disk {
     /// Opens or creates the store and syncs what it has read. Fails if the log has a gap, or lacks
     /// a vote or an entry that other members rely on.
@@ -184,6 +267,9 @@ impl Disk {
 
     fn open_unguarded(path: &Path) -> io::Result<(Arc<Self>, LogMarks)> {
         let db = path.join("db");
+        if db.exists() {
+            recover_page_table(path).map_err(|error| with_advice(&db, error))?;
+        }
         let (mut disk, marks) = Self::open_sled(path).map_err(|error| with_advice(&db, error))?;
 
         // sled writes `conf` once and never syncs it.
@@ -216,12 +302,7 @@ impl Disk {
     }
 
     fn open_sled(path: &Path) -> io::Result<(Self, LogMarks)> {
-        let config = sled::Config::new()
-            .path(path)
-            .flush_every_ms(None)
-            .cache_capacity(CACHE_BYTES)
-            .segment_size(SEGMENT);
-        let db = open_when_free(&config).map_err(sled_error)?;
+        let db = open_when_free(&sled_config(path)).map_err(sled_error)?;
 
         let disk = Self {
             log: db.open_tree("log").map_err(sled_error)?,
@@ -284,12 +365,7 @@ impl Disk {
     /// Opens a copy for reading, without checking or syncing it. Never call this on the original, because sled's
     /// recovery writes to the file.
     pub(crate) fn open_copy(path: &Path) -> io::Result<Self> {
-        let config = sled::Config::new()
-            .path(path)
-            .flush_every_ms(None)
-            .cache_capacity(CACHE_BYTES)
-            .segment_size(SEGMENT);
-        let db = open_when_free(&config).map_err(sled_error)?;
+        let db = open_when_free(&sled_config(path)).map_err(sled_error)?;
 
         Ok(Self {
             log: db.open_tree("log").map_err(sled_error)?,

@@ -1,5 +1,6 @@
 //! Tests the log and the state machine: openraft's own suite, restarts, and damaged files.
 
+mod page_table;
 mod sync_trace;
 
 use std::collections::BTreeSet;
