@@ -13,6 +13,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -35,6 +37,11 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// delays the next sync.
 pub(crate) const PURGE_BATCH: usize = 16;
 
+/// How much is written between two syncs, unless one batch is larger. See [`Disk::apply_batch`].
+const MAX_UNSYNCED_BYTES: usize = SEGMENT / 16;
+/// What a key counts toward that limit in addition to its value.
+const KEY_OVERHEAD: usize = 128;
+
 /// A directory that makes sled's recovery fail. See [`recover_page_table`].
 const OBSTACLE: &str = "blobs/9223372036854775807";
 /// A copy of the page table, which exists while sled replaces that table.
@@ -50,8 +57,13 @@ pub(crate) struct Disk {
     /// The single values that are stored beside the log: the vote, the last committed id and the last purged id.
     marks: sled::Tree,
     file: File,
+    /// The size of the values that were added or removed since the last sync.
+    unsynced_bytes: AtomicUsize,
     /// `None` in a read-only copy.
     promised: Option<Mutex<PromiseFile>>,
+    /// The number of sled's newest segment at the last sync.
+    #[cfg(test)]
+    synced_segment: AtomicUsize,
     /// Lets tests simulate crashes.
     #[cfg(test)]
     pub(crate) power: Option<Arc<crate::fault_tests::power::Power>>,
@@ -311,7 +323,10 @@ impl Disk {
                 .read(true)
                 .write(true)
                 .open(path.join("db"))?,
+            unsynced_bytes: AtomicUsize::new(0),
             promised: None,
+            #[cfg(test)]
+            synced_segment: AtomicUsize::new(0),
             #[cfg(test)]
             power: crate::fault_tests::power::find(path),
             db,
@@ -371,7 +386,10 @@ impl Disk {
             log: db.open_tree("log").map_err(sled_error)?,
             marks: db.open_tree("marks").map_err(sled_error)?,
             file: File::open(path.join("db"))?,
+            unsynced_bytes: AtomicUsize::new(0),
             promised: None,
+            #[cfg(test)]
+            synced_segment: AtomicUsize::new(0),
             #[cfg(test)]
             power: None,
             db,
@@ -505,8 +523,10 @@ impl Disk {
     /// Adds all entries atomically. They are durable after [`Self::sync`].
     pub(crate) fn append(&self, entries: &[Entry]) -> io::Result<()> {
         let mut batch = sled::Batch::default();
+        let mut size = 0;
         for entry in entries {
             let bytes = codec::encode_entry(entry);
+            size += bytes.len() + KEY_OVERHEAD;
             for (position, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
                 let number = u16::try_from(position)
                     .map_err(|_| damaged(format!("an entry of {} bytes", bytes.len())))?;
@@ -514,7 +534,7 @@ impl Disk {
             }
         }
 
-        self.log.apply_batch(batch).map_err(sled_error)?;
+        self.apply_batch(batch, size)?;
         if let (Some(promised), Some(last)) = (&self.promised, entries.last()) {
             promised.lock().on_append(last.log_id);
         }
@@ -552,10 +572,13 @@ impl Disk {
         }
 
         let mut batch = sled::Batch::default();
-        for pair in self.log.range(key(from, 0)..).keys() {
-            batch.remove(pair.map_err(sled_error)?);
+        let mut size = 0;
+        for pair in self.log.range(key(from, 0)..) {
+            let (key, value) = pair.map_err(sled_error)?;
+            batch.remove(key);
+            size += value.len() + KEY_OVERHEAD;
         }
-        self.log.apply_batch(batch).map_err(sled_error)
+        self.apply_batch(batch, size)
     }
 
     /// Records that all entries up to `purged` are no longer part of the log. Once that record is durable,
@@ -568,12 +591,42 @@ impl Disk {
     pub(crate) fn remove_purged(&self, index: u64) -> io::Result<bool> {
         let mut batch = sled::Batch::default();
         let mut count = 0;
-        for pair in self.log.range(..key(index + 1, 0)).keys().take(PURGE_BATCH) {
-            batch.remove(pair.map_err(sled_error)?);
+        let mut size = 0;
+        for pair in self.log.range(..key(index + 1, 0)).take(PURGE_BATCH) {
+            let (key, value) = pair.map_err(sled_error)?;
+            batch.remove(key);
             count += 1;
+            size += value.len() + KEY_OVERHEAD;
         }
-        self.log.apply_batch(batch).map_err(sled_error)?;
+        self.apply_batch(batch, size)?;
         Ok(count == PURGE_BATCH)
+    }
+
+    /// Applies a batch that adds or removes `size` bytes. It first syncs the earlier batches if they and this one might
+    /// fill a segment.
+    ///
+    /// sled considers a batch durable once it has started its write-back, and records that in the header of the next
+    /// segment. Its recovery fails if such a header refers to a segment that a power loss has dropped. This takes two new
+    /// segments between two syncs, and more than one batch. The limit is an estimate, which allows for sled writing each
+    /// byte 16 times as it rewrites pages.
+    fn apply_batch(&self, batch: sled::Batch, size: usize) -> io::Result<()> {
+        let unsynced = self.unsynced_bytes.load(Relaxed);
+        if unsynced > 0 && unsynced + size > MAX_UNSYNCED_BYTES {
+            self.sync_file()?;
+        }
+
+        self.unsynced_bytes.fetch_add(size, Relaxed);
+        self.log.apply_batch(batch).map_err(sled_error)
+    }
+
+    fn sync_file(&self) -> io::Result<()> {
+        self.unsynced_bytes.store(0, Relaxed);
+        self.db.flush().map_err(sled_error)?;
+        self.file.sync_data()?;
+        #[cfg(test)]
+        self.synced_segment
+            .store(tests::newest_header(&self.file).segment, Relaxed);
+        Ok(())
     }
 
     /// Makes everything written before the call durable.
@@ -583,8 +636,7 @@ impl Disk {
             power.before_sync()?;
         }
 
-        self.db.flush().map_err(sled_error)?;
-        self.file.sync_data()?;
+        self.sync_file()?;
         #[cfg(test)]
         if let Some(power) = &self.power {
             power.after_sync()?;
@@ -599,7 +651,59 @@ impl Disk {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use crate::store::sled_tail::header_lsn;
+    use crate::store::tests::entry;
+
+    #[derive(Default)]
+    pub(super) struct SegmentHeader {
+        pub(super) segment: usize,
+        /// The segment up to which sled considered its log durable when it began this one.
+        durable_segment: usize,
+    }
+
+    pub(super) fn newest_header(file: &File) -> SegmentHeader {
+        let mut newest = SegmentHeader::default();
+        let mut header = [0; 20];
+        let mut position = 0;
+        while file.read_exact_at(&mut header, position).is_ok() {
+            position += SEGMENT as u64;
+            if let Some(lsn) = header_lsn(&header)
+                && lsn as usize / SEGMENT > newest.segment
+            {
+                let durable = i64::from_le_bytes(header[12..].try_into().unwrap()) ^ i64::MAX;
+                newest = SegmentHeader {
+                    segment: lsn as usize / SEGMENT,
+                    durable_segment: durable.max(0) as usize / SEGMENT,
+                };
+            }
+        }
+        newest
+    }
+
+    #[test]
+    fn sled_never_takes_an_unsynced_segment_for_durable() {
+        for size in [300, 8_000, 300_000] {
+            let directory = tempfile::tempdir().unwrap();
+            let (disk, _) = Disk::open(directory.path()).unwrap();
+            let check = || {
+                let durable_segment = newest_header(&disk.file).durable_segment;
+                let synced_segment = disk.synced_segment.load(Relaxed);
+                assert!(durable_segment <= synced_segment, "entries of {size} bytes");
+            };
+
+            let count = (4 * SEGMENT / (size + 1_000)) as u64;
+            for index in 0..count {
+                disk.append(&[entry(index, size)]).unwrap();
+                check();
+            }
+            while disk.remove_purged(count).unwrap() {
+                check();
+            }
+        }
+    }
 
     #[test]
     fn only_damage_leads_to_the_advice_to_empty_the_directory() {

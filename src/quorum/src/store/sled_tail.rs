@@ -117,7 +117,7 @@ fn read_message(bytes: &[u8]) -> Option<Message> {
 }
 
 /// The LSN of a segment, or `None` if its header is damaged.
-fn header_lsn(segment: &[u8]) -> Option<u64> {
+pub(super) fn header_lsn(segment: &[u8]) -> Option<u64> {
     let header = segment.get(..SEGMENT_HEADER)?;
     let stored_crc = u32::from_le_bytes(header[..4].try_into().ok()?) ^ u32::MAX;
     let lsn = i64::from_le_bytes(header[4..12].try_into().ok()?) ^ i64::MAX;
