@@ -267,6 +267,10 @@ impl Disk {
     pub(crate) fn open(path: &Path) -> io::Result<(Arc<Self>, LogMarks)> {
         std::fs::create_dir_all(path)?;
         remove_unfinished(path)?;
+        // The first start may have ended while sled was writing its settings. They are always the same.
+        if path.join(CONF).exists() && !path.join(PROMISE_FILE).exists() {
+            std::fs::remove_file(path.join(CONF))?;
+        }
         check_small_files(path)?;
 
         let file = path.join("db");

@@ -401,6 +401,13 @@ async fn a_flipped_bit_or_a_truncated_file_never_loses_data_silently() {
     assert!(refused["conf"] > 2, "{refused:?}");
 }
 
+#[test]
+fn settings_that_the_first_start_left_incomplete_are_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("conf"), [0; 59]).unwrap();
+    Disk::open(dir.path()).unwrap();
+}
+
 #[tokio::test]
 async fn unfinished_files_of_sled_are_no_damage() {
     let dir = tempfile::tempdir().unwrap();
