@@ -49,7 +49,7 @@ pub fn boxed(
 
 /// Replaces `#[async_trait]` on the implementation of a trait that was declared with it, such as a gRPC service.
 ///
-/// `async_trait` puts lifetime bounds on each method, and under such bounds rustc proves anew for every method that
+/// `async_trait` puts lifetime bounds on each method, and under such bounds rustc proves again for every method that
 /// all types that its future can reach are `Send`. This attribute moves each body into a [`macro@boxed`] inherent method,
 /// which has no bounds. A call costs one allocation, as with `async_trait`. Neither the implementation nor its methods
 /// may have generic parameters. Arguments may borrow only through `&`, and a body must write `<Self as Trait>::Name` for an
