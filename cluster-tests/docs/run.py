@@ -35,7 +35,8 @@ Setup and checks that readers should not see go into a hidden block, which can a
     eventually quorate group describe readers
     -->
 
-session.sh defines what hidden blocks can use: start_dev, stop_dev, stop_background, eventually, prints and $OUTPUT.
+session.sh defines what hidden blocks can use: start_dev, stop_dev, stop_background, eventually, prints,
+has_preferred_leaders and $OUTPUT.
 
 The PATH has `quorate`, Kafka's tools (`kafka-topics.sh` and others), `kcat`, `curl`, `jq`, `grpcurl`, `protoc`, `go`,
 and a `python` with confluent-kafka. `pip` and `go` install the packages that `prepare_docs` in .ci/lib.sh has

@@ -58,6 +58,12 @@ prints() {
     [[ $status == 0 && $output == *"$1"* ]]
 }
 
+# has_preferred_leaders TOPIC: succeeds if every partition is led by its first replica. After a node has been restarted,
+# its partitions move back to it, and a write that is in flight at that moment can fail.
+has_preferred_leaders() {
+    quorate topic describe "$1" --output json | jq --exit-status '.partitions | all(.leader == .replicas[0])'
+}
+
 # For run.py.
 
 isolate() {
