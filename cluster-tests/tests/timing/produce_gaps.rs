@@ -5,7 +5,12 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs};
+use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs, produce_raw, raw_key};
+use futures::future::join_all;
+use quorate_client::ClientError;
+use quorate_proto::v1::Acks;
+use quorate_types::ErrorCode;
+use quorate_workload::SentRecord;
 use tokio::time::Instant;
 
 use crate::steady::{self, FLAGS, TOPIC, allowed, binary, variable};
@@ -84,4 +89,38 @@ async fn the_gap_after_a_kill_is_short() {
         kills < KILLS_FOR_P99 || p99 <= allowed(PROMISED_P99),
         "{p99:?}"
     );
+}
+
+/// A gRPC client that knows nothing about leaders does not notice a failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_produce_call_waits_for_the_new_leader() {
+    let _machine = MachineLock::exclusive();
+    let mut cluster = Cluster::start(&binary()).await;
+    cluster.create_in_sync(TOPIC, 6).await;
+    let nodes = steady::controller_first(&cluster).await;
+    let (leader, survivor) = (nodes[1], &cluster.address_of(nodes[2]));
+    let partitions = steady::led(&cluster, TOPIC, leader).await;
+    assert!(!partitions.is_empty());
+
+    cluster.processes.kill(leader).unwrap();
+    let killed = Instant::now();
+    let calls = partitions.iter().cycle().zip(0..20);
+    let calls = calls.map(|(partition, number)| async move {
+        let (to, timeout) = ((TOPIC, partition.get()), Duration::from_secs(10));
+        let result = produce_raw(survivor, to, number, Acks::All, timeout).await;
+        // A request that was sent to the dying leader has an unknown outcome. Only a slow failover excuses a refusal.
+        let code = result.as_ref().err().and_then(ClientError::code);
+        let is_refused = code == Some(ErrorCode::NotLeaderOrFollower);
+        assert!(
+            !is_refused || killed.elapsed() >= Duration::from_secs(1),
+            "{result:?}"
+        );
+        SentRecord {
+            key: raw_key(number),
+            number,
+            acknowledged: result.ok().flatten().map(|at| (partition.get(), at)),
+        }
+    });
+    let history = join_all(calls).await;
+    cluster.has_all_of(&history, TOPIC).await;
 }

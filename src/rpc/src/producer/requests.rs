@@ -13,10 +13,12 @@ use quorate_record::Batch;
 use quorate_replication::Produced;
 use quorate_types::{Acks, ErrorCode, LeaderEpoch, Offset, PartitionId};
 use quorate_wire::ErrorInfo;
+use tokio::time::sleep;
 
 use crate::convert::records::{producer_tag, records_to_batch};
 use crate::convert::status::invalid_request;
 use crate::forwarding::peers::milliseconds;
+use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
 use crate::forwarding::topic_id_of;
 use crate::producer::forwarding::ProduceResult;
 use crate::producer::partitioning::undetermined_partition;
@@ -26,6 +28,8 @@ const PRODUCE: &str = "/quorate.v1.Producer/Produce";
 /// The time allowed for the network, in addition to the time that a batch may wait at its leader. This lets the
 /// leader's own timeout fire first.
 const NETWORK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a `Produce` call waits for this node to learn of a partition's new leader.
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of partitions that a request writes to at a time.
 pub(crate) const CONCURRENT_PARTS: usize = 64;
 
@@ -138,15 +142,8 @@ impl GrpcServices {
         })
     }
 
-    /// Reserves memory for a request that is forwarded, because it also waits on this node. The request's records are
-    /// first encoded as a batch, which takes much less memory than separate records. The time spent waiting for memory
-    /// is deducted from the request's timeout. Returns the memory and the timeout for the forwarded call.
-    pub(crate) async fn reserve_memory(
-        &self,
-        request: &mut v1::ProduceRequest,
-        accounted_by: AccountedBy,
-        caller: &Caller,
-    ) -> Result<(SharedPermit, Duration), ErrorInfo> {
+    /// Replaces a request's separate records with a batch.
+    fn encode_records(&self, request: &mut v1::ProduceRequest) -> Result<(), ErrorInfo> {
         if let Some(v1::produce_request::Payload::Records(list)) = &request.payload {
             let batch = records_to_batch(request, &list.records, self.gateway().time())
                 .map_err(invalid_request)?;
@@ -157,6 +154,19 @@ impl GrpcServices {
             request.producer_epoch = None;
             request.base_sequence = None;
         }
+        Ok(())
+    }
+
+    /// Reserves memory for a request that is forwarded, because it also waits on this node. The request's records are
+    /// first encoded as a batch, which takes much less memory than separate records. The time spent waiting for memory
+    /// is deducted from the request's timeout. Returns the memory and the timeout for the forwarded call.
+    pub(crate) async fn reserve_memory(
+        &self,
+        request: &mut v1::ProduceRequest,
+        accounted_by: AccountedBy,
+        caller: &Caller,
+    ) -> Result<(SharedPermit, Duration), ErrorInfo> {
+        self.encode_records(request)?;
 
         let timeout = self.gateway().request_timeout(request.timeout_ms);
         let wait_start = Instant::now();
@@ -176,15 +186,59 @@ impl GrpcServices {
         request: v1::ProduceRequest,
         caller: &Caller,
     ) -> ProduceResult {
+        let timeout = self.gateway().request_timeout(request.timeout_ms);
+        // The last attempt needs some of the request's time.
+        let retry_until = Instant::now() + LEADER_CHANGE_TIMEOUT.min(timeout / 2);
         let split = self.split_produce(request, caller).await?;
-        let writes = stream::iter(split.parts).map(|part| self.produce_one(part, caller));
+        let writes = stream::iter(split.parts)
+            .map(|part| self.produce_with_retries(part, retry_until, caller));
         split
             .placement
             .merge(writes.buffered(CONCURRENT_PARTS).collect().await)
     }
 
-    /// Passes a request to the partition's leader. It is never retried, because the first attempt may have arrived
-    /// (R11).
+    /// Passes a request to the partition's leader. If that has just changed, so that nothing was written, the request is
+    /// repeated until `retry_until` (R11). A client that names a leader epoch finds the leader itself.
+    async fn produce_with_retries(
+        &self,
+        mut request: v1::ProduceRequest,
+        retry_until: Instant,
+        caller: &Caller,
+    ) -> ProduceResult {
+        if !caller.may_forward() || request.current_leader_epoch.is_some() {
+            return self.produce_one(request, caller).await;
+        }
+
+        // Every attempt must send the same batch to the same partition.
+        self.choose_partition(&mut request, caller).await?;
+        self.encode_records(&mut request)?;
+        let start = Instant::now();
+        let timeout = self.gateway().request_timeout(request.timeout_ms);
+        let mut backoff = MIN_BACKOFF;
+        loop {
+            let result = self.produce_one(request.clone(), caller).await;
+            let was_refused = result.as_ref().is_err_and(|error| {
+                error.code == ErrorCode::NotLeaderOrFollower && !error.may_have_been_written()
+            });
+            let pause = backoff.min(retry_until.saturating_duration_since(Instant::now()));
+            if !was_refused || pause.is_zero() {
+                return result;
+            }
+
+            // The batch counts toward the node's limit while it waits.
+            let logs = caller.logs();
+            let size = request.encoded_len();
+            let reservation = logs.reserve_produce_memory(size, pause, AccountedBy::Broker);
+            let Ok(_memory) = reservation.await else {
+                return result;
+            };
+            sleep(pause).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
+            request.timeout_ms = milliseconds(timeout.saturating_sub(start.elapsed())).max(1);
+        }
+    }
+
+    /// Passes a request to the partition's leader once.
     pub(crate) async fn produce_one(
         &self,
         mut request: v1::ProduceRequest,
