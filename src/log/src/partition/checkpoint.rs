@@ -22,6 +22,15 @@ pub(crate) struct Positions {
 }
 
 impl Positions {
+    /// The positions of an empty log that begins at `start`.
+    pub(crate) fn empty_at(start: Offset) -> Self {
+        Self {
+            high_watermark: start,
+            recovery_point: start,
+            log_start: start,
+        }
+    }
+
     pub(crate) fn encode(self) -> [u8; POSITIONS_LEN] {
         let mut out = [0; POSITIONS_LEN];
         out[0] = VERSION;

@@ -18,6 +18,7 @@ use crate::fs::{Dir, DirFile, OpenMode, TEMP, replace_file, write_temp_file};
 use crate::options::LogOptions;
 use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::flush::{FlushDone, FlushTicket};
+use crate::partition::log_start::Restart;
 use crate::partition::save::{EvictionMark, SaveGate, SaveTicket};
 use crate::reader::tail::TailBudget;
 use crate::reader::{LogReader, LogShared};
@@ -75,8 +76,8 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) in_flight: Option<FlushInFlight<D>>,
     /// The error that failed the log. A failed log accepts no writes (R13).
     pub(crate) failed: Option<String>,
-    /// Whether the files are in an inconsistent state that only reopening the log can repair.
-    pub(crate) needs_reopen: bool,
+    /// A restart with an empty log that failed midway. The files are inconsistent until it is finished.
+    pub(crate) unfinished_restart: Option<Restart>,
     /// The target of a truncation that failed midway. The records from there on may be gone, although the log end is
     /// still above them.
     pub(crate) unfinished_cut: Option<Offset>,

@@ -12,8 +12,17 @@ use crate::error::{LogError, at};
 use crate::fs::{Dir, remove_if_exists, replace_file};
 use crate::partition::checkpoint::{Positions, frame};
 use crate::partition::log::PartitionLog;
-use crate::segment::file::{SegmentFile, remove_segment, remove_segments, remove_snapshots};
+use crate::segment::file::{SegmentFile, remove_derived, remove_segments, remove_snapshots};
 use crate::segment::{LogStart, Segment};
+
+/// A restart with an empty log that the checkpoint already shows, so that it cannot be taken back.
+pub(crate) struct Restart {
+    start: Offset,
+    /// The producers that the empty log begins with.
+    producers: Option<ProducerStates>,
+    /// The log start in the checkpoint while the old segments are removed.
+    interim_start: Offset,
+}
 
 impl<D: Dir> PartitionLog<D> {
     /// Deletes the records below `start`. Readers see the change immediately. The next flush makes it durable, after
@@ -95,7 +104,7 @@ impl<D: Dir> PartitionLog<D> {
     /// follower outside the ISR that has fallen behind its leader's log start (R15).
     ///
     /// # Errors
-    /// A disk error; the log then accepts nothing until it is opened again.
+    /// A disk error; the log then accepts nothing until it is truncated (R13).
     pub fn truncate_fully_and_start_at(&mut self, start: Offset) -> Result<(), LogError> {
         self.restart(start, None)
     }
@@ -139,30 +148,34 @@ impl<D: Dir> PartitionLog<D> {
         self.check_usable()?;
         self.next_generation();
 
-        self.restart_empty(start, producers).map_err(|error| {
-            self.needs_reopen = true;
-            self.fail(error)
-        })?;
+        // After a failure here, the log still has all its records, and an ordinary truncation makes it usable.
+        let interim_start = self
+            .begin_restart(start)
+            .map_err(|error| self.fail(error))?;
+        self.finish_restart(Restart {
+            start,
+            interim_start,
+            producers,
+        })
+    }
+
+    /// Empties the log. After a failure, `restart` is kept for [`Self::truncate_after_failure`].
+    pub(crate) fn finish_restart(&mut self, restart: Restart) -> Result<(), LogError> {
+        if let Err(error) = self.restart_empty(&restart) {
+            self.unfinished_restart = Some(restart);
+            return Err(self.fail(error));
+        }
 
         self.assert_positions_ordered();
         Ok(())
     }
 
-    fn restart_empty(
-        &mut self,
-        start: Offset,
-        producers: Option<ProducerStates>,
-    ) -> Result<(), LogError> {
-        let empty_at = |start| Positions {
-            high_watermark: start,
-            recovery_point: start,
-            log_start: start,
-        };
-
+    /// Durably records that the log is being emptied, and returns the log start that the checkpoint now has.
+    fn begin_restart(&mut self, start: Offset) -> Result<Offset, LogError> {
         // Recovery keeps a snapshot at the log start, which must not be one of the old log.
         let first_base = self.shared.segments.read()[0].base;
-        if start > first_base && remove_snapshots(&*self.dir, &self.path, |offset| offset == start)?
-        {
+        if start > first_base {
+            remove_snapshots(&*self.dir, &self.path, |offset| offset == start)?;
             self.dir.sync_dir(&self.path).map_err(at(&self.path))?;
         }
 
@@ -171,13 +184,18 @@ impl<D: Dir> PartitionLog<D> {
         // segments are gone, because recovery would otherwise consider the records between that start and the first
         // segment lost.
         let interim_start = start.max(self.start.offset);
-        self.replace_positions(empty_at(interim_start))?;
-        self.checkpointed = empty_at(start);
+        self.replace_positions(Positions::empty_at(interim_start))?;
+        self.checkpointed = Positions::empty_at(start);
+        Ok(interim_start)
+    }
 
-        // Then reset the state that is derived from the old log, so that the new log cannot inherit it after a crash.
-        self.epochs = LeaderEpochCache::default();
-        let kept_snapshot = producers.is_some().then_some(start);
-        self.producers = producers.unwrap_or_default();
+    /// Every step can be repeated after a failure.
+    fn restart_empty(&mut self, restart: &Restart) -> Result<(), LogError> {
+        let start = restart.start;
+
+        // Reset the state that is derived from the old log, so that the new log cannot inherit it after a crash.
+        let kept_snapshot = restart.producers.is_some().then_some(start);
+        self.producers = restart.producers.clone().unwrap_or_default();
         if kept_snapshot.is_some() {
             self.save_producers()?;
         }
@@ -190,7 +208,8 @@ impl<D: Dir> PartitionLog<D> {
 
         let segments = self.shared.segments.read().clone();
         for segment in segments.iter().rev() {
-            remove_segment(&*self.dir, &self.path, segment.base)?;
+            remove_derived(&*self.dir, &self.path, segment.base)?;
+            remove_if_exists(&*self.dir, &segment.path)?;
         }
         // Files of segments that were deleted earlier may still exist, and could be above the new start.
         remove_segments(&*self.dir, &self.path, |_| true)?;
@@ -205,6 +224,7 @@ impl<D: Dir> PartitionLog<D> {
         self.start = LogStart::at_batch(start);
         self.shared.set_start(self.start);
         self.shared.set_flushed_start(start);
+        self.epochs = LeaderEpochCache::default();
         self.log_end = start;
         self.flushed_end = start;
         self.high_watermark = start;
@@ -212,8 +232,8 @@ impl<D: Dir> PartitionLog<D> {
         self.dirty.clear();
         self.dirty_folder = true;
         self.sync_now()?;
-        if interim_start != start {
-            self.replace_positions(empty_at(start))?;
+        if restart.interim_start != start {
+            self.replace_positions(Positions::empty_at(start))?;
         }
 
         // Remove the compaction state last. Without it, recovery would take the remains of the old log as uncompacted.

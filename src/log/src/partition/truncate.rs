@@ -59,7 +59,7 @@ impl<D: Dir> PartitionLog<D> {
     }
 
     /// Makes a failed log usable again (R13) by truncating it to the last successful sync, or to `end` if that is
-    /// lower. If an earlier truncation failed after it had begun to remove records, this completes it.
+    /// lower. If an earlier truncation or restart failed after it had begun to remove records, this completes it.
     ///
     /// Any flushed records that this removes may be the only copy, so they are *set aside*: kept in separate files
     /// until the log has received them again.
@@ -67,12 +67,11 @@ impl<D: Dir> PartitionLog<D> {
     /// # Errors
     /// A disk error; the log stays failed.
     pub fn truncate_after_failure(&mut self, end: Offset) -> Result<(), LogError> {
-        if self.needs_reopen {
-            self.check_usable()?;
-        }
-
         self.failed = None;
         self.next_generation();
+        if let Some(restart) = self.unfinished_restart.take() {
+            return self.finish_restart(restart);
+        }
 
         // A failed write may have left part of a batch, which never belonged to the log. Remove it first, because on a
         // full disk the truncation needs that space.

@@ -191,7 +191,7 @@ impl<D: Dir> PartitionLog<D> {
             dirty_folder,
             in_flight: None,
             failed: None,
-            needs_reopen: false,
+            unfinished_restart: None,
             unfinished_cut: None,
             checkpoint_file: Weak::new(),
             checkpointed: positions,

@@ -257,15 +257,6 @@ impl<D: Dir> Replica<D> {
                 self.stop_damaged(&error.to_string());
                 self.report_damaged(cx.now, &error.to_string());
             }
-            LogError::Failed(_) => {
-                error!(
-                    partition = %self.log.name(), %error,
-                    "only a restart can repair the log; stopping the replica"
-                );
-                // `Role::Damaged` lasts until a restart, whereas `Role::Failed` would retry the recovery.
-                self.role = Role::Damaged;
-                self.report_damaged(cx.now, &error.to_string());
-            }
             _ => {
                 warn!(partition = %self.log.name(), %error, "the log cannot be truncated yet");
                 self.disk_backoff.on_failure(cx.now);

@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN};
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, open, read_all, save,
-    segment, segment_bases, snapshots,
+    AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, log_file, open,
+    read_all, save, segment, segment_bases, snapshots,
 };
 use crate::{LogStart, PartitionLog, ReadError};
 
@@ -161,8 +161,10 @@ fn a_restart_at_a_lower_offset_may_be_interrupted() {
     log.truncate_fully_and_start_at(Offset::new(500)).unwrap();
     // The process is killed before it removes the empty segment.
     fs::remove_file(segment(&root, 500)).unwrap();
+    fs::create_dir(segment(&root, 500)).unwrap();
     log.truncate_fully_and_start_at(Offset::new(400))
         .unwrap_err();
+    fs::remove_dir(segment(&root, 500)).unwrap();
     fs::write(segment(&root, 500), []).unwrap();
     let (mut log, report) = open(&root, AFTER_KILL);
     assert_eq!((report.damaged, log.log_end()), (None, Offset::new(500)));
@@ -172,16 +174,40 @@ fn a_restart_at_a_lower_offset_may_be_interrupted() {
 }
 
 #[test]
-fn a_log_that_failed_to_restart_accepts_nothing() {
-    let root = TempDir::new().unwrap();
-    let mut log = filled(&root, 30);
-    let bases = segment_bases(&root);
-    fs::remove_file(segment(&root, bases[2])).unwrap();
-    log.truncate_fully_and_start_at(Offset::new(500))
-        .unwrap_err();
-    log.truncate_after_failure(Offset::new(u64::MAX))
-        .unwrap_err();
-    log.begin_epoch(LeaderEpoch::new(9)).unwrap_err();
+fn a_log_that_failed_to_restart_is_usable_after_a_truncation() {
+    // The restart fails at its first step, among the removals, or at the new segment. It raises or lowers the start.
+    for (step, start) in (0..3).flat_map(|step| [(step, 500), (step, 1)]) {
+        let root = TempDir::new().unwrap();
+        let mut log = filled(&root, 30);
+        let second_base = segment_bases(&root)[1];
+        delete_before(&mut log, second_base);
+        let in_the_way = match step {
+            0 => log_file(&root, "checkpoint.tmp"),
+            1 => segment(&root, segment_bases(&root)[1]),
+            _ => segment(&root, start),
+        };
+        if step == 1 {
+            fs::remove_file(&in_the_way).unwrap();
+        }
+        fs::create_dir(&in_the_way).unwrap();
+
+        let start = Offset::new(start);
+        let expected = match step {
+            0 => log.log_start()..log.log_end(),
+            _ => start..start,
+        };
+        log.truncate_fully_and_start_at(start).unwrap_err();
+        log.truncate_after_failure(log.flushed_end()).unwrap_err();
+        log.begin_epoch(LeaderEpoch::new(9)).unwrap_err();
+
+        fs::remove_dir(&in_the_way).unwrap();
+        log.truncate_after_failure(log.flushed_end()).unwrap();
+        assert_eq!(log.log_start()..log.log_end(), expected);
+        let (reopened, report) = open(&root, AFTER_POWER_LOSS);
+        assert_eq!(report.damaged, None);
+        assert_eq!(reopened.log_start()..reopened.log_end(), expected);
+        append(&mut log, 9, 1, 0);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_log::{Damage, LogOptions, PartitionLog, RecoveryContext};
+use quorate_log::{Damage, LogOptions, LogStart, PartitionLog, RecoveryContext};
 use quorate_metadata::Command;
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Acks, LeaderEpoch, Offset};
@@ -128,6 +128,36 @@ fn a_log_on_a_full_disk_is_truncated_when_there_is_space_again() {
     std::fs::remove_dir(&in_the_way).unwrap();
     cluster.pass(Duration::from_secs(10));
     assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+#[test]
+fn a_follower_on_a_full_disk_starts_over_when_there_is_space_again() {
+    let mut cluster = Cluster::new();
+    cluster.produce(1, 0, Acks::All, None);
+    cluster.kill(3);
+    cluster.fence(3);
+    for mark in 1..4 {
+        cluster.produce(1, mark, Acks::All, None);
+    }
+    let epoch = cluster.partition().leader_epoch;
+    let start = LogStart::at_batch(Offset::new(3));
+    cluster.step(node(1), Event::DeleteBefore { epoch, start });
+    cluster.pass(Duration::from_secs(1));
+
+    // The checkpoint with the new log start cannot be written.
+    cluster.open(3, 2);
+    let in_the_way = cluster.file(3, "checkpoint.tmp");
+    fs::create_dir(&in_the_way).unwrap();
+    cluster.register(3, 2);
+    cluster.pass(Duration::from_secs(3));
+    assert!(!cluster.replica(3).log().is_usable());
+    assert_eq!(cluster.isr(), [1, 2]);
+
+    fs::remove_dir(&in_the_way).unwrap();
+    cluster.pass(Duration::from_secs(10));
+    assert_eq!(cluster.isr(), [1, 2, 3]);
+    let log = cluster.replica(3).log();
+    assert_eq!((log.start(), log.log_end()), (start, Offset::new(4)));
 }
 
 #[test]
