@@ -18,7 +18,6 @@ use crate::fs::{Dir, DirFile, OpenMode, TEMP, replace_file, write_temp_file};
 use crate::options::LogOptions;
 use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::flush::{FlushDone, FlushTicket};
-use crate::partition::log_start::Restart;
 use crate::partition::save::{EvictionMark, SaveGate, SaveTicket};
 use crate::reader::tail::TailBudget;
 use crate::reader::{LogReader, LogShared};
@@ -43,6 +42,15 @@ pub(crate) struct FlushInFlight<D: Dir> {
     synced: Offset,
     /// The log start offset that this flush makes durable.
     pub(crate) start: Offset,
+}
+
+/// A restart with an empty log that the checkpoint already shows, so that it cannot be taken back.
+pub(crate) struct Restart {
+    pub(crate) start: Offset,
+    /// The producers that the empty log begins with.
+    pub(crate) producers: Option<ProducerStates>,
+    /// The log start in the checkpoint while the old segments are removed.
+    pub(crate) interim_start: Offset,
 }
 
 /// The log of one partition. End offsets are exclusive.

@@ -11,18 +11,9 @@ use crate::compaction::clean::{CLEAN_FILE, Compacted};
 use crate::error::{LogError, at};
 use crate::fs::{Dir, remove_if_exists, replace_file};
 use crate::partition::checkpoint::{Positions, frame};
-use crate::partition::log::PartitionLog;
+use crate::partition::log::{PartitionLog, Restart};
 use crate::segment::file::{SegmentFile, remove_derived, remove_segments, remove_snapshots};
 use crate::segment::{LogStart, Segment};
-
-/// A restart with an empty log that the checkpoint already shows, so that it cannot be taken back.
-pub(crate) struct Restart {
-    start: Offset,
-    /// The producers that the empty log begins with.
-    producers: Option<ProducerStates>,
-    /// The log start in the checkpoint while the old segments are removed.
-    interim_start: Offset,
-}
 
 impl<D: Dir> PartitionLog<D> {
     /// Deletes the records below `start`. Readers see the change immediately. The next flush makes it durable, after
