@@ -1,4 +1,4 @@
-//! Keeps a producer's batches in order while the partition has no state for that producer (R11).
+//! Keeps a producer's batches in order when one of them is rejected (R11).
 //!
 //! A producer that the partition does not know may start at any sequence number, but it can have several batches in
 //! flight. Suppose that the first batch is rejected, for example by a replica that becomes leader a moment later. The
@@ -8,6 +8,10 @@
 //! A client sends the batches for a partition in order on one connection, and retries the oldest first. A batch
 //! therefore must not start the sequence while a batch with a lower sequence number is unacknowledged on the same
 //! connection.
+//!
+//! If the partition knows the producer, the second batch is out of order. It gets a retriable error as well, because
+//! librdkafka answers `OUT_OF_ORDER_SEQUENCE_NUMBER` by starting a new epoch. It then resends the unacknowledged batches
+//! of all partitions with new sequence numbers, so those that were already appended would be appended again.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -60,8 +64,13 @@ impl BatchOrder {
     /// Records the outcome of a batch. If it was rejected only because an earlier batch is outstanding, this replaces
     /// the error with one that every client retries.
     pub(crate) fn end(&self, batch: TrackedBatch, mut error: Option<&mut RequestError>) {
+        let must_wait = |code| match code {
+            ErrorCode::UnknownProducerId => true,
+            ErrorCode::OutOfOrderSequenceNumber => !batch.is_oldest_in_flight,
+            _ => false,
+        };
         if let Some(error) = &mut error
-            && error.code == ErrorCode::UnknownProducerId
+            && must_wait(error.code)
         {
             let why = "an earlier batch from this producer was not appended; send the batches again in order";
             **error = RequestError::new(ErrorCode::NotEnoughReplicas, why);
@@ -119,6 +128,22 @@ mod tests {
             order.end(retry, None);
             assert!(begin(&order, 0, second).is_oldest_in_flight);
         }
+    }
+
+    #[test]
+    fn only_the_oldest_batch_is_told_that_it_is_out_of_order() {
+        let order = BatchOrder::default();
+        let send_out_of_order = |sequence| {
+            let mut error = RequestError::new(ErrorCode::OutOfOrderSequenceNumber, "");
+            order.end(begin(&order, 0, sequence), Some(&mut error));
+            error.code
+        };
+        refuse(&order, begin(&order, 0, 5), ErrorCode::KafkaStorageError);
+        assert!(send_out_of_order(6).is_retriable());
+        assert!(send_out_of_order(7).is_retriable());
+
+        // The client has given up on the first batch.
+        assert_eq!(send_out_of_order(6), ErrorCode::OutOfOrderSequenceNumber);
     }
 
     #[test]
