@@ -221,6 +221,9 @@ impl Workload {
     }
 
     /// Waits until every kind of client has had another success.
+    ///
+    /// An outage that affects all topics is reported for the first. It can last over 30 s, because the controller delays
+    /// the return of a node that keeps being fenced (M14).
     pub async fn wait_for_progress(&self) {
         let now = Instant::now();
         let count = |event: &str| self.events.lock().counts.get(event).copied();
