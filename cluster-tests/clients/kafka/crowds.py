@@ -65,7 +65,8 @@ def herd(cluster, folder):
 
 def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with Servers(True) as cluster:
+    # One principal gets only a share of the connections.
+    with Servers(True, "--max-connections", str(max(12_000, CONNECTIONS * 3 // 2))) as cluster:
         cluster.run("topic", "create", TOPIC, "--partitions", PARTITIONS)
         alice = cluster.create_user("alice")
         cluster.allow_all("alice")
