@@ -168,7 +168,7 @@ class Servers:
         settings = subprocess.run([*self.server_command(1), "--print-config"], capture_output=True, text=True, check=True)
         dump = subprocess.run([BINARY, "log", "dump", self.root / "1", "--metadata"], capture_output=True, text=True)
         assert "alter-security" in dump.stdout.replace("AlterSecurity", "alter-security"), dump
-        assert not re.search(r'(stored_key|server_key|init-key)":"[^(]', dump.stdout), dump.stdout
+        assert not re.search(r'(stored_key|server_key|init-key)":(?!"\(set\)")', dump.stdout), dump.stdout
         text = "".join([*self.outputs, *map(self.log, NODES), settings.stdout, dump.stdout])
         shown = [secret for secret in self.secrets if secret in text]
         assert not shown, f"in the output: {shown}"
