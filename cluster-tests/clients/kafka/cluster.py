@@ -78,7 +78,9 @@ class Cluster:
         return described["partitions"][partition].get("leader")
 
     def controller(self):
-        return json.loads(quorate("cluster", "status", "--output", "json"))["controller"]
+        """The active controller, or None during an election. The command's exit status only reports the cluster's health."""
+        status = subprocess.run(quorate_command("cluster", "status", "--output", "json"), stdout=subprocess.PIPE, timeout=120)
+        return json.loads(status.stdout).get("controller")
 
     def coordinator(self, group):
         """The node that coordinates a group, which need not exist."""

@@ -286,7 +286,7 @@ def kills():
             received, count = 0, 0
             while moving := moves():
                 leader = cluster.leader(moving[0]["topic"], moving[0]["partition"]) or 1
-                choices = [4, leader, cluster.controller()]
+                choices = [4, leader, cluster.controller() or 1]
                 node = choices[count] if count < 3 else random.choice(choices)
                 received += moved_bytes(4) if node == 4 else 0
                 cluster.control("kill", node)
