@@ -146,9 +146,10 @@ impl Run {
         self.nodes.assert_all_run();
     }
 
-    /// Stops the clients and the nodes, and returns all anomalies.
-    async fn finish(mut self) -> Vec<String> {
-        let mut anomalies = self.workload.finish().await;
+    /// Stops the clients and the nodes, and returns all anomalies, starting with those of `resource_use`.
+    async fn finish(mut self, resource_use: &ResourceUse) -> Vec<String> {
+        let mut anomalies = resource_use.check();
+        anomalies.extend(self.workload.finish().await);
         self.nodes.wait_until_in_sync().await;
         self.nodes.assert_all_run();
         anomalies.extend(replicas::stop_and_compare(&mut self.nodes).await);
@@ -193,8 +194,7 @@ async fn all_features_survive_all_faults() {
     println!("{rounds} rounds: {:?}", run.counts);
     let kinds = run.counts.len();
     let is_upgraded = run.nodes.is_upgraded();
-    let mut anomalies = run.finish().await;
-    anomalies.extend(resource_use.check());
+    let anomalies = run.finish(&resource_use).await;
     assert_eq!(anomalies.len(), 0, "there are anomalies");
     assert!(is_upgraded, "the run was too short for the upgrade");
     let all_kinds = Fault::ALL.len() + Change::ALL.len();

@@ -1,13 +1,16 @@
 //! Checks that the memory, threads, file descriptors and disk use of a node that keeps running level off.
 
+use std::collections::HashSet;
 use std::fs;
+use std::io::Read;
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 use cluster_tests::resident;
 use quorate_types::NodeId;
 
 use crate::nodes::Nodes;
-use crate::workload::{ARCHIVE, STATE};
+use crate::workload::ARCHIVE;
 
 /// Each resource, and how much it may grow in addition to [`MAX_GROWTH`]. That covers the replicas that move to the node.
 const RESOURCES: [(&str, u64); 4] = [
@@ -30,16 +33,26 @@ fn disk_use(path: &Path) -> u64 {
     }
 }
 
-/// Leaves out the segments of the topics that keep getting more of them, because a node caches their descriptors up to
-/// its limit. A segment that is open although it was deleted counts.
-fn count_descriptors(pid: u32) -> u64 {
-    let is_cached = |target: &Path| {
-        let target = target.to_string_lossy();
-        target.ends_with(".log") && (target.contains(ARCHIVE) || target.contains(STATE))
-    };
+/// Returns the number of segments that the process has open, and the number of its other descriptors.
+///
+/// A node caches one descriptor for each local segment, up to its limit. Their number follows the topic settings, which
+/// the test keeps changing, so it shows no leak. A second descriptor of a segment, or one of a deleted segment, does.
+fn count_descriptors(pid: u32) -> (u64, u64) {
     let entries = fs::read_dir(format!("/proc/{pid}/fd")).unwrap().flatten();
-    let targets = entries.filter_map(|entry| fs::read_link(entry.path()).ok());
-    targets.filter(|target| !is_cached(target)).count() as u64
+    let targets: Vec<_> = entries
+        .filter_map(|entry| fs::read_link(entry.path()).ok())
+        .collect();
+    // The kernel appends " (deleted)" to the name of a deleted file.
+    let segments: HashSet<_> = targets
+        .iter()
+        .filter(|target| {
+            target
+                .extension()
+                .is_some_and(|extension| extension == "log")
+        })
+        .collect();
+    let others = targets.len() - segments.len();
+    (segments.len() as u64, others as u64)
 }
 
 /// Samples of the [`RESOURCES`].
@@ -49,12 +62,15 @@ pub struct ResourceUse(Vec<[u64; 4]>);
 impl ResourceUse {
     pub fn sample(&mut self, nodes: &Nodes, node: NodeId) {
         let pid = nodes.processes.pid(node).unwrap().unwrap();
-        self.0.push([
+        let (segments, other_descriptors) = count_descriptors(pid);
+        let sample = [
             resident(pid).unwrap() >> 10,
             fs::read_dir(format!("/proc/{pid}/task")).unwrap().count() as u64,
-            count_descriptors(pid),
+            other_descriptors,
             disk_use(&nodes.data_dir(node)) >> 10,
-        ]);
+        ];
+        println!("resources: {sample:?} and {segments} open segments");
+        self.0.push(sample);
     }
 
     /// Prints the medians of each quarter of the samples, and returns the resources that are still growing.
@@ -86,4 +102,24 @@ fn a_resource_that_keeps_growing_is_reported() {
         |descriptors: [u64; 4]| ResourceUse(descriptors.map(|count| [1, 1, count, 1]).into());
     assert!(samples([50, 200, 220, 210]).check().is_empty());
     assert_eq!(samples([100, 200, 300, 400]).check().len(), 1);
+}
+
+#[test]
+fn only_the_first_descriptor_of_an_existing_segment_is_left_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = "exec 3>a.log 4<a.log 5>b.log 6>c.log; rm c.log; echo ready; read line";
+    let mut child = Command::new("sh")
+        .args(["-c", script])
+        .current_dir(&dir)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let stdout = child.stdout.as_mut().unwrap();
+    stdout.read_exact(&mut [0]).unwrap();
+
+    let (segments, _) = count_descriptors(child.id());
+    assert_eq!(segments, 2);
+    child.wait().unwrap();
 }
