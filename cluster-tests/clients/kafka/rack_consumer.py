@@ -1,13 +1,16 @@
 """A consumer for racks.py: `rack_consumer.py LIBRARY BOOTSTRAP TOPIC RACK`.
 
 It reads all partitions from offset 0 and prints the partition and offset of each record. It fails instead of resetting
-its position. Apart from that and its rack, it has the library's default settings."""
+its position. Apart from that, its rack and PYTHON_SETTINGS, it has the library's default settings."""
 
 import asyncio
 import os
 import sys
 
 PARTITIONS = 3
+# aiokafka and kafka-python learn that a fenced follower is back only from their periodic metadata refresh, by default
+# every 5 minutes.
+PYTHON_SETTINGS = {"auto_offset_reset": "none", "metadata_max_age_ms": 5_000}
 
 
 def librdkafka(at, topic, rack):
@@ -26,8 +29,7 @@ def librdkafka(at, topic, rack):
 def kafka_python(at, topic, rack):
     from kafka import KafkaConsumer, TopicPartition
 
-    # It learns that a fenced follower is back only from its periodic metadata refresh, by default every 5 minutes.
-    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, auto_offset_reset="none", metadata_max_age_ms=5_000)
+    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, **PYTHON_SETTINGS)
     start(consumer, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
     for record in consumer:
         report(record.partition, record.offset)
@@ -37,7 +39,7 @@ def aiokafka(at, topic, rack):
     from aiokafka import AIOKafkaConsumer, TopicPartition
 
     async def read():
-        async with AIOKafkaConsumer(bootstrap_servers=at, client_rack=rack, auto_offset_reset="none") as consumer:
+        async with AIOKafkaConsumer(bootstrap_servers=at, client_rack=rack, **PYTHON_SETTINGS) as consumer:
             start(consumer, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
             async for record in consumer:
                 report(record.partition, record.offset)
