@@ -193,6 +193,15 @@ impl Figures {
         self.kinds.entry(kind.to_owned()).or_default().add(gap);
     }
 
+    /// Also requires nine in ten of the gaps of `kind` to be at most `promised`.
+    pub fn check_p90(&mut self, kind: &str, promised: Duration) {
+        let p90 = self.kinds.get_mut(kind).unwrap().percentile(90);
+        if p90 > allowed(promised) {
+            let line = format!("{kind}: p90 {} ms", p90.as_millis());
+            self.broken_promises.push(line);
+        }
+    }
+
     pub fn print(&mut self) {
         for (kind, gaps) in &mut self.kinds {
             gaps.print(kind);

@@ -104,6 +104,7 @@ async fn machines_vanish(mut cluster: Cluster, namespaces: Option<&Namespaces>) 
         vanish(&mut cluster, &clients, node, cable, &mut figures).await;
     }
     figures.print();
+    clients.kafka.check_percentiles(&mut figures);
     cluster.all_active().await;
     clients.committers.finish().await;
     assert_eq!(steady::violations(&cluster, clients.writer, &[]).await, []);

@@ -26,6 +26,10 @@ const JAVA_SETTINGS: [&str; 2] = [
     "request.timeout.ms=2000",
     "socket.connection.setup.timeout.ms=1000",
 ];
+const LIBRDKAFKA_DEFAULTS: &str = "librdkafka, default settings";
+/// librdkafka asks a random broker for metadata, which is the vanished one in a third of the attempts, and it retries with
+/// a backoff of up to 1 s. About one gap in 250 therefore exceeds this bound, however fast the cluster is.
+const LIBRDKAFKA_P90: Duration = Duration::from_secs(3);
 
 struct KafkaWriter {
     name: &'static str,
@@ -78,7 +82,7 @@ impl KafkaWriters {
         let mut writers = Vec::new();
         if let Some(python) = env::var_os("KAFKA_PYTHON") {
             for (name, promised, partitions, setting) in [
-                ("librdkafka, default settings", Some(3), PARTITIONS, None),
+                (LIBRDKAFKA_DEFAULTS, Some(10), PARTITIONS, None),
                 (
                     "librdkafka, one partition",
                     None,
@@ -132,6 +136,17 @@ impl KafkaWriters {
                     .ok_or(format!("{late} partitions are late"))
             })
             .await;
+        }
+    }
+
+    /// Checks the promises that concern all rounds together.
+    pub fn check_percentiles(&self, figures: &mut Figures) {
+        if self
+            .0
+            .iter()
+            .any(|writer| writer.name == LIBRDKAFKA_DEFAULTS)
+        {
+            figures.check_p90(&format!("{LIBRDKAFKA_DEFAULTS}: leader"), LIBRDKAFKA_P90);
         }
     }
 
