@@ -12,10 +12,10 @@ use crate::workload::{ARCHIVE, PARTITIONS, SCRATCH, STATE, TIERED_TOPICS, Worklo
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     MoveReplicas,
-    ChangeVoters,
-    ChangeSettings,
+    ReplaceVoters,
+    AlterSettings,
     /// Switches compaction on or off. Retention is unlimited, so records are only ever removed by compaction.
-    ChangeCleanupPolicy,
+    AlterCleanupPolicy,
     RecreateTopic,
 }
 
@@ -46,9 +46,9 @@ fn draw_nodes(nodes: &[NodeId], count: usize, rng: &mut StdRng) -> String {
 impl Change {
     pub const ALL: &[Self] = &[
         Self::MoveReplicas,
-        Self::ChangeVoters,
-        Self::ChangeSettings,
-        Self::ChangeCleanupPolicy,
+        Self::ReplaceVoters,
+        Self::AlterSettings,
+        Self::AlterCleanupPolicy,
         Self::RecreateTopic,
     ];
 
@@ -69,20 +69,20 @@ impl Change {
                 format!("partition reassign {topic} --partition {partition} --to {replicas}")
             }
             // This is refused while a node is down, so it usually happens just as the node returns.
-            Self::ChangeVoters if rng.random_ratio(1, 3) => {
+            Self::ReplaceVoters if rng.random_ratio(1, 3) => {
                 let all: Vec<NodeId> = (1..=NODES).map(NodeId::new).collect();
                 let command = format!("cluster voters {}", draw_nodes(&all, all.len(), rng));
                 eventually("five voters", || workload.admin.try_run(&command)).await;
                 return true;
             }
-            Self::ChangeVoters => format!("cluster voters {}", draw_nodes(healthy, 3, rng)),
-            Self::ChangeSettings => {
+            Self::ReplaceVoters => format!("cluster voters {}", draw_nodes(healthy, 3, rng)),
+            Self::AlterSettings => {
                 format!(
                     "topic alter {topic} --config {}",
                     SETTINGS.choose(rng).unwrap()
                 )
             }
-            Self::ChangeCleanupPolicy => {
+            Self::AlterCleanupPolicy => {
                 let policy = CLEANUP_POLICIES.choose(rng).unwrap();
                 format!("topic alter {STATE} --config cleanup.policy={policy}")
             }
