@@ -65,11 +65,13 @@ class Nodes:
     def __init__(self, directory):
         self.directory = directory
         self.processes = {}
+        self.proxies = {}
+        self.loop = asyncio.new_event_loop()
         self.unreachable = set()
         self.kafka = ",".join(f"127.0.0.1:{port(node) + 3}" for node in NODES)
 
     def __enter__(self):
-        threading.Thread(target=asyncio.run, args=[self.run_proxies()], daemon=True).start()
+        threading.Thread(target=self.loop.run_forever, daemon=True).start()
         for node in NODES:
             self.start(node)
         return self
@@ -79,6 +81,9 @@ class Nodes:
             self.kill(node)
 
     def start(self, node):
+        listen = asyncio.start_server(lambda *caller: self.connect(node, *caller), "127.0.0.1", port(node) + 2)
+        self.proxies[node] = asyncio.run_coroutine_threadsafe(listen, self.loop).result()
+
         settings = {
             "node-id": node,
             "rack": f"rack-{node}",
@@ -94,6 +99,8 @@ class Nodes:
         self.processes[node] = subprocess.Popen([BINARY, "server", "--exit-with-parent", *flags], stdin=subprocess.PIPE)
 
     def kill(self, node):
+        # The other nodes recognize a dead process by its port, which refuses connections.
+        asyncio.run_coroutine_threadsafe(self.stop_listening(node), self.loop).result()
         process = self.processes.pop(node)
         process.kill()
         process.wait()
@@ -122,12 +129,8 @@ class Nodes:
                         return node
         return None
 
-    async def run_proxies(self):
-        servers = [
-            await asyncio.start_server(lambda *caller, node=node: self.connect(node, *caller), "127.0.0.1", port(node) + 2)
-            for node in NODES
-        ]
-        await asyncio.gather(*(server.serve_forever() for server in servers))
+    async def stop_listening(self, node):
+        self.proxies.pop(node).close()
 
     async def connect(self, node, reader, writer):
         ends = {node, self.owner(writer.get_extra_info("peername")[1])}
