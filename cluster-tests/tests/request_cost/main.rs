@@ -287,6 +287,8 @@ async fn every_request_costs_in_proportion_to_its_size() {
         let mut probes = probes(call);
         if let Some(text) = &selection {
             probes.retain(|probe| probe.label().contains(text));
+        } else {
+            println!("{}: {} requests", call.name, probes.len());
         }
 
         for probe in &probes {
