@@ -1,6 +1,6 @@
 //! Produce: appends one batch to each of the listed partitions. The Produce requests of a connection run concurrently.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -109,30 +109,16 @@ pub(crate) async fn begin(
     request: ProduceRequest,
     pending_bytes: &Arc<Semaphore>,
 ) -> BoxFuture<'static, Reply> {
-    let partitions: Vec<_> = request
-        .topics
-        .iter()
-        .flat_map(|topic| {
-            topic
-                .partitions
-                .iter()
-                .map(move |partition| (topic, partition))
-        })
-        .collect();
-    let mut prepared = map_concurrently(&partitions, |(topic, (number, records))| {
-        prepare(session, version, &request, topic, *number, records.clone())
+    let partitions = list_partitions(&request);
+    let mut prepared = map_concurrently(&partitions, |entry| {
+        prepare(session, version, &request, entry)
     })
     .await;
-    refuse_excess_batches(&mut prepared);
 
     let mut tracked = Vec::with_capacity(partitions.len());
-    for ((topic, (number, records)), prepared) in partitions.iter().zip(&mut prepared) {
-        // The name is hashed once for each partition, so an overlong one is truncated to bound the cost.
-        let name = topic.name.as_bytes();
-        let name = &name[..name.len().min(TopicName::MAX_LEN + 1)];
-        let partition = (name, topic.id, number);
-        let tag = continuing_producer(version, records);
-        let batch = tag.map(|tag| session.batch_order.begin(partition, tag));
+    for (entry, prepared) in partitions.iter().zip(&mut prepared) {
+        let tag = continuing_producer(version, entry.records);
+        let batch = tag.map(|tag| session.batch_order.begin(entry.key(), tag));
         // If the partition does not know the producer, only its oldest outstanding batch may start at any sequence.
         if let Ok(prepared) = prepared
             && batch.is_some_and(|batch| batch.is_oldest_in_flight)
@@ -221,24 +207,46 @@ fn acks(number: i16) -> Option<Acks> {
 
 type Prepared = Result<Box<PartitionBatch>, RequestError>;
 
-/// Rejects the batches of a partition that exceed [`MAX_PARTITION_BATCHES`].
-fn refuse_excess_batches(prepared: &mut [Prepared]) {
-    if prepared.len() <= MAX_PARTITION_BATCHES {
-        return;
-    }
+/// The records for one partition in a request, which may list a partition more than once.
+struct PartitionEntry<'a> {
+    topic: &'a TopicRecords,
+    index: i32,
+    records: &'a Bytes,
+    /// Whether [`MAX_PARTITION_BATCHES`] entries for the same partition precede this one.
+    is_excess: bool,
+}
 
-    let mut counts = BTreeMap::new();
-    for result in prepared {
-        let Ok(batch) = result else { continue };
-        let count = counts.entry(batch.partition.id).or_insert(0);
-        *count += 1;
-        if *count > MAX_PARTITION_BATCHES {
-            *result = Err(RequestError::new(
-                ErrorCode::InvalidRecord,
-                format!("a request may have {MAX_PARTITION_BATCHES} batches for a partition"),
-            ));
+impl<'a> PartitionEntry<'a> {
+    /// Identifies the partition. The name is hashed for each entry, so an overlong one is truncated to bound the cost.
+    fn key(&self) -> (&'a [u8], Option<TopicId>, i32) {
+        let name = self.topic.name.as_bytes();
+        let name = &name[..name.len().min(TopicName::MAX_LEN + 1)];
+        (name, self.topic.id, self.index)
+    }
+}
+
+fn list_partitions(request: &ProduceRequest) -> Vec<PartitionEntry<'_>> {
+    let mut entries = Vec::new();
+    for topic in &request.topics {
+        for (index, records) in &topic.partitions {
+            entries.push(PartitionEntry {
+                topic,
+                index: *index,
+                records,
+                is_excess: false,
+            });
         }
     }
+
+    if entries.len() > MAX_PARTITION_BATCHES {
+        let mut counts = HashMap::new();
+        for entry in &mut entries {
+            let count = counts.entry(entry.key()).or_insert(0);
+            *count += 1;
+            entry.is_excess = *count > MAX_PARTITION_BATCHES;
+        }
+    }
+    entries
 }
 
 /// Rewrites the batches of a client that keeps its epoch across transactions, so that they carry the producer ID and
@@ -291,10 +299,9 @@ async fn prepare(
     session: &Session,
     version: i16,
     request: &ProduceRequest,
-    topic: &TopicRecords,
-    index: i32,
-    records: Bytes,
+    entry: &PartitionEntry<'_>,
 ) -> Prepared {
+    let PartitionEntry { topic, index, .. } = *entry;
     let invalid_acks = || {
         RequestError::new(
             ErrorCode::InvalidRequiredAcks,
@@ -303,10 +310,15 @@ async fn prepare(
     };
     let required_acks = acks(request.acks).ok_or_else(invalid_acks)?;
 
-    // Authorize before decoding, because converting an old message format decompresses it.
+    // Authorize and apply the limit before decoding, because converting an old message format decompresses it.
     let key = topic.id.map_or(TopicKey::Name(&topic.name), TopicKey::Id);
     let partition = session.find_partition(Operation::Write, key, index).await?;
+    if entry.is_excess {
+        let why = format!("a request may have {MAX_PARTITION_BATCHES} batches for a partition");
+        return Err(RequestError::new(ErrorCode::InvalidRecord, why));
+    }
 
+    let records = entry.records.clone();
     let decoded = match version {
         BATCHES_FROM.. => Batch::parse_produced(records),
         _ => {

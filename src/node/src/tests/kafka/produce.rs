@@ -266,12 +266,16 @@ async fn a_request_appends_at_most_a_thousand_batches_to_a_partition() {
 
     let mut request = produce(9, id, batch(&[b"v"]));
     let partitions = &mut request.topic_data[0].partition_data;
-    partitions.resize(1_001, partitions[0].clone());
+    partitions.resize(1_002, partitions[0].clone());
+    partitions[1_001].records = Some(Bytes::from_static(b"not a batch"));
     let response = client.call(9, &request).await;
 
     let results = &response.responses[0].partition_responses;
     assert!(results[..1_000].iter().all(|result| result.error_code == 0));
     assert_eq!(results[999].base_offset, 999);
     assert_eq!(results[1_000].error_code, ErrorCode::InvalidRecord.number());
+    // The excess batches are not even decoded, which is expensive for old message formats.
+    let message = results[1_001].error_message.as_deref().unwrap();
+    assert!(message.contains("1000 batches"), "{message}");
     stop(running).await;
 }
