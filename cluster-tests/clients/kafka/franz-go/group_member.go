@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log"
 	"maps"
+	"net"
 	"os"
 	"slices"
 	"strconv"
@@ -49,6 +50,18 @@ func milliseconds(text string) time.Duration {
 	number, err := strconv.Atoi(text)
 	check(err)
 	return time.Duration(number) * time.Millisecond
+}
+
+// dialWithRetriableRefusal reports a refused connection as a closed one, after which franz-go retries every request. It
+// does not retry an OffsetFetch after a refusal, so a member would otherwise give up its partitions if the coordinator
+// is killed just after an assignment.
+func dialWithRetriableRefusal(ctx context.Context, network, address string) (net.Conn, error) {
+	dialer := net.Dialer{Timeout: 10 * time.Second}
+	connection, err := dialer.DialContext(ctx, network, address)
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		return nil, &net.OpError{Op: "dial", Net: network, Err: fmt.Errorf("%s refused: %w", address, net.ErrClosed)}
+	}
+	return connection, err
 }
 
 // membership is one client, from `join` to `leave`.
@@ -96,6 +109,7 @@ func join(at, topic string, settings map[string]string) *membership {
 		kgo.DisableAutoCommit(),
 		// Otherwise a connection that is opened while its node is killed counts as a wrong TLS or SASL configuration.
 		kgo.AlwaysRetryEOF(),
+		kgo.Dialer(dialWithRetriableRefusal),
 		kgo.BlockRebalanceOnPoll(),
 		kgo.OnPartitionsAssigned(member.assigned),
 		kgo.OnPartitionsRevoked(member.revoked),
