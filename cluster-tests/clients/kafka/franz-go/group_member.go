@@ -53,8 +53,8 @@ func milliseconds(text string) time.Duration {
 }
 
 // dialWithRetriableRefusal reports a refused connection as a closed one, after which franz-go retries every request. It
-// does not retry an OffsetFetch after a refusal, so a member would otherwise give up its partitions if the coordinator
-// is killed just after an assignment.
+// does not retry an OffsetFetch after a refusal, so a classic member would otherwise give up its partitions if the
+// coordinator is killed just after an assignment.
 func dialWithRetriableRefusal(ctx context.Context, network, address string) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: 10 * time.Second}
 	connection, err := dialer.DialContext(ctx, network, address)
