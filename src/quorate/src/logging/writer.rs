@@ -15,6 +15,11 @@ use parking_lot::{Condvar, Mutex};
 /// The size of the buffer, which holds several thousand lines.
 const BUFFER_BYTES: usize = 1 << 20;
 
+/// The writer thread pauses this long after each write. A thread that logs a line for each of thousands of partitions would
+/// otherwise wake it for every line, and on a busy machine lose the CPU each time. A process that is killed loses the lines of
+/// the current pause.
+const WRITE_INTERVAL: Duration = Duration::from_millis(1);
+
 const DROPPED: &str = "quorate_log_lines_dropped_total";
 
 pub(crate) fn describe_metrics() {
@@ -78,6 +83,9 @@ impl Write for LogWriter {
         } else {
             buffer.text.extend_from_slice(line);
             buffer.lines += 1;
+            // Unlock first. The lock could otherwise be handed to the writer thread while that waits for a CPU, and the next
+            // line would wait with it.
+            drop(buffer);
             self.0.changed.notify_all();
         }
         Ok(line.len())
@@ -99,8 +107,6 @@ fn write_out(shared: &SharedBuffer, mut output: impl Write) {
     let mut text = Vec::new();
     loop {
         let mut buffer = shared.buffer.lock();
-        buffer.writing = false;
-        shared.changed.notify_all();
         while buffer.text.is_empty() {
             shared.changed.wait(&mut buffer);
         }
@@ -113,12 +119,12 @@ fn write_out(shared: &SharedBuffer, mut output: impl Write) {
 
         let result = output.write_all(&text);
         let mut buffer = shared.buffer.lock();
-        if result.is_err() {
+        let dropped = if result.is_ok() {
+            std::mem::take(&mut buffer.dropped)
+        } else {
             buffer.drop_lines(lines);
-            continue;
-        }
-
-        let dropped = std::mem::take(&mut buffer.dropped);
+            0
+        };
         drop(buffer);
         if dropped > 0 {
             tracing::error!(
@@ -126,6 +132,10 @@ fn write_out(shared: &SharedBuffer, mut output: impl Write) {
                 "log lines were dropped here: stderr was not read fast enough, or could not be written"
             );
         }
+
+        shared.buffer.lock().writing = false;
+        shared.changed.notify_all();
+        thread::sleep(WRITE_INTERVAL);
     }
 }
 
@@ -177,6 +187,30 @@ mod tests {
             log.0.buffer.lock().dropped,
             0,
             "the dropped lines were reported"
+        );
+    }
+
+    #[test]
+    fn a_burst_of_lines_takes_few_writes() {
+        const LINES: usize = 500;
+        let (output, reader) = mpsc::sync_channel(LINES);
+        let mut log = LogWriter::start(Reader(output)).unwrap();
+
+        let begun = Instant::now();
+        for _ in 0..LINES {
+            log.write_all(&LINE).unwrap();
+            // Gives the writer thread the chance to write each line separately.
+            thread::sleep(Duration::from_micros(10));
+        }
+        log.flush_within(Duration::from_secs(30));
+        let intervals = begun.elapsed().as_nanos() / WRITE_INTERVAL.as_nanos();
+
+        let writes: Vec<_> = reader.try_iter().collect();
+        assert_eq!(writes.concat().len(), LINES * LINE.len());
+        assert!(
+            writes.len() as u128 <= intervals + 1,
+            "{} writes in {intervals} intervals",
+            writes.len()
         );
     }
 
