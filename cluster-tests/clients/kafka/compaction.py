@@ -106,9 +106,11 @@ def main():
         )
         live = {key: value for key, value in written.items() if value is not None}
         began = time.monotonic()
+        took = 0
         while True:
+            # A read shows the topic as it was when the read began, and the first one alone can outlast the time limit.
+            assert took < 120 + 4 * DELETE_RETENTION, f"the topic was not compacted after {took:.0f} s"
             took = time.monotonic() - began
-            assert took < 120 + 4 * DELETE_RETENTION, "the topic is not compacted"
             time.sleep(1.1)
             close_segments(cluster)
             read_from = time.monotonic()
