@@ -103,4 +103,10 @@ mod tests {
         Secret::hide_all(&mut stored);
         assert_eq!(stored.to_string(), r#"[["a","(set)"]]"#);
     }
+
+    /// `.cargo/config.toml` selects the source of entropy, and gives the reason.
+    #[test]
+    fn the_crypto_library_is_built_without_cpu_jitter_entropy() {
+        assert!(aws_lc_rs::try_fips_cpu_jitter_entropy().is_err());
+    }
 }
