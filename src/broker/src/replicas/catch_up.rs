@@ -1,9 +1,8 @@
 //! Delivers stream changes and new *views* (updates of a partition's metadata) to the replicas. *Busy* replicas, which
 //! have recently received records, get them immediately. Idle replicas get them a few per turn of the replica loop. For
-//! stream changes, this takes a *sweep* over all replicas.
+//! stream changes, this takes a *sweep* over all replicas. The deferred ticks of idle replicas are delivered here too.
 
 use std::ops::Bound::{Excluded, Unbounded};
-use std::time::Duration;
 
 use quorate_replication::{Event, Peer};
 use quorate_types::TopicPartition;
@@ -11,14 +10,8 @@ use quorate_types::TopicPartition;
 use crate::replicas::deferred_events::StreamChange;
 use crate::replicas::replica_loop::ReplicaLoop;
 
-/// The number of idle replicas that receive their deferred events in one turn of the replica loop.
+/// The number of idle replicas that receive their views or stream changes in one turn of the replica loop.
 const IDLE_PER_TURN: usize = 64;
-/// The delay before idle replicas are notified of a broken stream, which leaves the CPU to the failover of busy ones.
-const DELAY_AFTER_CLOSE: Duration = Duration::from_millis(100);
-/// The delay before idle replicas receive their new views if there are more than [`MANY_VIEWS`]. Otherwise, their
-/// subscriptions to the new leaders would delay the subscriptions of the busy replicas.
-const DELAY_AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
-const MANY_VIEWS: usize = 256;
 
 impl ReplicaLoop {
     /// Notifies all replicas that a stream has opened or closed.
@@ -26,10 +19,18 @@ impl ReplicaLoop {
         let now = self.clock.now();
         let deferred = &mut self.deferred;
         let busy = deferred.prune_and_list_busy(now);
-        if matches!(change, StreamChange::LeaderOpened(_)) {
-            deferred.sweep_due_at = now;
-        } else if deferred.changes.is_empty() && !busy.is_empty() {
-            deferred.sweep_due_at = now + DELAY_AFTER_CLOSE;
+        let closed = match change {
+            StreamChange::FollowerClosed(stream) => Some(Peer::Follower(stream)),
+            StreamChange::LeaderClosed(leader) => Some(Peer::Leader(leader)),
+            StreamChange::LeaderOpened(_) => None,
+        };
+        match closed {
+            None => deferred.sweep_due_at = now,
+            Some(peer) if deferred.changes.is_empty() && !busy.is_empty() => {
+                let was_used = !self.streams.beats.subscribed(peer).is_empty();
+                deferred.delay_after_close(was_used.then_some(self.slots.len()), now);
+            }
+            Some(_) => {}
         }
         deferred.changes.push_back(change);
 
@@ -43,14 +44,8 @@ impl ReplicaLoop {
 
     /// Notifies these replicas that their partition's metadata has changed.
     pub(crate) fn on_new_views(&mut self, partitions: Vec<TopicPartition>) {
-        let now = self.clock.now();
-        let is_many = partitions.len() > MANY_VIEWS;
-        if is_many
-            && self.deferred.views.is_empty()
-            && !self.deferred.prune_and_list_busy(now).is_empty()
-        {
-            self.deferred.views_due_at = now + DELAY_AFTER_MANY_VIEWS;
-        }
+        self.deferred
+            .delay_after_views(partitions.len(), self.clock.now());
 
         let is_urgent = |id: &TopicPartition| {
             self.deferred.written_at.contains_key(id) || self.absent.contains_key(id)
@@ -125,6 +120,9 @@ impl ReplicaLoop {
 
         for partition in partitions {
             self.catch_up(partition);
+        }
+        for partition in self.deferred.take_ticks(now) {
+            self.step(partition, Event::Tick);
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Defers events for idle replicas. When a broker dies, thousands of replicas lose a stream and get a new leader at the
 //! same time. Recently written replicas are notified first, so that clients do not wait for the idle ones. An idle
 //! replica is notified in a later turn of the replica loop, or just before its next event. The loop visits all replicas
-//! in order for this, a few per turn, which is called a *sweep*.
+//! in order for this, a few per turn, which is called a *sweep*. On a node with many replicas, the ticks of idle ones
+//! are deferred too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,6 +12,22 @@ use quorate_types::{NodeId, TopicPartition};
 
 /// A replica is idle if it has received no records for this long.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// The number of idle replicas that receive a tick in one turn of the replica loop.
+pub(crate) const TICKS_PER_TURN: usize = 256;
+/// The delay before idle replicas are notified of a broken stream, which leaves the CPU to the failover of busy ones.
+const DELAY_AFTER_CLOSE: Duration = Duration::from_millis(100);
+/// The delay before idle replicas receive their new views if there are more than [`MANY_VIEWS`]. Otherwise, their
+/// subscriptions to the new leaders would delay the subscriptions of the busy replicas.
+const DELAY_AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
+const MANY_VIEWS: usize = 256;
+/// Both delays grow by this much per replica, because each node needs about this long to apply a change to a partition.
+const DELAY_PER_REPLICA: Duration = Duration::from_micros(10);
+/// The limit of both delays. It is far below the time after which a silent follower leaves the ISR (R6).
+const MAX_DELAY: Duration = Duration::from_millis(250);
+
+fn scaled_delay(base: Duration, replicas: usize) -> Duration {
+    (base + DELAY_PER_REPLICA * replicas as u32).min(MAX_DELAY)
+}
 
 /// The opening or closing of a stream, which may concern any replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +72,13 @@ pub(crate) struct DeferredEvents {
     pub(crate) views: BTreeSet<TopicPartition>,
     /// The earliest time at which to deliver `views`.
     pub(crate) views_due_at: Duration,
+    /// Idle replicas that are waiting for a tick, in the order in which they became due.
+    ticks: VecDeque<TopicPartition>,
+    /// The replicas in `ticks`, so that each is queued only once.
+    queued_ticks: BTreeSet<TopicPartition>,
+    /// The earliest time at which to deliver `ticks`. They wait during a failover, because a replica receives all its
+    /// deferred events before its tick.
+    ticks_due_at: Duration,
 }
 
 /// Whether the event brings records to a replica.
@@ -87,12 +111,119 @@ impl DeferredEvents {
     pub(crate) fn next_at(&self) -> Option<Duration> {
         let sweep = (!self.changes.is_empty()).then_some(self.sweep_due_at);
         let views = (!self.views.is_empty()).then_some(self.views_due_at);
-        sweep.into_iter().chain(views).min()
+        let ticks = (!self.ticks.is_empty()).then_some(self.ticks_due_at);
+        [sweep, views, ticks].into_iter().flatten().min()
+    }
+
+    /// Delays the sweep for a closed stream. `replicas` is the number of replicas on this node, or `None` if no replica
+    /// used the stream, as after a failed attempt to connect. No failover follows then, so ticks continue.
+    pub(crate) fn delay_after_close(&mut self, replicas: Option<usize>, now: Duration) {
+        self.sweep_due_at = now + scaled_delay(DELAY_AFTER_CLOSE, replicas.unwrap_or(0));
+        if replicas.is_some() {
+            self.ticks_due_at = self.ticks_due_at.max(self.sweep_due_at);
+        }
+    }
+
+    /// Delays the idle replicas if many partitions have new views, and some replicas are busy. Further views do not extend
+    /// the delay.
+    pub(crate) fn delay_after_views(&mut self, partitions: usize, now: Duration) {
+        if partitions <= MANY_VIEWS
+            || !self.views.is_empty()
+            || now < self.views_due_at
+            || self.prune_and_list_busy(now).is_empty()
+        {
+            return;
+        }
+
+        self.views_due_at = now + scaled_delay(DELAY_AFTER_MANY_VIEWS, partitions);
+        self.ticks_due_at = self.ticks_due_at.max(self.views_due_at);
+        // A sweep delivers views too, so one that has not begun waits for them.
+        if self.sweep_due_at > now {
+            self.sweep_due_at = self.sweep_due_at.max(self.views_due_at);
+        }
+    }
+
+    /// Queues the tick of a replica if it is idle. Returns whether it did.
+    pub(crate) fn defer_tick(&mut self, partition: TopicPartition, now: Duration) -> bool {
+        let written_at = self.written_at.get(&partition);
+        let is_idle = written_at.is_none_or(|at| now >= *at + IDLE_AFTER);
+        if is_idle && self.queued_ticks.insert(partition) {
+            self.ticks.push_back(partition);
+        }
+        is_idle
+    }
+
+    /// Removes and returns the idle replicas that receive their tick in this turn.
+    pub(crate) fn take_ticks(&mut self, now: Duration) -> Vec<TopicPartition> {
+        if now < self.ticks_due_at {
+            return Vec::new();
+        }
+
+        let count = self.ticks.len().min(TICKS_PER_TURN);
+        let partitions: Vec<_> = self.ticks.drain(..count).collect();
+        for partition in &partitions {
+            self.queued_ticks.remove(partition);
+        }
+        partitions
     }
 
     /// Forgets the replicas that have become idle, and returns the busy ones.
     pub(crate) fn prune_and_list_busy(&mut self, now: Duration) -> Vec<TopicPartition> {
         self.written_at.retain(|_, at| now < *at + IDLE_AFTER);
         self.written_at.keys().copied().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_types::{PartitionId, TopicId};
+
+    use super::*;
+
+    fn partition(index: usize) -> TopicPartition {
+        TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::new(index as u32))
+    }
+
+    #[test]
+    fn only_idle_replicas_wait_for_their_ticks_during_a_failover() {
+        let end = MAX_DELAY;
+        let mut deferred = DeferredEvents::default();
+        deferred.on_records(partition(0), Duration::ZERO);
+        deferred.delay_after_close(Some(100_000), Duration::ZERO);
+
+        assert!(!deferred.defer_tick(partition(0), Duration::ZERO));
+        assert!(deferred.defer_tick(partition(1), Duration::ZERO));
+        assert_eq!(deferred.take_ticks(end / 2), []);
+        assert_eq!(deferred.next_at(), Some(end));
+        assert_eq!(deferred.take_ticks(end), [partition(1)]);
+        assert_eq!(deferred.next_at(), None);
+    }
+
+    #[test]
+    fn further_views_and_failed_connections_do_not_delay_ticks_any_longer() {
+        let mut deferred = DeferredEvents::default();
+        deferred.on_records(partition(0), Duration::ZERO);
+        deferred.defer_tick(partition(1), Duration::ZERO);
+        deferred.delay_after_views(100_000, Duration::ZERO);
+
+        deferred.delay_after_views(100_000, MAX_DELAY / 2);
+        assert_eq!(deferred.take_ticks(MAX_DELAY / 2), []);
+        deferred.delay_after_close(None, MAX_DELAY);
+        assert_eq!(deferred.take_ticks(MAX_DELAY), [partition(1)]);
+    }
+
+    #[test]
+    fn a_replica_that_is_due_again_waits_behind_the_others_and_is_queued_once() {
+        let mut deferred = DeferredEvents::default();
+        for index in 0..=TICKS_PER_TURN {
+            deferred.defer_tick(partition(index), Duration::ZERO);
+        }
+        assert_eq!(deferred.take_ticks(Duration::ZERO).len(), TICKS_PER_TURN);
+
+        let first = partition(0);
+        let last = partition(TICKS_PER_TURN);
+        deferred.defer_tick(first, Duration::ZERO);
+        deferred.defer_tick(last, Duration::ZERO);
+        assert_eq!(deferred.take_ticks(Duration::ZERO), [last, first]);
     }
 }

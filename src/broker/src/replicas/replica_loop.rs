@@ -41,7 +41,9 @@ use crate::progress::Progress;
 use crate::quorum::proposals::Proposals;
 use crate::quorum::transaction_changes::TransactionChanges;
 use crate::replicas::deadlines::Deadlines;
-use crate::replicas::deferred_events::{DeferredEvents, StreamChange, brings_records, is_view};
+use crate::replicas::deferred_events::{
+    DeferredEvents, StreamChange, TICKS_PER_TURN, brings_records, is_view,
+};
 use crate::replicas::hosted::{HostedReplicas, NewLeader};
 use crate::replicas::mailbox::{EndedProposals, Inbox, Mail, Mailbox};
 use crate::replicas::slot::{Absence, Slot};
@@ -596,6 +598,10 @@ impl ReplicaLoop {
             self.send_to_follower(stream, ToFollower::Beat(beat));
         }
 
+        // After a change of leaders, thousands of idle replicas have the same deadlines.
+        if self.slots.len() > TICKS_PER_TURN {
+            due_partitions.retain(|partition| !self.deferred.defer_tick(*partition, now));
+        }
         for partition in due_partitions {
             self.step(partition, Event::Tick);
         }
