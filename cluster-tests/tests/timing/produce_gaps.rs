@@ -20,6 +20,12 @@ const PROMISED: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs
 /// The promised p99 of each kill's longest gap, and the fewest kills for which it is checked.
 const PROMISED_P99: Duration = Duration::from_millis(100);
 const KILLS_FOR_P99: usize = 50;
+/// This many idle partitions may add one median gap of a cluster without them to the p99. The bound is a ratio because
+/// their cost is CPU time: the kernel frees the memory of the killed process before it closes its sockets, and every
+/// survivor then removes the node from the ISR of each partition. For 10,000 partitions, these two steps alone take more
+/// than 100 ms at 2 GHz.
+const PARTITIONS_PER_BASELINE: u32 = 1_000;
+const BASELINE_KILLS: usize = 20;
 /// A failover is over after this time, and so is the return of the leaderships.
 const OVER: Duration = Duration::from_millis(700);
 
@@ -27,6 +33,24 @@ const OVER: Duration = Duration::from_millis(700);
 async fn the_gap_after_a_kill_is_short() {
     let _machine = MachineLock::exclusive();
     let (kills, idle) = (variable("KILLS", 4), variable("PARTITIONS", 0));
+    let p99 = measure_gaps(kills, idle).await.percentile(99);
+    if kills < KILLS_FOR_P99 {
+        return;
+    }
+
+    let mut limit = allowed(PROMISED_P99);
+    if idle > 0 {
+        println!("the baseline, without idle partitions:");
+        let baseline = measure_gaps(BASELINE_KILLS, 0).await.percentile(50);
+        limit += baseline * idle / PARTITIONS_PER_BASELINE;
+    }
+    println!("the p99 is {p99:.0?}, and its limit is {limit:.0?}");
+    assert!(p99 <= limit);
+}
+
+/// Kills nodes of a new cluster that has `idle` further partitions, and returns the longest gap of each kill. Asserts that
+/// no record is lost, and that no gap exceeds [`PROMISED`].
+async fn measure_gaps(kills: usize, idle: u32) -> GapStats {
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());
     let flags = [FLAGS, ["--log-level", &levels]].concat();
     let mut cluster = Cluster::start_with(&binary(), &flags).await;
@@ -84,11 +108,7 @@ async fn the_gap_after_a_kill_is_short() {
     for (longest, promised) in slowest.iter().map(|(gap, _)| gap).zip(PROMISED) {
         assert!(*longest <= allowed(promised), "{longest:?}");
     }
-    let p99 = each_kill.percentile(99);
-    assert!(
-        kills < KILLS_FOR_P99 || p99 <= allowed(PROMISED_P99),
-        "{p99:?}"
-    );
+    each_kill
 }
 
 /// A gRPC client that knows nothing about leaders does not notice a failover.
