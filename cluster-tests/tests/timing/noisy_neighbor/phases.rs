@@ -281,7 +281,8 @@ async fn produce_memory(attacker: &Attacker) {
             .map(|request_id| v1::ProduceStreamRequest {
                 request_id,
                 request: Some(v1::ProduceRequest {
-                    timeout_ms: 20,
+                    // A request holds memory until its timeout at most, so only one with a shorter timeout is refused.
+                    timeout_ms: if request_id % 2 == 0 { 10_000 } else { 1 },
                     ..produce_request(BULK, 0, &batch)
                 }),
             })
