@@ -5,13 +5,16 @@ The default time limits leave room for a debug build on a busy machine. managed_
 CHECKS  which checks run, separated by commas (default: share,static); the others are join and overstay
 ROUNDS  how often a member is killed, and how often the static members restart (default 1)
 JOINS  how often a member of each library joins right after another one has left (default 2)
-KEPT_PAUSE  the longest pause on a partition that its member keeps, in seconds (default 5)
+KEPT_PAUSE  the longest pause on a partition that its member keeps, in seconds (default 5); twice the longest pause of
+    a group that does not rebalance is also accepted
 JOIN_DELAY  the seconds beyond one heartbeat interval after which a new member must read (default 6)
 STATIC_DELAY  the seconds after which a restarted static member must have its partitions (default 15)"""
 
+import gc
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 
 from managed_groups import INTERVAL, LIBRARIES, RATE, Group, Topic, cluster_for_groups, milliseconds
 
@@ -29,8 +32,13 @@ def in_parallel(function, items):
         return list(executor.map(function, items))
 
 
-def rebalance(group, change, pauses):
-    """Lets a member join or leave, and adds the longest pause of each other member on its kept partitions to `pauses`."""
+def rebalance(group, change, control, pauses):
+    """Lets a member join or leave, and adds the longest pause of each other member on its kept partitions to `pauses`.
+
+    The pauses of `control`, a member of another group, are added too."""
+    # The writer shares this interpreter, so the evaluation of the previous change may have delayed it.
+    since = time.monotonic()
+    group.wait_until_reading()
     before = group.assignment()
     start = time.monotonic()
     change()
@@ -38,6 +46,11 @@ def rebalance(group, change, pauses):
     end = time.monotonic()
     # A pause that has begun by now ends with one of the next records.
     group.wait_until_reading()
+
+    def longest_gap(member, partitions):
+        read_times = member.read_times(since)
+        pairs = (pair for partition in partitions for pair in pairwise(read_times[partition]))
+        return max((later - earlier for earlier, later in pairs if later > start and earlier < end), default=0)
 
     for member, after in group.assignment().items():
         if member not in before:
@@ -47,11 +60,8 @@ def rebalance(group, change, pauses):
         revoked = {partition for event in member.events_of("revoked", since=start) for partition in event.words}
         group.check(not kept & revoked, f"{member.name} had to revoke {kept & revoked}, which it keeps")
 
-        read_times = member.read_times()
-        for partition in kept:
-            times = read_times[partition]
-            gaps = [later - earlier for earlier, later in zip(times, times[1:]) if later > start and earlier < end]
-            pauses[member.library] = max(pauses[member.library], *gaps)
+        pauses[member.library] = max(pauses[member.library], longest_gap(member, kept))
+    pauses["control"] = max(pauses["control"], longest_gap(control, control.owned))
 
 
 def share(cluster):
@@ -60,18 +70,23 @@ def share(cluster):
         # The first three members stay. Each round has a member that is killed, and one that replaces it.
         visitors = [LIBRARIES[(number + shift) % 3] for number in range(ROUNDS) for shift in (1, 2)]
         group = Group(topic, "share", LIBRARIES + visitors)
+        # This group never rebalances. Its pauses come from the machine, on which a dozen busy processes share the CPUs.
+        control_group = Group(topic, "control", ["franz-go"])
+        [control] = control_group.members
         group.wait_until_ready()
-        for member in group.members[:3]:
+        # The visitors begin as members. A JVM that loads its consumer takes the CPUs from all other processes for seconds.
+        for member in topic.members:
             member.join()
-        topic.start_writing([group])
+        topic.start_writing([group, control_group])
+        in_parallel(lambda member: member.leave(), group.members[3:])
 
         # Pauses are measured before the kills, because a change of partition leaders causes pauses of its own.
         victims, successors = group.members[3::2], group.members[4::2]
-        pauses = dict.fromkeys(LIBRARIES, 0)
+        pauses = dict.fromkeys([*LIBRARIES, "control"], 0)
         for member in victims + successors:
-            rebalance(group, member.join, pauses)
+            rebalance(group, member.join, control, pauses)
         for member in successors:
-            rebalance(group, member.leave, pauses)
+            rebalance(group, member.leave, control, pauses)
 
         for victim, successor in zip(victims, successors):
             victim.kill()
@@ -92,11 +107,12 @@ def share(cluster):
         figures = ", ".join(f"{library} {milliseconds(pause)} ms" for library, pause in pauses.items())
         spacing = milliseconds(topic.partitions / RATE)
         print(f"  longest gap on a kept partition, which gets a record every {spacing} ms: {figures}", flush=True)
+        allowed = max(KEPT_PAUSE, 2 * pauses.pop("control"))
         for library, pause in pauses.items():
             # librdkafka pauses all partitions during its revocation callback, and may notice only a second later that
             # they have been resumed. It does the same with Apache Kafka.
-            limit = KEPT_PAUSE + (1 if library == "confluent-kafka" else 0)
-            group.check(pause <= limit, f"a kept partition of {library} paused for more than {limit} s")
+            limit = allowed + (1 if library == "confluent-kafka" else 0)
+            group.check(pause <= limit, f"a kept partition of {library} paused for more than {limit:.2f} s")
 
 
 def time_joins(group):
@@ -249,6 +265,8 @@ def overstay(cluster):
 
 
 def main():
+    # A full collection of all recorded events would stop the writer, which looks like a pause of the members.
+    gc.disable()
     checks = {check.__name__: check for check in [share, join, static, overstay]}
     with cluster_for_groups() as cluster:
         for name in os.environ.get("CHECKS", "share,static").split(","):
