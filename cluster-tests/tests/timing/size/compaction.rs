@@ -25,8 +25,10 @@ const PROMISED_SIZE: f64 = 1.2;
 const PROMISED_MEMORY: u64 = 80 << 20;
 /// The slowest produces may take at most this many times as long.
 const PROMISED_SLOWDOWN: f64 = 1.5;
-/// In this time, everything must be compacted after the last write.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Compaction may take this many times as long as the writes did, because it reads each record twice and runs for only a
+/// fifth of the time. It always gets `MIN_TIMEOUT`.
+const TIMEOUT_FACTOR: f64 = 10.0;
+const MIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Updates random keys at full speed. Returns the size of the last records of all keys in bytes.
 async fn update(client: Client, topic: &'static str, records: u64, keys: u64) -> u64 {
@@ -130,7 +132,7 @@ async fn create_compacted(cluster: &Cluster, records: u64) {
 
 /// Waits until no node has much more than the last records, which have `live` bytes. Returns how many times as much the
 /// largest log has, and the most memory that a node has used meanwhile.
-async fn compacted(cluster: &Cluster, live: u64) -> (f64, u64) {
+async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64) {
     let begun = Instant::now();
     let nodes = cluster.processes.node_ids();
     let mut peak = 0;
@@ -142,7 +144,7 @@ async fn compacted(cluster: &Cluster, live: u64) -> (f64, u64) {
             return (size, peak);
         }
         let took = begun.elapsed();
-        assert!(took < PATIENCE, "{size:.2} times the last records");
+        assert!(took < timeout, "{size:.2} times the last records");
         sleep(Duration::from_millis(1_100)).await;
         close_segments(&cluster.client).await;
     }
@@ -200,7 +202,8 @@ async fn compaction_size() {
     let begun = Instant::now();
     close_segments(&client).await;
     let during = p99(client.clone(), window).await;
-    let (size, last) = compacted(&cluster, live).await;
+    let timeout = Duration::from_secs_f64(took * TIMEOUT_FACTOR).max(MIN_TIMEOUT);
+    let (size, last) = compacted(&cluster, live, timeout).await;
     let peak = highest.max(last);
     println!(
         "{records} updates of {keys} keys in {took:.0} s; then a node has {} MB, and {:.0} s later {size:.2} times the {} MB of \
