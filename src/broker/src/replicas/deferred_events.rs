@@ -119,8 +119,9 @@ impl DeferredEvents {
     /// used the stream, as after a failed attempt to connect. No failover follows then, so ticks continue.
     pub(crate) fn delay_after_close(&mut self, replicas: Option<usize>, now: Duration) {
         self.sweep_due_at = now + scaled_delay(DELAY_AFTER_CLOSE, replicas.unwrap_or(0));
-        if replicas.is_some() {
-            self.ticks_due_at = self.ticks_due_at.max(self.sweep_due_at);
+        // A stream that keeps breaking must not extend the delay, or idle replicas would never get a tick.
+        if replicas.is_some() && now >= self.ticks_due_at {
+            self.ticks_due_at = self.sweep_due_at;
         }
     }
 
@@ -209,6 +210,16 @@ mod tests {
         deferred.delay_after_views(100_000, MAX_DELAY / 2);
         assert_eq!(deferred.take_ticks(MAX_DELAY / 2), []);
         deferred.delay_after_close(None, MAX_DELAY);
+        assert_eq!(deferred.take_ticks(MAX_DELAY), [partition(1)]);
+    }
+
+    #[test]
+    fn a_stream_that_breaks_again_does_not_delay_ticks_any_longer() {
+        let mut deferred = DeferredEvents::default();
+        deferred.defer_tick(partition(1), Duration::ZERO);
+        deferred.delay_after_close(Some(100_000), Duration::ZERO);
+
+        deferred.delay_after_close(Some(100_000), MAX_DELAY / 2);
         assert_eq!(deferred.take_ticks(MAX_DELAY), [partition(1)]);
     }
 
