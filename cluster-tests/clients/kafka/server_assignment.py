@@ -6,7 +6,7 @@ CHECKS  which checks run, separated by commas (default: share,static); the other
 ROUNDS  how often a member is killed, and how often the static members restart (default 1)
 JOINS  how often a member of each library joins right after another one has left (default 2)
 KEPT_PAUSE  the longest pause on a partition that its member keeps, in seconds (default 5); twice the longest pause of
-    a group that does not rebalance is also accepted
+    a group that does not rebalance is also accepted, up to five times this value
 JOIN_DELAY  the seconds beyond one heartbeat interval after which a new member must read (default 6)
 STATIC_DELAY  the seconds after which a restarted static member must have its partitions (default 15)"""
 
@@ -107,7 +107,8 @@ def share(cluster):
         figures = ", ".join(f"{library} {milliseconds(pause)} ms" for library, pause in pauses.items())
         spacing = milliseconds(topic.partitions / RATE)
         print(f"  longest gap on a kept partition, which gets a record every {spacing} ms: {figures}", flush=True)
-        allowed = max(KEPT_PAUSE, 2 * pauses.pop("control"))
+        # The control shares the brokers, so without an upper limit it would excuse a rebalance that stalls them.
+        allowed = max(KEPT_PAUSE, min(2 * pauses.pop("control"), 5 * KEPT_PAUSE))
         for library, pause in pauses.items():
             # librdkafka pauses all partitions during its revocation callback, and may notice only a second later that
             # they have been resumed. It does the same with Apache Kafka.
