@@ -130,6 +130,13 @@ fn a_copy_may_complete_its_reset_after_its_election() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A second unclean election returns the lead to a replica whose records differ from those in the store (TS-20).
+#[test]
+fn a_leader_reports_the_records_that_it_discards() {
+    let seed = std::iter::once(5_002_047_452);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

@@ -16,7 +16,7 @@ pub(crate) const PAGE_CACHE_FLUSH: Duration = Duration::from_millis(50);
 
 /// Whether a truncation must wait for a report of the records that it would lose.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum LossReport {
+pub(crate) enum LossReport {
     /// The metadata image does not show the loss yet, so the truncation must wait.
     Pending,
     /// There is no loss to report, or the image already shows it.
@@ -205,7 +205,7 @@ impl<D: Dir> Replica<D> {
 
     /// Reports the records from `truncate_to` onward as lost if they may have been acknowledged before an unclean
     /// election (R7).
-    fn report_loss_if_needed(
+    pub(crate) fn report_loss_if_needed(
         &mut self,
         now: Duration,
         registration: &Registration,
@@ -224,6 +224,7 @@ impl<D: Dir> Replica<D> {
 
         // Report at most once per metadata image.
         if let Some(view) = &self.view
+            && self.quorum_report.is_none()
             && self.loss_reported_in_image < Some(view.applied)
         {
             self.loss_reported_in_image = Some(view.applied);

@@ -182,11 +182,7 @@ impl<D: Dir> Replica<D> {
         let Some(view) =
             view.filter(|view| view.is_serving && view.registration.awaits_report_of(self.me))
         else {
-            if std::mem::take(&mut self.has_reported_log) {
-                self.quorum_report
-                    .take_if(|report| matches!(report.command, Command::ReportLogEnd(_)));
-            }
-            return;
+            return self.withdraw_log_report();
         };
         if self.quorum_report.is_some() {
             return;
@@ -213,6 +209,14 @@ impl<D: Dir> Replica<D> {
         };
         self.has_reported_log = true;
         self.set_report(send_at, Command::ReportLogEnd(report));
+    }
+
+    /// Stops reporting this replica's log, because the election by report is over.
+    pub(crate) fn withdraw_log_report(&mut self) {
+        if std::mem::take(&mut self.has_reported_log) {
+            self.quorum_report
+                .take_if(|report| matches!(report.command, Command::ReportLogEnd(_)));
+        }
     }
 
     fn describe_log(&self) -> ReportedLog {

@@ -157,6 +157,13 @@ impl<D: Dir> Replica<D> {
             return self.report_damaged(cx.now, "its log contains a leader epoch that is too high");
         }
 
+        // No other replica may know of the records that this one is about to discard. It does not wait for the quorum to
+        // record their loss, because the partition has no leader until then (R7).
+        if let Some(start) = self.restart_for_remote_log(&view) {
+            self.withdraw_log_report();
+            self.report_loss_if_needed(cx.now, &view.registration, start);
+        }
+
         let is_unclean = view.registration.unclean_epoch == Some(epoch);
         if let Err(error) = self.prepare_log_to_lead(&view, is_unclean) {
             return self.on_disk_failure(cx, &error.to_string(), out);
