@@ -22,7 +22,8 @@ const GROUP: &str = "crowd";
 const WHO: usize = 10_000;
 const MOST: usize = 1_000;
 const PARTITIONS: u32 = 3;
-const SESSION: Duration = Duration::from_secs(10);
+/// Must outlast all the joins, which take up to 10 s in a test build on two cores. An expired session would free a place.
+const SESSION: Duration = Duration::from_secs(30);
 /// The most requests in flight.
 const AT_ONCE: usize = 500;
 /// The most that a node's memory may grow, in bytes.
@@ -105,7 +106,7 @@ async fn a_group_takes_as_many_as_may_be_and_keeps_none_that_is_silent() {
         took.as_secs_f64(),
         grown.iter().map(|bytes| bytes >> 10).collect::<Vec<_>>()
     );
-    assert!(took < SESSION, "sessions ended meanwhile");
+    assert!(took < SESSION, "the joins took longer than a session");
     assert_eq!(members, MOST);
     assert!(grown.iter().all(|bytes| *bytes < GROWTH), "{grown:?}");
     let described = cluster.client.describe_group(GROUP).await.unwrap();
