@@ -1,11 +1,13 @@
 //! Records lost by an unclean election are reported before they are truncated (R7). Followers that
 //! need records which their leader has deleted (R15).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::LogStart;
+use quorate_metadata::{Command, RemoteLog, TopicFolder};
 use quorate_record::{BatchBuilder, Compression};
-use quorate_types::{Acks, Offset, Timestamp};
+use quorate_types::{Acks, ClusterId, Offset, RaftIndex, Timestamp, TopicName};
 
 use crate::test_cluster::{Cluster, ID, WALL, node};
 use crate::{Event, Status};
@@ -236,4 +238,44 @@ fn a_log_with_a_failed_sync_is_kept_while_its_replica_may_be_elected() {
     cluster.pass(Duration::from_secs(1));
     assert_eq!(cluster.elr(), [0_u32; 0]);
     assert_eq!(cluster.values(2), ["7"], "from its leader");
+}
+
+/// The winner learns of its election while the report of its log is still pending (OPS-34, TS-20).
+#[test]
+fn a_leader_elected_by_report_reports_the_records_that_it_discards() {
+    let mut cluster = Cluster::new();
+    for mark in 0..3 {
+        cluster.produce(1, mark, Acks::All, None);
+    }
+    for id in [3, 2, 1] {
+        cluster.kill(id);
+        cluster.fence(id);
+    }
+    cluster.start(3, 2);
+    cluster.run();
+    assert_eq!(cluster.partition().leader, None);
+
+    // The store has a record of another epoch at offset 0.
+    let folder = TopicFolder {
+        cluster_id: ClusterId::from_bytes([1; 16]),
+        topic: TopicName::new("t").unwrap(),
+        index: RaftIndex::new(1),
+        is_owned: true,
+    };
+    let mut remote = RemoteLog::new(folder, RaftIndex::new(1));
+    remote.stored.end = Offset::new(1);
+    remote.stored.last_epoch = cluster.partition().leader_epoch;
+
+    // Replica 3 reports its log. The view that elects it is queued before the result of that proposal.
+    cluster.apply(Command::RecoverPartition { partition: ID });
+    let (to, request) = cluster.events.pop_front().unwrap();
+    cluster.step(to, request);
+    let Some((_, Event::View(elected))) = cluster.events.front_mut() else {
+        panic!("the report must complete the election");
+    };
+    elected.remote = Some(Arc::new(remote));
+    cluster.run();
+
+    assert_eq!(cluster.leader(), 3);
+    assert_eq!(cluster.losses(), [(cluster.leader_epoch(), 1, Some(3))]);
 }
