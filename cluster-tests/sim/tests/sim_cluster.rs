@@ -137,6 +137,13 @@ fn a_leader_reports_the_records_that_it_discards() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// The only surviving replica is a copy whose first attempt to create its log fails (OPS-34).
+#[test]
+fn an_election_by_report_ends_after_a_copy_failed_to_create_its_log() {
+    let seed = std::iter::once(1_502_081_856);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

@@ -299,10 +299,12 @@ impl Hosting {
                 None => self.turns.remove(id),
             }
 
-            // A copy gets no turn without a leader, and an election by report needs a log to report on (OPS-34).
+            // A copy gets no turn without a leader, and an election by report needs a log to report on (OPS-34). If that
+            // log could not be created, the retries continue after the report, so that a later election can use it.
             let waits_for_turn = copy_registration
                 .is_some_and(|registration| !registration.awaits_report_of(self.me))
-                && !self.turns.has_begun(id);
+                && !self.turns.has_begun(id)
+                && !self.offline.contains(id);
             match self.replicas.get(id) {
                 Some(LogPhase::Open) => out.push(HostingAction::View(*id)),
                 None if !waits_for_turn && is_assigned(&self.image, id, self.me) => {

@@ -76,6 +76,10 @@ impl OfflineReplicas {
         replica.postpone(now, self.backoff * MAX_BACKOFF_FACTOR);
     }
 
+    pub(crate) fn contains(&self, id: &TopicPartition) -> bool {
+        self.replicas.contains_key(id)
+    }
+
     /// The error of the last attempt.
     pub(crate) fn reason(&self, id: &TopicPartition) -> &str {
         self.replicas.get(id).map_or("", |replica| &replica.reason)

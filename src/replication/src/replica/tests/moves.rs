@@ -11,7 +11,7 @@ use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 use crate::cleanup::tests::compaction::{compacted, end, write};
 use crate::hosting::tests::logs;
 use crate::test_cluster::{Cluster, ID, node};
-use crate::{Event, Hosting, Timing};
+use crate::{Event, Hosting, HostingAction, OpenFailure, Timing};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -330,4 +330,37 @@ fn a_node_copies_one_partition_at_a_time_from_each_leader_and_deletes_what_leave
     assert_eq!(look(&cluster, 2), (vec![ids[1]], vec![ID]));
     assert_eq!(look(&cluster, 601), (vec![], vec![]));
     assert_eq!(look(&cluster, 602), (vec![ids[2]], vec![]));
+}
+
+/// Without a log, the copy would tell every later election by report that it cannot lead (OPS-34).
+#[test]
+fn a_copy_without_a_leader_tries_again_to_create_its_log() {
+    let mut cluster = Cluster::new();
+    move_to(&mut cluster, ID, &[1]);
+    cluster.kill(3);
+    move_to(&mut cluster, ID, &[1, 3]);
+    cluster.kill(1);
+    cluster.fence(1);
+    cluster.apply(Command::RecoverPartition { partition: ID });
+
+    let (mut hosting, mut out) = (Hosting::new(node(3), SECOND), Vec::new());
+    let epoch = cluster.image.broker(node(3)).unwrap().epoch;
+    hosting.on_registered(epoch, SECOND, &mut out);
+    hosting.on_image(Arc::new(cluster.image.clone()), SECOND, &mut out);
+    assert_eq!(logs(std::mem::take(&mut out)), (vec![ID], vec![]));
+
+    let failure = OpenFailure {
+        can_retry: true,
+        reason: "the disk is full".to_owned(),
+    };
+    hosting.on_opened(vec![(ID, Err(failure))], SECOND, &mut out);
+    let Some(HostingAction::Propose { command, .. }) = out.pop() else {
+        panic!("the copy must report that it cannot lead");
+    };
+    cluster.apply(*command);
+    assert!(!cluster.partition().awaits_report_of(node(3)));
+
+    hosting.on_image(Arc::new(cluster.image.clone()), SECOND, &mut out);
+    hosting.tick(SECOND * 2, &mut out);
+    assert_eq!(logs(out), (vec![ID], vec![]));
 }
