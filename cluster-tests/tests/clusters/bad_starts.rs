@@ -105,20 +105,20 @@ fn expect(what: &str, command: Command, code: i32, words: &[&str]) {
     }
 }
 
-/// Starts a node and waits until it reports that it runs; returns it with its output so far.
-fn runs(mut command: Command) -> (Process, String) {
+/// Starts a node and waits until it has stored the cluster's id and is an active broker. A node that is stopped before it
+/// has registered writes no clean-shutdown marker.
+fn runs(mut command: Command) -> Process {
+    let awaited = ["member of the cluster", "has caught up"];
     let mut child = Process(command.stderr(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(child.0.stderr.take().unwrap()).lines();
     let mut said = String::new();
     for read in lines.by_ref() {
-        let line = read.unwrap();
-        let started = line.contains("member of the cluster");
-        said.push_str(&line);
+        said.push_str(&read.unwrap());
         said.push('\n');
-        if started {
+        if awaited.iter().all(|message| said.contains(message)) {
             // Keep reading, or the node's log fills the pipe.
             std::thread::spawn(move || lines.for_each(drop));
-            return (child, said);
+            return child;
         }
     }
     panic!("the node did not start: {said}");
@@ -260,7 +260,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     let root = TempDir::new().unwrap();
     let data = root.path().join("data");
     let node = Node::new(&data, "127.0.0.6");
-    stop(runs(node.command(&[])).0);
+    stop(runs(node.command(&[])));
     let whole = tree(&data);
     assert!(
         whole.contains_key(&data.join("clean-shutdown")),
@@ -309,7 +309,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     expect("a file", at_file, 1, &[file.to_str().unwrap(), "directory"]);
     assert_eq!(fs::read(&file).unwrap(), b"not a directory");
 
-    let (running, _) = runs(node.command(&[]));
+    let running = runs(node.command(&[]));
     let second = Node::new(&data, "127.0.0.6");
     expect(
         "in use",
@@ -361,7 +361,7 @@ fn a_directory_or_port_that_cannot_be_used_is_named_and_left_as_it_is() {
     assert!(!new.exists());
 
     // After all these failures, the node starts normally.
-    stop(runs(node.command(&[])).0);
+    stop(runs(node.command(&[])));
 }
 
 #[test]
@@ -376,11 +376,11 @@ fn a_directory_of_another_cluster_is_refused() {
         let controllers = cluster.flags["controllers"].clone();
         broker.command(&[("node-id", Some("2")), ("controllers", Some(&controllers))])
     };
-    let home = runs(first.command(&[])).0;
-    stop(runs(join(&first)).0);
+    let home = runs(first.command(&[]));
+    stop(runs(join(&first)));
     let data = PathBuf::from(&broker.flags["data-dir"]);
     let whole = tree(&data);
-    let other = runs(second.command(&[])).0;
+    let other = runs(second.command(&[]));
     let words = ["belongs to cluster", "controller 1 at"];
     expect("another cluster's", join(&second), 1, &words);
     // All but the files that every start renews, and the metadata store's own files, which it had to open.
@@ -394,7 +394,7 @@ fn a_directory_of_another_cluster_is_refused() {
     assert!(whole.contains_key(&data.join("clean-shutdown")));
     assert_eq!(own(tree(&data)), own(whole), "it is as clean as it was");
     stop(other);
-    stop(runs(join(&first)).0);
+    stop(runs(join(&first)));
     stop(home);
 }
 
@@ -428,7 +428,7 @@ fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
         assert!(status.success() || status.code().is_none(), "{status}");
         reader.join().unwrap();
     }
-    stop(runs(node.command(&[])).0);
+    stop(runs(node.command(&[])));
 }
 
 #[test]
