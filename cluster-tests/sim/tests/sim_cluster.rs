@@ -144,6 +144,14 @@ fn an_election_by_report_ends_after_a_copy_failed_to_create_its_log() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// Retention trims a follower's log, an unclean election shortens it, and the follower then leads a remote log that has
+/// no objects yet (TS-21).
+#[test]
+fn a_remote_log_without_objects_starts_where_its_new_leader_does() {
+    let seed = std::iter::once(5_002_089_902);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

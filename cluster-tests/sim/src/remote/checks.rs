@@ -1,6 +1,6 @@
 //! When the checkers of remote logs look at the image, the replicas and the store.
 
-use quorate_metadata::MetadataImage;
+use quorate_metadata::{MetadataImage, RemoteLog};
 use quorate_replication::LATE_WRITE_WAIT;
 use quorate_types::{NodeId, Offset, TopicPartition};
 
@@ -80,17 +80,18 @@ impl World {
             // A plan may also raise the start, to that of the local log.
             if new_log.start > old_log.start
                 && new_log.planned == old_log.planned
-                && let Some(Err(why)) = self.check_remaining_size(id, new)
+                && let Some(Err(why)) = self.check_remaining_size(id, old_log, new)
             {
                 self.report_violation(Some(id), why);
             }
         }
     }
 
-    /// Returns `None` if a client has asked for the new log start, or the leader's log is unknown.
+    /// Returns `None` if retention has not chosen the new log start, or the leader's log is unknown.
     fn check_remaining_size(
         &self,
         id: TopicPartition,
+        old_log: &RemoteLog,
         image: &MetadataImage,
     ) -> Option<Result<(), String>> {
         let committed = self.remote.as_ref()?.logs.get(&id)?;
@@ -102,6 +103,12 @@ impl World {
         if committed.start <= self.partitions.get(&id)?.protection.requested_start
             || leader.read_view().leading.is_none()
         {
+            return None;
+        }
+
+        // With nothing in the store, the partition cannot start below the leader's log. That log may have been trimmed
+        // while it was longer, before an unclean election.
+        if old_log.end() <= old_log.start && committed.start <= leader.log().log_start() {
             return None;
         }
 
