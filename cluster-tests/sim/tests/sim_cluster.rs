@@ -152,6 +152,13 @@ fn a_remote_log_without_objects_starts_where_its_new_leader_does() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// One of two observers restarts just before the third node vanishes, so it cannot be a witness (M28).
+#[test]
+fn a_restarted_observer_may_delay_the_fencing_of_a_vanished_broker() {
+    let seed = std::iter::once(9_200_223_912);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

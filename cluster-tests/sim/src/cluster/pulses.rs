@@ -234,7 +234,7 @@ impl World {
         }
         // Late commands may still change the brokers.
         self.run_until(self.now + SESSION);
-        let before = Arc::clone(self.quorum.latest());
+        let (before, lives) = (Arc::clone(self.quorum.latest()), self.lives());
         self.run_until(self.now + CALM);
         let brokers = self.quorum.latest().brokers();
         let is_well = brokers.ptr_eq(before.brokers())
@@ -260,7 +260,7 @@ impl World {
         }
         // By the slowest clock, the observers miss it, and their next pulses say so.
         let missed_at = self.now + limit * 9 / 8 + PULSES.interval * 2;
-        let (began, lives) = (self.now, self.lives());
+        let began = self.now;
         while was_controller
             && self.quorum.election.leader == Some(node)
             && self.run_next_event(missed_at + SESSION)
@@ -272,7 +272,7 @@ impl World {
             .latest()
             .broker(node)
             .is_none_or(Broker::is_gone);
-        // A process may still have been due to die at its next write.
+        // A process may still have been due to die at its next write. If it has died since the calm began, it is no witness.
         if !is_fenced && self.lives() == lives {
             let what = format!(
                 "I32: node {node} vanished {:?} ago with a limit of {limit:?}, and is not fenced",
