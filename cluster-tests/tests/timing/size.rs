@@ -465,9 +465,3 @@ async fn write_steadily(client: Client, duration: Duration, monitor: Arc<Monitor
     assert_eq!((report.failed, &report.first_error), (0, &None));
     report
 }
-
-/// The 99th percentile of the latency of [`write_steadily`], in milliseconds.
-async fn p99(client: Client, duration: Duration) -> f64 {
-    let report = write_steadily(client, duration, Arc::default()).await;
-    report.latency.p99_ms.unwrap()
-}

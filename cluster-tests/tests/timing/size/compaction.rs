@@ -12,7 +12,8 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::{BUSY, create, not_controller, p99, start, variable};
+use super::measurement::measure;
+use super::{BUSY, create, not_controller, start, variable};
 
 const TOPIC: &str = "compacted";
 const PARTITIONS: u32 = 3;
@@ -23,7 +24,7 @@ const OVERHEAD: usize = 9;
 const PROMISED_SIZE: f64 = 1.2;
 /// The promised additional memory of a node in bytes.
 const PROMISED_MEMORY: u64 = 80 << 20;
-/// The slowest produces may take at most this many times as long.
+/// The slowest produces may take at most this many times as long. See [`median_p99`].
 const PROMISED_SLOWDOWN: f64 = 1.5;
 /// Compaction may take this many times as long as the writes did, because it reads each record twice and runs for only a
 /// fifth of the time. It always gets `MIN_TIMEOUT`.
@@ -100,6 +101,20 @@ async fn watch(load: JoinHandle<u64>, cluster: &Cluster) -> (u64, u64) {
     (load.await.unwrap(), peak)
 }
 
+/// Measures a steady producer in consecutive windows, and returns the median of their 99th percentiles in milliseconds.
+///
+/// After gigabytes of writes, a virtual disk can stall every sync for a quarter of a second now and then, even with no node
+/// running. One such stall would decide the percentile of a single long window.
+async fn median_p99(cluster: &Cluster, name: &str, windows: usize) -> f64 {
+    let mut percentiles = Vec::new();
+    for _ in 0..windows {
+        let ((), p99) = measure(cluster, name, async {}).await;
+        percentiles.push(p99);
+    }
+    percentiles.sort_by(f64::total_cmp);
+    percentiles[windows / 2]
+}
+
 /// Closes the last segments with another record each, if they are older than a second.
 async fn close_segments(client: &Client) {
     let producer = client.producer(ProducerOptions::default());
@@ -154,8 +169,8 @@ async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64
 async fn compaction_size() {
     let _machine = MachineLock::exclusive();
     let records = variable("RECORDS", 300_000);
-    // In a short window, one slow sync decides the 99th percentile. The small form checks no time.
-    let window = Duration::from_secs(if records < 1_000_000 { 4 } else { 20 });
+    // The small form checks no time.
+    let windows = if records < 1_000_000 { 1 } else { 11 };
     let keys = variable("KEYS", 30_000);
     let mut cluster = start(&[]).await;
     create(&cluster, "steady", 6).await;
@@ -168,7 +183,7 @@ async fn compaction_size() {
     let (_, highest) = watch(load, &cluster).await;
     // The newest records of each log are in memory. These do not fill a segment, so nothing is compacted yet.
     update(client.clone(), TOPIC, records / 70, keys).await;
-    let before = p99(client.clone(), window).await;
+    let before = median_p99(&cluster, "without compaction", windows).await;
     // Its newest records are in memory, too.
     let memory = highest.max(most_memory(&cluster));
 
@@ -201,7 +216,7 @@ async fn compaction_size() {
     altered.await.unwrap();
     let begun = Instant::now();
     close_segments(&client).await;
-    let during = p99(client.clone(), window).await;
+    let during = median_p99(&cluster, "with compaction", windows).await;
     let timeout = Duration::from_secs_f64(took * TIMEOUT_FACTOR).max(MIN_TIMEOUT);
     let (size, last) = compacted(&cluster, live, timeout).await;
     let peak = highest.max(last);
