@@ -30,7 +30,7 @@ use tracing::debug;
 use crate::compaction::clean::Compacted;
 use crate::compaction::offset_map::OffsetMap;
 use crate::error::LogError;
-use crate::fs::Dir;
+use crate::fs::{Dir, DirFile};
 use crate::partition::log::PartitionLog;
 use crate::reader::LogReader;
 use crate::segment::Segment;
@@ -347,11 +347,19 @@ impl<D: Dir> CompactionTicket<D> {
                 Rewritten::New(new) => {
                     let size = new.stored.size;
                     let has_gaps = true;
-                    if self.rewriter.replace(&old_segments, new, has_gaps)? == Replaced::Changed {
+                    let replaced = self.rewriter.replace(&old_segments, new, has_gaps)?;
+                    if replaced == Replaced::Changed {
                         return Ok(false);
                     }
                     let old_size: u64 = old_segments.iter().map(|segment| segment.size()).sum();
                     compacted.removed_bytes += old_size.saturating_sub(size);
+
+                    if replaced == Replaced::Done
+                        && !unused_files(old_segments)
+                            .all(|file| free_gradually(&file, should_continue))
+                    {
+                        return Ok(false);
+                    }
                 }
             }
         }
@@ -492,8 +500,8 @@ impl<D: Dir> CompactionTicket<D> {
             let is_kept = |batch: &Batch| {
                 batch.header().record_count > 0
                     || batch.end_offset() == end
-// The first batch of an epoch may be deleted when the log start advances. Recovery can then learn of the
-// epoch only from its last batch.
+                    // The first batch of an epoch may be deleted when the log start advances. Recovery can then learn of the
+                    // epoch only from its last batch.
                     || self.epoch_starts.contains(&batch.end_offset())
                     || is_needed(batch.base_offset())
             };
@@ -519,7 +527,10 @@ impl<D: Dir> CompactionTicket<D> {
         }
 
         if !has_changed && count == 1 {
-            self.rewriter.discard(new)?;
+            let copy = self.rewriter.discard(new)?;
+            if !free_gradually(&copy, should_continue) {
+                return Ok((count, Rewritten::Stopped));
+            }
             return Ok((count, Rewritten::Unchanged));
         }
         new.flush()?;
@@ -587,6 +598,24 @@ fn insert_keys(map: &mut OffsetMap, batch: &Batch) {
         }
     });
     debug_assert!(result.is_ok(), "the batch has just been scanned");
+}
+
+/// The files of those segments that nobody else is using.
+fn unused_files<D: Dir>(segments: Vec<Arc<Segment<D>>>) -> impl Iterator<Item = D::File> {
+    segments
+        .into_iter()
+        .filter_map(Arc::into_inner)
+        .filter_map(|segment| Arc::into_inner(segment.file))
+}
+
+/// Frees the space of a removed file one block at a time (S39). Returns `false` if the pass was stopped early.
+fn free_gradually(file: &impl DirFile, should_continue: &mut impl FnMut() -> bool) -> bool {
+    while file.shrink_removed(BLOCK as u64) {
+        if !should_continue() {
+            return false;
+        }
+    }
+    true
 }
 
 fn split(bytes: bytes::Bytes) -> Result<Vec<Batch>, LogError> {

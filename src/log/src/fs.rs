@@ -163,6 +163,12 @@ pub trait DirFile: Send + Sync + 'static {
     /// Evicts the first `bytes` from the page cache, except for unsynced pages. Later reads of them go to the disk.
     fn forget_cached(&self, _bytes: u64) {}
 
+    /// Frees the last `bytes` of a file that has been removed or replaced, and returns whether it did. It does nothing if
+    /// the file still has a name or is not longer than that. Nobody may need the content any more, even after a crash.
+    fn shrink_removed(&self, _bytes: u64) -> bool {
+        false
+    }
+
     /// Truncates the file. Later appends continue there.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::Arc;
 
 use proptest::prelude::*;
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag, Record};
@@ -13,6 +14,7 @@ use tempfile::TempDir;
 
 use crate::compaction::merge::{MERGED_FILE, Merge};
 use crate::partition::checkpoint::CHECKPOINT_FILE;
+use crate::segment::rewrite::BLOCK;
 use crate::segment::walk::segments;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, flush, lose_snapshots, open, read_all, save,
@@ -511,6 +513,68 @@ fn replaced_and_deleted_segments_are_closed_at_once() {
     delete_before(&mut log, 40);
     assert_ne!(segment_bases(&root)[0], 0);
     assert_eq!(open_deleted_files(&root), 0);
+}
+
+/// Appends a segment of three blocks for each key.
+fn append_large_segments(log: &mut PartitionLog<OsDir>, keys: &[u8]) {
+    let value = vec![1; 3 * BLOCK];
+    for key in keys {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(Timestamp::from_millis(5), Some(&[*key]), Some(&value), &[]);
+        let batch = builder.build().stamped(log.log_end(), LeaderEpoch::ZERO);
+        log.append(&batch, Timestamp::default()).unwrap();
+        log.close_segment().unwrap();
+        save(log);
+    }
+    flush(log);
+    log.set_high_watermark(log.log_end());
+}
+
+#[test]
+fn the_copy_of_an_unchanged_segment_is_freed_gradually() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append_large_segments(&mut log, &[0]);
+
+    let mut steps = 0;
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
+    let result = ticket.unwrap().run(OffsetMap::new(100), || {
+        steps += open_deleted_files(&root);
+        true
+    });
+    result.unwrap().unwrap();
+
+    assert_eq!((steps, open_deleted_files(&root)), (3, 0));
+    assert_eq!(records(&log).len(), 1);
+}
+
+#[test]
+fn a_replaced_segment_is_freed_gradually_unless_it_is_in_use_or_linked() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append_large_segments(&mut log, &[0; 5]);
+
+    let [unused, others @ ..] =
+        [0, 1, 2, 3].map(|base| fs::File::open(segment(&root, base)).unwrap());
+    let size_of = |file: &fs::File| file.metadata().unwrap().len();
+    let size = size_of(&unused);
+    let _segment_in_use = Arc::clone(&log.shared.segments.read()[1]);
+    let _file_in_use = Arc::clone(&log.shared.segments.read()[2].file);
+    fs::hard_link(segment(&root, 3), root.path().join("link")).unwrap();
+
+    let mut freed = Vec::new();
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, false);
+    let result = ticket.unwrap().run(OffsetMap::new(100), || {
+        freed.push((size - size_of(&unused)) as usize);
+        true
+    });
+    result.unwrap().unwrap();
+
+    freed.dedup();
+    assert_eq!(freed, [0, BLOCK, 2 * BLOCK, 3 * BLOCK]);
+    assert_eq!(others.each_ref().map(size_of), [size; 3]);
+    let offsets: Vec<_> = records(&log).iter().map(|record| record.offset).collect();
+    assert_eq!(offsets, [Offset::new(4)]);
 }
 
 #[test]

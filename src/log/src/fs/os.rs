@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, IoSlice, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -249,6 +249,19 @@ impl DirFile for OsFile {
         }
     }
 
+    fn shrink_removed(&self, bytes: u64) -> bool {
+        // Errors do not matter, because closing the file frees the rest. Without the sync, a journaling file system would
+        // collect many steps in one commit.
+        self.0.get().is_ok_and(|file| {
+            file.metadata().is_ok_and(|metadata| {
+                metadata.nlink() == 0
+                    && metadata.len() > bytes
+                    && file.set_len(metadata.len() - bytes).is_ok()
+                    && file.sync_data().is_ok()
+            })
+        })
+    }
+
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.0.write(|file| file.set_len(len))
     }
@@ -356,6 +369,10 @@ impl<F: DirFile> DirFile for SlowFile<F> {
 
     fn forget_cached(&self, bytes: u64) {
         self.inner.forget_cached(bytes);
+    }
+
+    fn shrink_removed(&self, bytes: u64) -> bool {
+        self.inner.shrink_removed(bytes)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {

@@ -325,6 +325,10 @@ impl<D: Dir> DirFile for JournalFile<D> {
         self.inner().forget_cached(bytes);
     }
 
+    fn shrink_removed(&self, bytes: u64) -> bool {
+        self.inner().shrink_removed(bytes)
+    }
+
     fn truncate(&self, len: u64) -> io::Result<()> {
         self.modify(|file| file.truncate(len))
     }

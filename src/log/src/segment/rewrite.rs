@@ -135,9 +135,10 @@ impl<D: Dir> Rewriter<D> {
         })
     }
 
-    /// Removes the file of a segment that is not needed.
-    pub(crate) fn discard(&self, new: NewSegment<'_, D>) -> Result<(), LogError> {
-        remove_if_exists(&*self.dir, &new.path)
+    /// Removes the file of a segment that is not needed. Its space is freed when the returned file is dropped.
+    pub(crate) fn discard(&self, new: NewSegment<'_, D>) -> Result<D::File, LogError> {
+        remove_if_exists(&*self.dir, &new.path)?;
+        Ok(new.file)
     }
 
     /// Removes all unfinished segment files after an error, so that they do not occupy a full disk.
