@@ -143,6 +143,7 @@ fn snapshot_chunk() -> internal::SnapshotChunk {
             payload: vec![4; 9].into(),
             sender_seen: 5,
             receiver_seen: 6,
+            receiver_matched: None,
             sender_address: "host:7071".to_owned(),
             sender_process: Some(internal::Process::default()),
         }),

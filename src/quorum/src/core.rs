@@ -245,6 +245,13 @@ impl Core {
         });
     }
 
+    /// Reports that Raft or its state machine has stopped. The state machine's error takes precedence over `symptom`,
+    /// because Raft may report only that it can no longer reach the state machine.
+    fn fail_with_cause(&self, symptom: &str) {
+        let cause = self.view.error.lock().clone();
+        self.fail(cause.unwrap_or_else(|| symptom.to_owned()));
+    }
+
     /// Stops participating because another process is running as this node (M32).
     pub(crate) fn stop_as_duplicate(&self, reason: String) {
         self.peers.admission.set_admitted(false);
@@ -316,7 +323,7 @@ impl Core {
         if let Err(fatal) = &metrics.running_state
             && !self.cancel.is_cancelled()
         {
-            self.fail(fatal.to_string());
+            self.fail_with_cause(&fatal.to_string());
         }
         if let (Some(ours), Some(theirs)) = (self.config.cluster_id, self.view.image().cluster_id())
             && ours != theirs
@@ -329,6 +336,7 @@ impl Core {
 
         let membership = &metrics.membership_config;
         self.peers.update_membership(membership.membership());
+        self.peers.update_progress(metrics);
 
         // While a voter's disk is being replaced, two voters have the same node id.
         let mut voters: Vec<NodeId> = membership.voter_ids().map(|id| id.node).collect();
@@ -395,15 +403,12 @@ pub(crate) async fn follow_raft(core: Arc<Core>) {
         tokio::select! {
             () = core.cancel.cancelled() => return,
             () = core.view.ended.cancelled() => {
-                let error = core.view.error.lock().take();
-                let unknown = || "the state machine has stopped, so no more entries can be applied".to_owned();
-                core.fail(error.unwrap_or_else(unknown));
+                core.fail_with_cause("the state machine has stopped, so no more entries can be applied");
                 return;
             }
             changed = metrics.changed() => if changed.is_err() {
                 if !core.cancel.is_cancelled() {
-                    let error = core.view.error.lock().take();
-                    core.fail(error.unwrap_or_else(|| "Raft has stopped".to_owned()));
+                    core.fail_with_cause("Raft has stopped");
                 }
                 return;
             },

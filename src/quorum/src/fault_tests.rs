@@ -42,6 +42,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::errors::Fatal;
+
 use record::Record;
 use script::Script;
 
@@ -63,6 +65,20 @@ fn seeds(default: Range<u64>) -> Range<u64> {
 #[test]
 fn voters_that_are_killed_wiped_and_cut_off_lose_nothing() {
     run_seeds(SEEDS, Script::run);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_state_machines_error_is_reported_even_if_raft_fails_first() {
+    let script = Script::begin(Arc::new(Record::default())).await;
+    let handle = script.handle(0);
+    let cause = "an entry cannot be applied".to_owned();
+    *handle.core.view.error.lock() = Some(cause.clone());
+
+    let mut metrics = handle.core.metrics();
+    metrics.running_state = Err(Fatal::Stopped);
+    handle.core.on_metrics(&metrics);
+
+    assert_eq!(*handle.failure().borrow(), Some(cause));
 }
 
 /// Runs a script for each seed, two at a time, and fails at the first violation. `script` returns a summary.

@@ -78,6 +78,7 @@ impl PeerConnection {
             payload: payload.into(),
             sender_seen,
             receiver_seen,
+            receiver_matched: None,
             sender_address: self.peers.own_address(),
             sender_process: Some(self.peers.process()),
         }
@@ -182,7 +183,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         request: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let message = self.request(codec::encode_append(&request));
+        let message = proto::RaftRequest {
+            receiver_matched: self.peers.matched_index(self.target, request.vote),
+            ..self.request(codec::encode_append(&request))
+        };
         let address = self.peers.address_of(self.target, &self.registered);
         let sending = async {
             self.peers.check_can_participate().await?;

@@ -45,7 +45,7 @@ pub(crate) struct View {
     pub(crate) false_alarms: AtomicU64,
     /// Canceled when the state machine has stopped, after which the image never changes again.
     pub(crate) ended: CancellationToken,
-    /// Why the state machine has stopped, if it could not apply an entry or install a snapshot.
+    /// Why the state machine has stopped, if it could not apply an entry, or install or load a snapshot.
     pub(crate) error: Mutex<Option<String>>,
 }
 

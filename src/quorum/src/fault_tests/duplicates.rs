@@ -7,6 +7,7 @@ use quorate_types::{BrokerEpoch, NodeId};
 
 use super::TEST_TIMEOUT;
 use super::clients::allocate;
+use super::net::Cut;
 use super::power::End;
 use super::record::Record;
 use super::script::{Script, eventually};
@@ -153,14 +154,38 @@ async fn a_replaced_directory_that_returns_without_a_leader_keeps_its_id() {
     finish(script).await;
 }
 
+fn allow_elections(script: &Script, is_allowed: bool) {
+    for handle in script.voters.iter().filter_map(Voter::handle) {
+        handle.core.raft.runtime_config().elect(is_allowed);
+    }
+}
+
+/// Backs up all voters, and returns the script, the leader and a follower. Only this leader knows what the follower
+/// has acknowledged, so a stall of the machine must not cause an election.
+async fn begin_with_stable_leader() -> (Script, usize, usize) {
+    let mut script = begin().await;
+    for at in 0..3 {
+        script.back_up(at).await;
+        script.wait_until_active(at).await;
+    }
+    allow_elections(&script, false);
+
+    let leader = script.leader().await;
+    let follower = (leader + 1) % 3;
+    script.check_agreement().await;
+    let handle = script.handle(leader);
+    let id = script.handle(follower).core.me();
+    eventually("the follower to acknowledge all entries", || {
+        let metrics = handle.core.metrics();
+        metrics.replication.unwrap_or_default().get(&id) == Some(&metrics.last_applied)
+    })
+    .await;
+    (script, leader, follower)
+}
+
 /// A copy that lacks acknowledged entries, although its note of what it has seen is current, takes over.
 async fn recent_copy_takes_over(is_original_frozen: bool) {
-    let mut script = begin().await;
-    let follower = (script.leader().await + 1) % 3;
-    script.back_up(follower).await;
-    script.wait_until_active(follower).await;
-    script.check_agreement().await;
-
+    let (mut script, _, follower) = begin_with_stable_leader().await;
     if is_original_frozen {
         script.net.freeze(script.voters[follower].process_id);
     } else {
@@ -170,6 +195,7 @@ async fn recent_copy_takes_over(is_original_frozen: bool) {
     let mut original = std::mem::replace(&mut script.voters[follower], copy);
     script.start(follower).await;
     script.voters[follower].take_new_id().await;
+    allow_elections(&script, true);
     script.start(follower).await;
     script.wait_until_settled().await;
 
@@ -188,4 +214,27 @@ async fn a_recent_copy_of_a_dead_voter_gets_a_new_directory_id() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recent_copy_of_a_frozen_voter_gets_a_new_directory_id() {
     recent_copy_takes_over(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recent_copy_is_detected_although_the_leader_misses_its_check_in() {
+    let (mut script, leader, follower) = begin_with_stable_leader().await;
+    script.end(follower, End::KilledAfterSync).await;
+    script.voters[follower].restore_recent_copy();
+    let (from, to) = (script.voters[follower].node, script.voters[leader].node);
+    script.net.cut(from, to, Cut::Refused);
+    script.start(follower).await;
+
+    let copy = script.handle(follower);
+    eventually("the copy to be detected", || {
+        copy.core.peers.age.is_older_copy()
+    })
+    .await;
+    drop(copy);
+
+    script.net.heal();
+    script.voters[follower].take_new_id().await;
+    allow_elections(&script, true);
+    script.start(follower).await;
+    finish(script).await;
 }

@@ -348,6 +348,13 @@ impl Voter {
         self.snapshot = newest_snapshot(&self.path().join("snapshots"));
     }
 
+    /// Like [`Self::restore`], but the seen index stays current, so only the log reveals the copy.
+    pub(crate) fn restore_recent_copy(&mut self) {
+        let seen = Arc::clone(&self.seen);
+        self.restore();
+        self.seen = seen;
+    }
+
     /// Waits until the voter, which runs on an older copy, has joined under a new id. Then ends it
     /// and gives it that id.
     pub(crate) async fn take_new_id(&mut self) {

@@ -8,8 +8,8 @@
 //! new directory id, like a new disk (M2). Until then it keeps its data, which may turn out to be the newest that is
 //! left.
 //!
-//! A copy goes undetected if it was made after the directory last recorded its seen index, or if no reachable member
-//! remembers a higher seen index for the directory.
+//! If no reachable member remembers a higher seen index, for example because the copy is very recent, the copy is
+//! detected only if it lacks an entry that the directory has acknowledged to the current leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -81,6 +81,23 @@ impl Peers {
             return Err(Status::already_exists(why));
         }
         Ok(())
+    }
+
+    /// Rejects an append if this node lacks the entry at index `missing`, although it has acknowledged the sender's log
+    /// up to `matched`. This detects a recent copy whose check-in did not reach the leader. The leader must not get the
+    /// conflict as a response, because openraft cannot replicate to a member whose log has become shorter.
+    pub(crate) fn refuse_lost_entry(
+        &self,
+        missing: u64,
+        matched: Option<u64>,
+    ) -> Result<(), Status> {
+        if Some(missing) <= matched {
+            self.age.mark_older(format!(
+                "its data directory is an older copy of itself: it lacks entry {missing} of the metadata \
+                 log, which it had acknowledged to the leader"
+            ));
+        }
+        self.age.check_not_older_copy()
     }
 }
 

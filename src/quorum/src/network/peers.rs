@@ -2,7 +2,7 @@
 //! RPCs, so that a heartbeat never waits behind data. HTTP/2 keepalive detects a dead connection long before TCP
 //! would.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::config::QuorumConfig;
-use crate::ids::{Membership, RaftId};
+use crate::ids::{Membership, Metrics, RaftId, Vote};
 use crate::membership::admission::AdmissionState;
 use crate::membership::conflicts::Conflicts;
 use crate::membership::directory_age::DirectoryAge;
@@ -55,6 +55,8 @@ pub(crate) struct Peers {
     pub(crate) admission: Arc<AdmissionState>,
     pub(crate) conflicts: Arc<Conflicts>,
     addresses: Arc<Mutex<Addresses>>,
+    /// Set while this node is the leader.
+    progress: Arc<Mutex<Option<MatchedIndexes>>>,
     connector: Arc<Connector>,
     /// The members whose last call failed. A failure is logged only when a member enters this set.
     silent: Arc<Mutex<BTreeSet<RaftId>>>,
@@ -62,6 +64,12 @@ pub(crate) struct Peers {
     pub(crate) call_failed: Arc<Notify>,
     /// Set to an explanation when another node reports that this node's cluster was recovered (OPS-31).
     pub(crate) recovered: watch::Sender<Option<String>>,
+}
+
+/// The last log index that each member has acknowledged to the leader with this vote.
+struct MatchedIndexes {
+    vote: Vote,
+    by_member: BTreeMap<RaftId, u64>,
 }
 
 /// The identity and state that a member reports in response to `Identify`.
@@ -93,6 +101,7 @@ impl Peers {
             admission: Arc::default(),
             conflicts: Arc::default(),
             addresses: Arc::default(),
+            progress: Arc::default(),
             silent: Arc::default(),
             call_failed: Arc::default(),
             recovered: watch::Sender::new(None),
@@ -145,6 +154,28 @@ impl Peers {
     /// Whether `id` is in the latest membership that this node knows.
     pub(crate) fn is_member(&self, id: RaftId) -> bool {
         self.addresses.lock().is_member(id)
+    }
+
+    /// Records what the members have acknowledged, if this node is the leader.
+    pub(crate) fn update_progress(&self, metrics: &Metrics) {
+        *self.progress.lock() = metrics
+            .replication
+            .as_ref()
+            .map(|replication| MatchedIndexes {
+                vote: metrics.vote,
+                by_member: replication
+                    .iter()
+                    .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)))
+                    .collect(),
+            });
+    }
+
+    /// The last index that `member` is known to have acknowledged to this node under `vote`. Acknowledgments of earlier
+    /// terms do not count, because another leader may have truncated those entries.
+    pub(crate) fn matched_index(&self, member: RaftId, vote: Vote) -> Option<u64> {
+        let progress = self.progress.lock();
+        let progress = progress.as_ref().filter(|progress| progress.vote == vote)?;
+        progress.by_member.get(&member).copied()
     }
 
     /// Where other nodes reach this one.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use openraft::errors::RaftError;
+use openraft::raft::AppendEntriesResponse;
 use openraft::{ChangeMembers, Snapshot};
 use quorate_macros::boxed_methods;
 use quorate_metadata::MAX_SNAPSHOT_BYTES;
@@ -252,14 +253,20 @@ impl RaftService {
         request: proto::RaftRequest,
     ) -> Result<proto::RaftReply, Status> {
         let _call = self.begin_call()?;
+        let matched = request.receiver_matched;
         let payload = self.check_request(request).await?;
         let append = codec::decode_append(payload).map_err(unreadable)?;
+        let previous = append.prev_log_id.map(|id| id.index);
         let response = self
             .core
             .raft
             .append_entries(append)
             .await
             .map_err(raft_stopped)?;
+
+        if let (AppendEntriesResponse::Conflict, Some(missing)) = (&response, previous) {
+            self.core.peers.refuse_lost_entry(missing, matched)?;
+        }
         Ok(reply(&response).into_inner())
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use futures::{Stream, TryStreamExt};
+use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use quorate_metadata::{ClusterEvent, LogId, MetadataImage, check_level};
@@ -147,7 +147,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut events = Vec::new();
         let mut hashes = Vec::new();
         let mut responses = Vec::new();
-        while let Some((entry, responder)) = entries.try_next().await? {
+        while let Some(next) = entries.next().await {
+            let (entry, responder) = next.inspect_err(|error| self.report(error))?;
             let reply = self
                 .apply_entry(entry.log_id, entry.payload, &mut events)
                 .inspect_err(|error| self.report(error))?;
@@ -181,7 +182,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         snapshot: Bytes,
     ) -> Result<(), io::Error> {
         let image = decode_image(&snapshot).inspect_err(|error| self.report(error))?;
-        save(self.snapshots.clone(), meta.clone(), snapshot).await?;
+        save(self.snapshots.clone(), meta.clone(), snapshot)
+            .await
+            .inspect_err(|error| self.report(error))?;
 
         self.image = image;
         self.applied = meta.last_log_id;
@@ -195,7 +198,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let snapshots = self.snapshots.clone();
         let snapshot = tokio::task::spawn_blocking(move || snapshots.load())
             .await
-            .map_err(io::Error::other)??;
+            .map_err(io::Error::other)?
+            .inspect_err(|error| self.report(error))?;
         Ok(snapshot.map(|snapshot| Snapshot {
             meta: snapshot.meta,
             snapshot: snapshot.image,
