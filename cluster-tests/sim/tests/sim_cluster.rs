@@ -159,6 +159,20 @@ fn a_restarted_observer_may_delay_the_fencing_of_a_vanished_broker() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A static consumer is replaced before the image shows that it is away (G5).
+#[test]
+fn a_replaced_static_consumer_does_not_return() {
+    let seed = std::iter::once(9_200_300_078);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+/// The response to a join is lost, and the repeated join arrives after the rebalance timeout (G5).
+#[test]
+fn a_consumer_that_misses_a_revocation_is_removed_when_it_rejoins() {
+    let seed = std::iter::once(1_502_116_494);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// `KAFKA_CONSUMERS` sets the number of seeds, and `SEEDS` the range from which they are taken.
 #[test]
 fn seeds_with_kafka_consumers_hold() {

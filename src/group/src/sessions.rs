@@ -136,10 +136,16 @@ impl GroupSessions {
         pending.profiles.retain(|id, profile| {
             // Keep a profile that still differs from the image: a member that sent two join requests may have changed its
             // profile in the second.
-            group
-                .members
-                .get(id)
-                .is_none_or(|member| restore_fixed_fields_and_compare(profile, member))
+            if let Some(member) = group.members.get(id) {
+                return restore_fixed_fields_and_compare(profile, member);
+            }
+
+            // Any other profile adds a member, so that of a removed member must go. So must that of a member whose instance
+            // ID was taken by an earlier join, which was stored after it had timed out (G5).
+            let is_joining = self.sessions.get(id).is_some_and(|session| session.joining);
+            let instance = profile.instance.as_ref();
+            let holder = instance.and_then(|instance| group.with_instance(instance));
+            is_joining && holder.is_none_or(|(holder, _)| pending.removed.contains(holder))
         });
         pending.released.retain(|id, release| {
             let member = group.members.get(id);
@@ -294,12 +300,11 @@ impl GroupSessions {
         let mut ended_sessions = Vec::new();
         for (id, session) in &mut self.sessions {
             let Some(member) = member_of(id) else {
-                let is_joining = self.pending.profiles.contains_key(id);
-                if is_joining && session.expires_at > now {
+                if self.pending.profiles.contains_key(id) && session.expires_at > now {
                     continue;
                 }
                 if let Some(waiting) = session.waiting.take() {
-                    let error = if is_joining {
+                    let error = if session.joining {
                         GroupError::Undecided
                     } else {
                         GroupError::UnknownMember(id.clone())

@@ -221,6 +221,13 @@ impl World {
         }
     }
 
+    /// Carries out the proposals that were held back, and stops holding back new ones.
+    pub(crate) fn release_proposals(&mut self) {
+        for (node, action) in self.held_proposals.take().unwrap() {
+            self.carry_out(node, action);
+        }
+    }
+
     fn report_outcome(&mut self, node: NodeId, id: ProposalId, outcome: Outcome) {
         let Outcome::Judged { refused } = outcome else {
             panic!("{outcome:?}")

@@ -163,6 +163,7 @@ impl Coordinator {
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
         if heartbeat.leave != Leave::No {
+            self.cancel_join(cx, &heartbeat, out);
             return Err(match group {
                 Some(_) => GroupError::UnknownMember(heartbeat.member),
                 None => GroupError::UnknownGroup(heartbeat.group),
@@ -233,6 +234,16 @@ impl Coordinator {
         state.dirty = true;
         self.set_group_tenant(&heartbeat.group, &heartbeat.tenant);
         Ok(())
+    }
+
+    /// Drops the pending join of a member that leaves, if there is one. A join that was already proposed may still be stored;
+    /// the member then counts as one that the coordinator has not heard from (G5).
+    fn cancel_join(&mut self, cx: &Context<'_>, leave: &Heartbeat, out: &mut Vec<Action>) {
+        if let Some(state) = self.groups.get_mut(&leave.group)
+            && state.pending.profiles.remove(&leave.member).is_some()
+        {
+            self.advance(cx, &leave.group, out);
+        }
     }
 }
 

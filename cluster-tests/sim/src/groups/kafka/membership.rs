@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_metadata::{Member, MemberProtocol};
 use quorate_types::{GroupEpoch, MemberId, TopicPartition};
 
 pub(crate) type Partitions = BTreeSet<TopicPartition>;
@@ -29,6 +30,8 @@ pub(crate) struct Standing {
     pub(crate) unreported: Partitions,
     /// The simulated time before which the coordinator must not remove it.
     pub(crate) safe_until: Duration,
+    /// The earliest simulated time at which its rebalance timeout can expire, if it must revoke partitions.
+    revocation_deadline: Option<Duration>,
 }
 
 impl Standing {
@@ -69,6 +72,27 @@ impl Membership {
         self.reconciliation = None;
         self.standing.joined_at = GroupEpoch::ZERO;
         self.standing.safe_until = Duration::ZERO;
+    }
+
+    /// Records, from the member in a new image, when the consumer's rebalance timeout can expire. Returns whether it may have
+    /// expired while the consumer is still joining. Such a consumer has missed the response to its join, and is removed at
+    /// once when it repeats the join (G5).
+    pub(crate) fn track_revocation(&mut self, stored: Option<&Member>, now: Duration) -> bool {
+        let is_joining = self.epoch == GroupEpoch::ZERO;
+        let deadline = &mut self.standing.revocation_deadline;
+        let is_overdue = is_joining && deadline.is_some_and(|deadline| deadline <= now);
+
+        match stored.filter(|member| member.profile.protocol == MemberProtocol::Consumer) {
+            Some(member) if member.revoking().next().is_some() => {
+                // The node's clock may be fast.
+                let timeout = Duration::from_millis(member.profile.rebalance_timeout_ms.into());
+                deadline.get_or_insert(now + timeout * 7 / 8);
+            }
+            // A member that was overdue remains so, even if it may keep its partitions after all.
+            Some(_) if is_overdue => {}
+            _ => *deadline = None,
+        }
+        is_overdue
     }
 
     /// The partitions that the group must not take from the consumer, because it reads them or is starting to (I47).

@@ -4,17 +4,19 @@
 //! - A consumer whose partitions the coordinator assigns is not removed within its session.
 //! - A consumer that keeps its session has no commit refused, unless it has to join a newer classic generation.
 //! - A static consumer takes the place of a predecessor that has said that it stops, whichever coordinator it told (G5).
+//! - No two members whose partitions the coordinator assigns have the same instance ID.
 //!
 //! This checker also records which consumers have lost their session, for I47.
 //!
-//! Not verified: seats in which a request has arrived after a newer one, and commits that the coordinator rejects itself.
+//! Not verified: seats in which a request has arrived after a newer one, the removal of a consumer that exceeds its
+//! rebalance timeout before it has learned its epoch, and commits that the coordinator rejects itself.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_group::GroupError;
 use quorate_metadata::{Command, MetadataImage, Outcome};
-use quorate_types::{ErrorCode, MemberId, NodeId, PartitionId, TopicPartition};
+use quorate_types::{ErrorCode, GroupId, MemberId, NodeId, PartitionId, TopicPartition};
 
 use super::g01_single_ownership as single_ownership;
 use crate::counts::Counts;
@@ -48,7 +50,7 @@ pub(crate) fn unread_partitions(world: &World, group: usize) -> BTreeSet<TopicPa
 /// Records the members that a new image has removed or left behind.
 ///
 /// # Errors
-/// A consumer is removed within its session, or loses a partition that it needs (I47).
+/// A consumer is removed within its session, shares its instance ID, or loses a partition that it needs (I47).
 pub(crate) fn check_image(
     groups: &mut Groups,
     before: &MetadataImage,
@@ -60,6 +62,7 @@ pub(crate) fn check_image(
     if groups.plan.groups[KAFKA_GROUP].kafka.is_none() || before.groups().ptr_eq(after.groups()) {
         return Ok(());
     }
+    check_instance_ids(after, id)?;
     let new = after.group(id);
     let classic = new.and_then(|group| Some((group.epoch, group.members.classic()?)));
     let generation = classic.filter(|(epoch, _)| *epoch > groups.running.last_generation);
@@ -90,16 +93,36 @@ pub(crate) fn check_image(
         {
             consumer.membership.standing.lose_at(epoch);
         }
+        let stored = after
+            .consumer_members(id)
+            .and_then(|it| it.members.get(&member));
+        let is_overdue = consumer
+            .membership
+            .track_revocation(stored.map(|it| &**it), now);
         if is_removed {
             let standing = &mut consumer.membership.standing;
             standing.lose_at(old.epoch);
-            if now < standing.safe_until && !seat.has_late_request {
+            if now < standing.safe_until && !seat.has_late_request && !is_overdue {
                 let why = format!("{NAME}: {member} is removed within its session");
                 return Err((None, why));
             }
         }
     }
     single_ownership::check_consumers(groups, after)
+}
+
+/// Checks that no two members have the same instance ID (G5).
+fn check_instance_ids(image: &MetadataImage, group: &GroupId) -> Result<(), Violation> {
+    let members = image.consumer_members(group).into_iter();
+    let members = members.flat_map(|group| group.members.values());
+    let mut seen = BTreeSet::new();
+    for instance in members.filter_map(|member| member.profile.instance.as_ref()) {
+        if !seen.insert(instance) {
+            let why = format!("{NAME}: two members have the instance ID {instance}");
+            return Err((None, why));
+        }
+    }
+    Ok(())
 }
 
 /// Counts conversions, and static members whose place is taken while they are away.

@@ -30,9 +30,7 @@ fn the_first_of_two_joins_sets_the_fixed_fields() {
     let mut other = world.beat_of("a");
     other.profile.as_mut().unwrap().session_timeout_ms *= 10;
     world.send(other);
-    for (node, action) in world.held_proposals.take().unwrap() {
-        world.carry_out(node, action);
-    }
+    world.release_proposals();
     world.settle(&["a"]);
     let joined = &world.image.consumer_members(&group()).unwrap().members[&member("a")];
     assert_eq!(joined.profile, first);
@@ -54,9 +52,7 @@ fn only_one_of_two_joins_with_the_same_instance_id_succeeds() {
     assert_eq!(refused, Some(Err(GroupError::UnreleasedInstance)));
     // The first member may repeat its request.
     join(&mut world, "a");
-    for (node, action) in world.held_proposals.take().unwrap() {
-        world.carry_out(node, action);
-    }
+    world.release_proposals();
     assert_eq!(world.members(), 1);
 }
 
@@ -74,9 +70,7 @@ fn a_leaving_member_is_answered_when_its_partitions_are_free() {
     let request = world.send(leave);
     assert!(!world.answers.contains_key(&request), "not applied yet");
     world.clients.remove(&member("a"));
-    for (node, action) in world.held_proposals.take().unwrap() {
-        world.carry_out(node, action);
-    }
+    world.release_proposals();
     assert!(world.answers.remove(&request).unwrap().is_ok());
     world.settle(&["b"]);
     assert_eq!(world.owned(&["b"]), [2]);

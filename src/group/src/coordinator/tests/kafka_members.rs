@@ -6,8 +6,9 @@ use quorate_metadata::{
     Command, CommittedPosition, Committer, MemberProfile, MemberProtocol, OffsetCommit,
     OffsetToCommit, Outcome,
 };
-use quorate_types::{ErrorCode, GroupEpoch, InstanceId, TopicPartition};
+use quorate_types::{ErrorCode, GroupEpoch, InstanceId, MemberId, TopicName, TopicPartition};
 
+use crate::coordinator::heartbeats::DECISION_TIMEOUT;
 use crate::test_world::{SESSION, World, group, member, profile};
 use crate::{Answer, GroupError, GroupTiming, Heartbeat, Leave};
 
@@ -166,6 +167,99 @@ fn a_new_coordinator_lets_a_static_member_retry_until_it_knows_the_holder() {
     );
     world.pass(2 * SESSION);
     world.exchange(join).unwrap();
+}
+
+#[test]
+fn a_static_member_that_is_replaced_before_its_absence_is_stored_does_not_return() {
+    let mut world = World::new(2, GroupTiming::default());
+    let old = world.exchange(world.static_heartbeat("old", None)).unwrap();
+
+    // Another proposal is in flight, so the absence and the successor wait for the same change.
+    world.held_proposals = Some(Vec::new());
+    world.send(world.kafka_heartbeat("other", None));
+    world.send(Heartbeat {
+        leave: Leave::ForNow,
+        profile: None,
+        ..world.static_heartbeat("old", Some(&old))
+    });
+    world.send(world.static_heartbeat("new", None));
+    world.release_proposals();
+
+    assert_eq!(member_names(&world), ["new", "other"]);
+}
+
+#[test]
+fn a_member_that_leaves_before_its_new_subscription_is_stored_does_not_return() {
+    let mut world = World::new(2, GroupTiming::default());
+    let first = world.kafka_beat("a", None).unwrap();
+
+    world.held_proposals = Some(Vec::new());
+    world.send(world.kafka_heartbeat("other", None));
+    let mut subscribe = world.kafka_heartbeat("a", Some(&first));
+    let topics = &mut subscribe.profile.as_mut().unwrap().topics;
+    topics.insert(TopicName::new("another").unwrap());
+    world.send(subscribe);
+    world.send(Heartbeat {
+        leave: Leave::ForGood,
+        ..world.kafka_heartbeat("a", Some(&first))
+    });
+    world.release_proposals();
+
+    assert_eq!(member_names(&world), ["other"]);
+}
+
+#[test]
+fn a_join_that_is_stored_after_its_timeout_does_not_duplicate_an_instance_id() {
+    let mut world = World::new(2, GroupTiming::default());
+    world.held_proposals = Some(Vec::new());
+    world.send(world.static_heartbeat("old", None));
+    world.pass(DECISION_TIMEOUT);
+    let join = world.send(world.static_heartbeat("new", None));
+    world.release_proposals();
+
+    assert_eq!(member_names(&world), ["old"]);
+    assert_eq!(world.answers[&join], Err(GroupError::Undecided));
+    world.pass(2 * SESSION);
+    world.exchange(world.static_heartbeat("new", None)).unwrap();
+}
+
+#[test]
+fn a_member_that_leaves_before_its_join_is_proposed_is_not_added() {
+    let mut world = World::new(2, GroupTiming::default());
+    world.held_proposals = Some(Vec::new());
+    world.send(world.kafka_heartbeat("other", None));
+    let join = world.send(world.static_heartbeat("old", None));
+    world.send(Heartbeat {
+        leave: Leave::ForNow,
+        ..world.static_heartbeat("old", None)
+    });
+    world.release_proposals();
+
+    assert_eq!(member_names(&world), ["other"]);
+    assert_eq!(world.answers[&join], Err(GroupError::Undecided));
+    world.exchange(world.static_heartbeat("new", None)).unwrap();
+}
+
+#[test]
+fn a_static_member_may_retry_if_its_predecessor_left_while_joining() {
+    let mut world = World::new(2, GroupTiming::default());
+    world.held_proposals = Some(Vec::new());
+    world.send(world.static_heartbeat("old", None));
+    world.send(Heartbeat {
+        leave: Leave::ForNow,
+        ..world.static_heartbeat("old", None)
+    });
+    world.release_proposals();
+
+    let join = world.static_heartbeat("new", None);
+    assert_eq!(world.exchange(join.clone()), Err(GroupError::Undecided));
+    world.pass(2 * SESSION);
+    world.exchange(join).unwrap();
+}
+
+fn member_names(world: &World) -> Vec<&str> {
+    let members = &world.image.consumer_members(&group()).unwrap().members;
+    members.keys().map(MemberId::as_str).collect()
 }
 
 #[test]
