@@ -9,9 +9,9 @@ use quorate_broker::{FetchLimits, FetchPosition, Holder, HostedPartition, Totals
 use quorate_macros::boxed;
 use quorate_record::Batch;
 use quorate_types::{GroupId, Offset, Timestamp, TopicPartition};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep};
 
-use crate::history::Quantity;
+use crate::history::{HistorySpan, Quantity};
 use crate::insight::Insight;
 use crate::lag::{PartitionLag, lags, led_logs};
 
@@ -26,6 +26,8 @@ type NewSamples = BTreeMap<Quantity, f32>;
 /// The state at the previous sample, from which the next rates are computed.
 struct PreviousSample {
     at: Instant,
+    /// The second of the sample, counted from the Unix epoch.
+    second: i64,
     totals: Totals,
     logs: BTreeMap<TopicPartition, HostedPartition>,
     /// The number of the last 10-second interval (step) for which topics and groups were sampled.
@@ -55,12 +57,25 @@ fn rates(before: &Totals, now: &Totals, seconds: f32) -> NewSamples {
     samples
 }
 
+/// The number of seconds that a sample covers, which is more than one if the node was too busy to take the earlier ones.
+/// Since the previous sample, the wall clock has advanced by `advance` seconds and the monotonic clock by `elapsed`.
+fn seconds_covered(advance: i64, elapsed: Duration) -> i64 {
+    let clock_was_set = advance < 1 || advance.unsigned_abs() > elapsed.as_secs() + 1;
+    if clock_was_set {
+        1
+    } else {
+        advance.min(HistorySpan::Minutes.samples() as i64)
+    }
+}
+
 impl Insight {
-    /// Takes a sample every second, until the node stops.
+    /// Takes a sample at the start of every second, until the node stops. The per-second rates add up to the totals,
+    /// even if a sample is late.
     #[boxed]
     pub async fn record_history(self) {
         let mut previous = PreviousSample {
             at: Instant::now(),
+            second: Timestamp::now().millis() / 1_000,
             totals: self.state.broker.totals(),
             logs: led_logs(&self.state.broker),
             topics_step: 0,
@@ -68,13 +83,21 @@ impl Insight {
             lag: 0.0,
         };
 
-        let mut ticks = interval(Duration::from_secs(1));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        ticks.tick().await;
-
         loop {
-            ticks.tick().await;
+            let remaining = 1_000 - Timestamp::now().millis().rem_euclid(1_000);
+            sleep(Duration::from_millis(remaining.unsigned_abs())).await;
             let now = Timestamp::now().millis() / 1_000;
+            if now == previous.second {
+                // The timer ran ahead of the wall clock. A second sample would replace the first.
+                continue;
+            }
+            let seconds = seconds_covered(now - previous.second, previous.at.elapsed());
+            let totals = self.state.broker.totals();
+            let mut samples = rates(&previous.totals, &totals, seconds as f32);
+            previous.at = Instant::now();
+            previous.second = now;
+            previous.totals = totals;
+
             self.note_disk(now / 60);
             self.note_outage();
             self.measure_transactions().await;
@@ -89,13 +112,14 @@ impl Insight {
                 previous.topics_step = completed_step;
             }
 
-            let totals = self.state.broker.totals();
-            let seconds = previous.at.elapsed().as_secs_f32();
-            let mut samples = rates(&previous.totals, &totals, seconds);
+            let mut history = self.state.history.lock();
+            // The lag in the missed seconds is unknown: other nodes may have led the partitions and reported it.
+            samples.insert(Quantity::Lag, f32::NAN);
+            for second in now + 1 - seconds..now {
+                history.add_second(second, samples.clone());
+            }
             samples.insert(Quantity::Lag, previous.lag);
-            previous.at = Instant::now();
-            previous.totals = totals;
-            self.state.history.lock().add_second(now, samples);
+            history.add_second(now, samples);
         }
     }
 
@@ -233,5 +257,24 @@ impl Insight {
         {
             trend.add(minute, space.free, self.state.broker.total_log_size());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_sample_covers_the_seconds_that_were_missed() {
+        assert_eq!(seconds_covered(1, Duration::from_millis(1_400)), 1);
+        assert_eq!(seconds_covered(1, Duration::from_millis(600)), 1);
+        assert_eq!(seconds_covered(3, Duration::from_millis(2_600)), 3);
+        assert_eq!(seconds_covered(86_400, Duration::from_secs(86_400)), 300);
+    }
+
+    #[test]
+    fn a_sample_is_not_spread_over_a_jump_of_the_clock() {
+        assert_eq!(seconds_covered(3_600, Duration::from_millis(1_001)), 1);
+        assert_eq!(seconds_covered(-3_600, Duration::from_millis(999)), 1);
     }
 }

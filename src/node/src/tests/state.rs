@@ -40,10 +40,11 @@ async fn every_node_tells_the_same_history() {
         .await;
     }
     for (_, at, _) in &plan {
-        // A sample is a rate, and a second is not always a second long.
+        // A record whose acknowledgment timed out may have been written twice.
         eventually("all records are in the history", || async {
             let told = written(at).await?;
-            (told.abs_diff(RECORDS) <= RECORDS / 10)
+            (RECORDS..=RECORDS + RECORDS / 10)
+                .contains(&told)
                 .then_some(())
                 .ok_or(format!("{told} records"))
         })
