@@ -2,7 +2,7 @@
 
 PROTOCOL  `classic` (the default) with 10 members in each group, or `consumer` (KIP-848) with 4
 IDLE_GROUPS  the number of groups (default 100)
-CORES  the most that they may add, in cores (default 0.5)
+RATIO  with `consumer`, the most that they may cost, as a multiple of as many FindCoordinator requests (default: no limit)
 MEASURED  seconds of each measurement (default 30)"""
 
 import asyncio
@@ -12,13 +12,17 @@ import resource
 import time
 
 from cluster import Cluster, quorate
-from wire import LOADING, REBALANCING, ConsumerMember, Member
+from wire import FIND_COORDINATOR, LOADING, REBALANCING, Connection, ConsumerMember, Member, string
 
 PROTOCOL = os.environ.get("PROTOCOL", "classic")
 MEMBERS = {"classic": 10, "consumer": 4}[PROTOCOL]
 TOPIC = "idle"
 # The default of Kafka's clients, in seconds.
 HEARTBEAT_INTERVAL = 3
+# The default of the coordinator for the new protocol, in seconds.
+CONSUMER_INTERVAL = 5
+# The most that the groups may add, in cores.
+MAX_CORES = 0.5
 MEASURED = int(os.environ.get("MEASURED", "30"))
 # Groups whose members join together.
 AT_A_TIME = 20
@@ -74,11 +78,41 @@ async def send_heartbeats(member, joined, heartbeats):
     raise AssertionError(f"{member.group}: {error}")
 
 
+async def send_lookups(connection, delay):
+    await asyncio.sleep(delay)
+    while True:
+        response = await connection.call(FIND_COORDINATOR, string("idle"))
+        assert response.number("h") == 0
+        await asyncio.sleep(CONSUMER_INTERVAL)
+
+
+async def measure_lookups(cluster, groups):
+    """The cores that the nodes use if every member sends FindCoordinator instead of a heartbeat, and no group exists.
+
+    Most of a heartbeat's cost is that of waking up for a small request, which depends on the machine and its neighbors."""
+    nodes = cluster.kafka.split(",")
+    connections = [await Connection.open(nodes[number % len(nodes)]) for number in range(groups * MEMBERS)]
+    async with asyncio.TaskGroup() as task_group:
+        tasks = []
+        for number, connection in enumerate(connections):
+            # Members that joined together also send their heartbeats together.
+            first_group = number // MEMBERS // AT_A_TIME * AT_A_TIME
+            tasks.append(task_group.create_task(send_lookups(connection, CONSUMER_INTERVAL * first_group / groups)))
+        await asyncio.sleep(CONSUMER_INTERVAL)
+        cores = await used(cluster, MEASURED)
+        for task in tasks:
+            task.cancel()
+    for connection in connections:
+        connection.close()
+    return cores
+
+
 async def measure_consumer(cluster, groups):
     nodes = cluster.kafka.split(",")
     quorate("topic", "create", TOPIC, "--partitions", MEMBERS)
     await asyncio.sleep(5)
     alone = await used(cluster, MEASURED)
+    lookups = await measure_lookups(cluster, groups)
 
     members, joined, heartbeats = {}, asyncio.Semaphore(0), collections.Counter()
     async with asyncio.TaskGroup() as task_group:
@@ -101,11 +135,16 @@ async def measure_consumer(cluster, groups):
         heartbeats.clear()
         together = await used(cluster, MEASURED)
         assert [member.epoch for member in everyone] == epochs, "the groups were not at rest"
-        due = sum(MEASURED // member.interval for member in everyone)
-        print(f"{heartbeats.total()} of {due:.0f} heartbeats in {MEASURED} s, on {len(everyone)} connections", flush=True)
+        assert {member.interval for member in everyone} == {CONSUMER_INTERVAL}
+        due = len(everyone) * (MEASURED // CONSUMER_INTERVAL)
+        print(f"{heartbeats.total()} of {due} heartbeats in {MEASURED} s, on {len(everyone)} connections", flush=True)
         assert heartbeats.total() >= 0.95 * due, "heartbeats were held up, so the figure would be too low"
         for task in tasks:
             task.cancel()
+
+    print(f"heartbeats add {together - alone:.3f} cores, and as many lookups {lookups - alone:.3f}", flush=True)
+    if "RATIO" in os.environ:
+        assert together - alone <= float(os.environ["RATIO"]) * (lookups - alone)
     return alone, together
 
 
@@ -137,7 +176,7 @@ def main():
         alone, together = asyncio.run(measure(cluster, groups))
     added = together - alone
     print(f"{groups} {PROTOCOL} groups with {MEMBERS} members add {added:.3f} cores to {alone:.3f}", flush=True)
-    assert added <= float(os.environ.get("CORES", "0.5"))
+    assert added <= MAX_CORES
 
 
 if __name__ == "__main__":

@@ -14,9 +14,11 @@ use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::NodeId;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, sleep_until};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
 
 use crate::BINARY;
 use crate::steady::variable;
@@ -28,8 +30,18 @@ const MEMBERS: usize = 4;
 const CONNECTIONS: usize = 4;
 /// Time between the joins of two members.
 const JOINS_APART: Duration = Duration::from_millis(2);
-/// The promised CPU time of idle groups on all nodes together, as a share of one core.
-const PROMISED_CPU: f64 = 0.1;
+/// The coordinator's default interval between the heartbeats of a member.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// The coordinator answers heartbeats in this many bursts per interval.
+const BURSTS: usize = 32;
+/// The most CPU time that idle groups may take on all nodes together, as a share of one core. Unlike the ratio below, it
+/// also limits the cost that all calls have in common.
+const MAX_CPU: f64 = 0.2;
+/// With fewer groups, the CPU time is a few clock ticks, which is too little for a ratio.
+const MIN_GROUPS_FOR_RATIO: usize = 1_000;
+/// The promised CPU time of idle groups, as a multiple of that of one health check for each heartbeat. Most of a heartbeat's
+/// cost is that of any small call, which depends on the machine and its neighbors.
+const PROMISED_CPU_RATIO: f64 = 3.5;
 /// The promised number of committed offsets a second. The members try `TRIED` times as many.
 const PROMISED_COMMITS: f64 = 20_000.0;
 const TRIED: f64 = 1.2;
@@ -154,6 +166,32 @@ async fn share(cluster: &Cluster, window: Duration) -> f64 {
     (cpu(cluster) - before) / begun.elapsed().as_secs_f64()
 }
 
+/// Like [`share`], while each of `callers` sends a health check as often as a member sends a heartbeat.
+async fn share_with_health_checks(
+    cluster: &Cluster,
+    channels: &[&Channel],
+    callers: usize,
+    window: Duration,
+) -> f64 {
+    let start = Instant::now();
+    let mut tasks = JoinSet::new();
+    for number in 0..callers {
+        let mut client = HealthClient::new(channels[number % channels.len()].clone());
+        let burst = number * BURSTS / callers;
+        let offset = HEARTBEAT_INTERVAL.mul_f64(burst as f64 / BURSTS as f64);
+        let mut ticks = interval_at(start + offset, HEARTBEAT_INTERVAL);
+        tasks.spawn(async move {
+            loop {
+                ticks.tick().await;
+                client.check(HealthCheckRequest::default()).await.unwrap();
+            }
+        });
+    }
+    let used = share(cluster, window).await;
+    assert!(tasks.try_join_next().is_none(), "a health check failed");
+    used
+}
+
 async fn counted(cluster: &Cluster, name: &str) -> u64 {
     let mut sum = 0;
     for node in cluster.processes.addresses() {
@@ -214,6 +252,7 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
 
     let channels = connect(&cluster).await;
     let any: Vec<&Channel> = channels.values().flatten().collect();
+    let control = share_with_health_checks(&cluster, &any, groups * MEMBERS, window).await;
     let failed = Arc::<AtomicU64>::default();
     let mut members = Vec::new();
     let mut stay = JoinSet::new();
@@ -242,16 +281,17 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
         *member.way.lock() = straight[number % straight.len()].clone();
     }
     // Heartbeats in flight may still go through another node.
-    let interval_over = Duration::from_secs(5);
-    sleep(interval_over).await;
+    sleep(HEARTBEAT_INTERVAL).await;
     let refused = failed.load(Ordering::Relaxed);
     let beats_before = counted(&cluster, "quorate_group_heartbeats_total").await;
     let at_rest = share(&cluster, window).await;
     let beats = counted(&cluster, "quorate_group_heartbeats_total").await - beats_before;
     println!(
-        "{beats} heartbeats in {window:?}: the nodes take {:.1} % of one core, {:.1} % without groups",
+        "{beats} heartbeats in {window:?}: the nodes take {:.1} % of one core, {:.1} % without groups, \
+         and {:.1} % with health checks instead",
         at_rest * 100.0,
-        idle * 100.0
+        idle * 100.0,
+        control * 100.0
     );
     assert_eq!(failed.load(Ordering::Relaxed), refused, "heartbeats failed");
 
@@ -291,7 +331,12 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
     assert!(entries < taken as i64, "commits share no entries");
     drop(stay);
     if !cfg!(debug_assertions) {
-        assert!(at_rest - idle <= PROMISED_CPU, "{at_rest}, {idle}");
+        assert!(at_rest - idle <= MAX_CPU, "{at_rest}, {idle}");
+        assert!(
+            groups < MIN_GROUPS_FOR_RATIO
+                || at_rest - idle <= (control - idle) * PROMISED_CPU_RATIO,
+            "{at_rest} cores with heartbeats, {control} with health checks, {idle} with neither"
+        );
         assert_eq!(again, 0, "calls failed");
         assert!(rate >= PROMISED_COMMITS, "{rate}");
     }

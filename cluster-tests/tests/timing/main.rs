@@ -1,7 +1,7 @@
 //! Tests of clusters of real processes that measure time, CPU or memory. Each needs the machine to itself, and starts
 //! with [`cluster_tests::MachineLock::exclusive`].
 //!
-//! A plain `cargo test` leaves them out. `cargo test --test timing` runs them, as `.ci/run` does.
+//! A plain `cargo test` leaves them out. `cargo test --test timing` runs them, as `.ci/long` does.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod commit_gaps;

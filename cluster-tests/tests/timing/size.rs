@@ -20,7 +20,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -66,6 +66,25 @@ fn variable(name: &str, default: u64) -> u64 {
 
 async fn start(flags: &[&str]) -> Cluster {
     Cluster::start_with(&binary(), &[&FLAGS, flags].concat()).await
+}
+
+/// The paths of a topic's segments on a node.
+fn segment_files(cluster: &Cluster, node: NodeId, topic: &str) -> Vec<PathBuf> {
+    let logs = cluster
+        .processes
+        .directory()
+        .join(format!("node-{node}/logs"));
+    let list = |directory| {
+        fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let prefix = format!("/{topic}-");
+    list(logs)
+        .filter(|directory| directory.to_str().unwrap().contains(&prefix))
+        .flat_map(list)
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .collect()
 }
 
 /// Creates a topic with three replicas of each partition. Waits until all are in sync.

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::measurement::measure;
-use super::{BUSY, create, not_controller, start, variable};
+use super::{BUSY, create, not_controller, segment_files, start, variable};
 
 const TOPIC: &str = "compacted";
 const PARTITIONS: u32 = 3;
@@ -24,7 +24,7 @@ const OVERHEAD: usize = 9;
 const PROMISED_SIZE: f64 = 1.2;
 /// The promised additional memory of a node in bytes.
 const PROMISED_MEMORY: u64 = 80 << 20;
-/// The slowest produces may take at most this many times as long. See [`median_p99`].
+/// The slowest produces may take at most this many times as long, in the median window.
 const PROMISED_SLOWDOWN: f64 = 1.5;
 /// Compaction may take this many times as long as the writes did, because it reads each record twice and runs for only a
 /// fifth of the time. It always gets `MIN_TIMEOUT`.
@@ -65,23 +65,10 @@ async fn update(client: Client, topic: &'static str, records: u64, keys: u64) ->
 
 /// The size of the topic's segments on a node in bytes.
 fn stored(cluster: &Cluster, node: NodeId) -> u64 {
-    let logs = cluster
-        .processes
-        .directory()
-        .join(format!("node-{node}/logs"));
-    let entries = |folder| fs::read_dir(folder).unwrap().map(|entry| entry.unwrap());
-    let folders = entries(logs).map(|entry| entry.path());
-    let ours = folders.filter(|path| path.to_str().unwrap().contains("/compacted-"));
-    let files = ours.flat_map(entries);
     // A pass of compaction may remove a file now.
-    let segments = files.filter(|entry| {
-        entry
-            .path()
-            .extension()
-            .is_some_and(|extension| extension == "log")
-    });
-    segments
-        .filter_map(|entry| Some(entry.metadata().ok()?.len()))
+    let files = segment_files(cluster, node, TOPIC).into_iter();
+    files
+        .filter_map(|path| Some(fs::metadata(path).ok()?.len()))
         .sum()
 }
 
@@ -99,20 +86,6 @@ async fn watch(load: JoinHandle<u64>, cluster: &Cluster) -> (u64, u64) {
         sleep(Duration::from_millis(100)).await;
     }
     (load.await.unwrap(), peak)
-}
-
-/// Measures a steady producer in consecutive windows, and returns the median of their 99th percentiles in milliseconds.
-///
-/// After gigabytes of writes, a virtual disk can stall every sync for a quarter of a second now and then, even with no node
-/// running. One such stall would decide the percentile of a single long window.
-async fn median_p99(cluster: &Cluster, name: &str, windows: usize) -> f64 {
-    let mut percentiles = Vec::new();
-    for _ in 0..windows {
-        let ((), p99) = measure(cluster, name, async {}).await;
-        percentiles.push(p99);
-    }
-    percentiles.sort_by(f64::total_cmp);
-    percentiles[windows / 2]
 }
 
 /// Closes the last segments with another record each, if they are older than a second.
@@ -169,8 +142,8 @@ async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64
 async fn compaction_size() {
     let _machine = MachineLock::exclusive();
     let records = variable("RECORDS", 300_000);
-    // The small form checks no time.
-    let windows = if records < 1_000_000 { 1 } else { 11 };
+    // The small form is compacted within a single window.
+    let measured = Duration::from_secs(if records < 1_000_000 { 0 } else { 46 });
     let keys = variable("KEYS", 30_000);
     let mut cluster = start(&[]).await;
     create(&cluster, "steady", 6).await;
@@ -183,7 +156,8 @@ async fn compaction_size() {
     let (_, highest) = watch(load, &cluster).await;
     // The newest records of each log are in memory. These do not fill a segment, so nothing is compacted yet.
     update(client.clone(), TOPIC, records / 70, keys).await;
-    let before = median_p99(&cluster, "without compaction", windows).await;
+    let ((), before) = measure(&cluster, "without compaction", sleep(measured)).await;
+    let before = before.median();
     // Its newest records are in memory, too.
     let memory = highest.max(most_memory(&cluster));
 
@@ -216,7 +190,8 @@ async fn compaction_size() {
     altered.await.unwrap();
     let begun = Instant::now();
     close_segments(&client).await;
-    let during = median_p99(&cluster, "with compaction", windows).await;
+    let ((), during) = measure(&cluster, "with compaction", sleep(measured)).await;
+    let during = during.median();
     let timeout = Duration::from_secs_f64(took * TIMEOUT_FACTOR).max(MIN_TIMEOUT);
     let (size, last) = compacted(&cluster, live, timeout).await;
     let peak = highest.max(last);

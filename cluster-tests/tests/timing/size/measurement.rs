@@ -9,6 +9,7 @@
 //! | A node's `commit`, but none of the above | The stream to a follower, or the follower's replica loop. |
 //! | Only the producer's maximum, with new leaders | A leader change. |
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -24,15 +25,79 @@ use tokio::time::sleep;
 
 use super::{STOP, write_steadily};
 
-/// The shortest measurement. With fewer records, one slow sync would decide the 99th percentile.
-const MIN_DURATION: Duration = Duration::from_secs(4);
+/// The length of one measurement. With fewer records, one slow sync would decide the 99th percentile.
+const WINDOW: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// A produce can wait for a sync that is in progress, for the leader's sync and for a follower's.
+const SYNCS_PER_PRODUCE: f64 = 3.0;
 const STAGES: &str = "quorate_produce_stage_duration_seconds";
 const FLUSHES: &str = "quorate_log_flush_duration_seconds";
 
-/// Runs `work` beside a steady producer, which writes for at least [`MIN_DURATION`]. Returns the result of the work, and
-/// the 99th percentile of the producer's latency in milliseconds.
-pub async fn measure<T>(cluster: &Cluster, name: &str, work: impl Future<Output = T>) -> (T, f64) {
+/// The producer's latency in one or more consecutive windows, in milliseconds.
+///
+/// After gigabytes of writes, a virtual disk can stall every sync for a quarter of a second now and then, even with no node
+/// running. A few such stalls would decide the percentile of a single long window.
+pub struct Measurement {
+    /// The 99th percentile of each window, in ascending order.
+    p99s: Vec<f64>,
+    /// The largest [`Window::unexplained_delay`].
+    pub unexplained_delay: f64,
+}
+
+struct Window {
+    p99: f64,
+    /// The longest produce, less [`SYNCS_PER_PRODUCE`] times the probe's longest sync.
+    unexplained_delay: f64,
+}
+
+impl Measurement {
+    pub fn median(&self) -> f64 {
+        self.p99s[self.p99s.len() / 2]
+    }
+
+    /// For a constant load that is heavy enough to make the disk stall in half of the windows.
+    pub fn lower_quartile(&self) -> f64 {
+        self.p99s[self.p99s.len() / 4]
+    }
+}
+
+/// Runs `work` while it measures a steady producer in consecutive windows.
+pub async fn measure<T>(
+    cluster: &Cluster,
+    name: &str,
+    work: impl Future<Output = T>,
+) -> (T, Measurement) {
+    let is_done = Cell::new(false);
+    let work = async {
+        let result = work.await;
+        is_done.set(true);
+        result
+    };
+    let windows = async {
+        let mut windows = vec![measure_window(cluster, name).await];
+        while !is_done.get() {
+            windows.push(measure_window(cluster, name).await);
+        }
+        windows
+    };
+    let (result, windows) = tokio::join!(work, windows);
+
+    let mut p99s: Vec<f64> = windows.iter().map(|window| window.p99).collect();
+    // The window in which the work ends is partly idle, so it counts only if there is no other.
+    if p99s.len() > 1 {
+        p99s.pop();
+    }
+    p99s.sort_by(f64::total_cmp);
+    let delays = windows.iter().map(|window| window.unexplained_delay);
+    let measurement = Measurement {
+        p99s,
+        unexplained_delay: delays.fold(0.0, f64::max),
+    };
+    (result, measurement)
+}
+
+/// Measures a steady producer for one [`WINDOW`], and prints the figures.
+async fn measure_window(cluster: &Cluster, name: &str) -> Window {
     let before = Snapshot::take(cluster).await;
     let monitor = Arc::<Monitor>::default();
     // After a panic, the runtime waits for the threads of the producer and the probe.
@@ -42,7 +107,7 @@ pub async fn measure<T>(cluster: &Cluster, name: &str, work: impl Future<Output 
     let file = tempfile::tempfile_in(cluster.processes.directory()).unwrap();
     let probe = spawn_blocking(move || probe_machine(&file, &monitor));
 
-    let (result, ()) = tokio::join!(work, sleep(MIN_DURATION));
+    sleep(WINDOW).await;
     drop(stop_guard);
     let report = producer.await.unwrap();
     let (wakeups, syncs) = probe.await.unwrap();
@@ -53,7 +118,12 @@ pub async fn measure<T>(cluster: &Cluster, name: &str, work: impl Future<Output 
     println!("  probe's sync: {}", describe(syncs.percentiles()));
     println!("  probe's wakeup: {}", describe(wakeups.percentiles()));
     after.print_since(&before);
-    (result, report.latency.p99_ms.unwrap())
+
+    let longest_sync = syncs.percentiles().max_ms.unwrap();
+    Window {
+        p99: report.latency.p99_ms.unwrap(),
+        unexplained_delay: report.latency.max_ms.unwrap() - SYNCS_PER_PRODUCE * longest_sync,
+    }
 }
 
 /// Sleeps and syncs one block, until the monitor stops it. Returns the delays of the wakeups and the durations of the syncs.
