@@ -113,6 +113,7 @@ async fn a_replaced_voter_stops_and_can_return_only_after_its_replacement_has_en
     script.net.freeze(original.process_id);
     script.start(leader).await;
     script.wait_until_settled().await;
+    script.wait_until_active(leader).await;
 
     script.net.heal();
     let why = original.wait_until_refused().await;
@@ -126,6 +127,30 @@ async fn a_replaced_voter_stops_and_can_return_only_after_its_replacement_has_en
     original.session_timeout = script.voters[leader].session_timeout;
     script.voters[leader] = original;
     script.start(leader).await;
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_leader_stops_although_it_never_hears_of_the_next_term() {
+    let mut script = begin().await;
+    let leader = script.leader().await;
+    let original_id = script.handle(leader).core.me();
+    let replacement = script.voters[leader].duplicate(Disk::Empty);
+    let mut original = std::mem::replace(&mut script.voters[leader], replacement);
+    script.net.isolate(original.process_id);
+    script.start(leader).await;
+    script.wait_until_active(leader).await;
+    eventually("the voters to stop calling the original", || {
+        (0..3).all(|at| {
+            let membership = script.handle(at).core.metrics().committed_membership_config;
+            membership.get_node(&original_id).is_none()
+        })
+    })
+    .await;
+
+    script.net.heal();
+    let why = original.wait_until_refused().await;
+    assert!(why.contains("another process has registered"), "{why}");
     finish(script).await;
 }
 

@@ -35,6 +35,8 @@ pub(crate) struct FaultyNetwork {
     cuts: Mutex<HashMap<(NodeId, NodeId), Cut>>,
     /// The random part of the incarnation of a frozen process.
     frozen: watch::Sender<Option<u64>>,
+    /// The same for an isolated process.
+    isolated: Mutex<Option<u64>>,
 }
 
 impl FaultyNetwork {
@@ -47,12 +49,24 @@ impl FaultyNetwork {
         self.frozen.send_replace(Some(process_id));
     }
 
-    async fn wait_while_frozen(&self, process_id: u64) {
+    /// Refuses all calls from and to a process until [`Self::heal`]. Unlike a frozen process, it never receives them.
+    pub(crate) fn isolate(&self, process_id: u64) {
+        *self.isolated.lock() = Some(process_id);
+    }
+
+    /// Waits while the process is frozen, and fails if it is isolated.
+    async fn reach(&self, process_id: u64) -> Result<(), Status> {
         let mut frozen = self.frozen.subscribe();
         drop(frozen.wait_for(|id| *id != Some(process_id)).await);
+
+        if *self.isolated.lock() == Some(process_id) {
+            return Err(Status::unavailable("isolated by the test"));
+        }
+        Ok(())
     }
 
     pub(crate) fn heal(&self) {
+        self.isolated.lock().take();
         self.frozen.send_replace(None);
         self.cuts.lock().clear();
     }
@@ -75,9 +89,9 @@ fn node_of(sender: Option<&proto::RaftId>) -> NodeId {
 }
 
 impl InterceptedService {
-    async fn wait_while_frozen(&self) {
+    async fn reach_receiver(&self) -> Result<(), Status> {
         let process_id = self.inner.core.config.incarnation.random;
-        self.net.wait_while_frozen(process_id).await;
+        self.net.reach(process_id).await
     }
 
     async fn pass<T>(
@@ -87,9 +101,9 @@ impl InterceptedService {
         call: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         if let Some(process) = process {
-            self.net.wait_while_frozen(process.incarnation_random).await;
+            self.net.reach(process.incarnation_random).await?;
         }
-        self.wait_while_frozen().await;
+        self.reach_receiver().await?;
 
         match self.net.cut_between(from, self.me.node) {
             None => call.await,
@@ -218,7 +232,7 @@ impl RaftRpc for InterceptedService {
         &self,
         request: Request<proto::IdentifyRequest>,
     ) -> Result<Response<proto::IdentifyReply>, Status> {
-        self.wait_while_frozen().await;
+        self.reach_receiver().await?;
         self.inner.identify(request).await
     }
 

@@ -457,6 +457,11 @@ impl RaftRpc for RaftService {
                 .collect(),
         };
         self.add_or_update_member(id, peer).await?;
+
+        // If nothing had to be written, this node may no longer be the leader. The voters reject the calls of a process that
+        // has been replaced, so it never learns of the next term, and would accept its own join request forever (M32).
+        let confirmed = self.core.confirm_read_index().await;
+        confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(proto::JoinReply::default()))
     }
 
