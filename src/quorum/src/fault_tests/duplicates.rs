@@ -13,6 +13,7 @@ use super::record::Record;
 use super::script::{Script, eventually};
 use super::voter::{Disk, Voter};
 use crate::membership::conflicts::ConflictKind;
+use crate::membership::join;
 
 /// Three voters that are registered and active.
 async fn begin() -> Script {
@@ -130,13 +131,14 @@ async fn a_replaced_voter_stops_and_can_return_only_after_its_replacement_has_en
     finish(script).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replaced_leader_stops_although_it_never_hears_of_the_next_term() {
+/// Isolates the leader and replaces it. Returns the script, the index of the replacement, and the original process, which
+/// still acts as the leader.
+async fn replace_isolated_leader() -> (Script, usize, Voter) {
     let mut script = begin().await;
     let leader = script.leader().await;
     let original_id = script.handle(leader).core.me();
     let replacement = script.voters[leader].duplicate(Disk::Empty);
-    let mut original = std::mem::replace(&mut script.voters[leader], replacement);
+    let original = std::mem::replace(&mut script.voters[leader], replacement);
     script.net.isolate(original.process_id);
     script.start(leader).await;
     script.wait_until_active(leader).await;
@@ -147,10 +149,34 @@ async fn a_replaced_leader_stops_although_it_never_hears_of_the_next_term() {
         })
     })
     .await;
+    (script, leader, original)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_leader_stops_although_it_never_hears_of_the_next_term() {
+    let (script, _, mut original) = replace_isolated_leader().await;
 
     script.net.heal();
     let why = original.wait_until_refused().await;
     assert!(why.contains("another process has registered"), "{why}");
+    finish(script).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replaced_leader_cannot_stop_its_replacement() {
+    let (script, at, mut original) = replace_isolated_leader().await;
+    let replacement = script.handle(at);
+
+    // The two processes can reach only each other.
+    script.net.heal();
+    for other in script.voters.iter().filter(|it| it.node != original.node) {
+        script.net.cut(original.node, other.node, Cut::Refused);
+    }
+    assert!(!join(&replacement.core, replacement.core.me()).await);
+    assert_eq!(*replacement.failure().borrow(), None);
+
+    script.net.heal();
+    original.wait_until_refused().await;
     finish(script).await;
 }
 

@@ -443,26 +443,27 @@ impl RaftRpc for RaftService {
             admitted: true,
             ..proto::CheckInRequest::default()
         };
-        match handle_check_in(&self.core, &check_in).await?.objection {
-            Some(Objection::Refusal(why)) => return Ok(refuse_join(why)),
+        let response = match handle_check_in(&self.core, &check_in).await?.objection {
+            Some(Objection::Refusal(why)) => refuse_join(why),
             Some(Objection::Wait(why)) => return Err(Status::aborted(why)),
-            None => {}
-        }
-
-        let controllers = join.controllers.into_iter();
-        let peer = Peer {
-            address: join.address,
-            controllers: controllers
-                .map(|(node, address)| (NodeId::new(node), address))
-                .collect(),
+            None => {
+                let controllers = join.controllers.into_iter();
+                let peer = Peer {
+                    address: join.address,
+                    controllers: controllers
+                        .map(|(node, address)| (NodeId::new(node), address))
+                        .collect(),
+                };
+                self.add_or_update_member(id, peer).await?;
+                Response::new(proto::JoinReply::default())
+            }
         };
-        self.add_or_update_member(id, peer).await?;
 
-        // If nothing had to be written, this node may no longer be the leader. The voters reject the calls of a process that
-        // has been replaced, so it never learns of the next term, and would accept its own join request forever (M32).
+        // A leader that has been replaced never learns of the next term, because the voters reject its calls. Without this
+        // confirmation, it would accept its own join request and refuse that of its replacement (M32).
         let confirmed = self.core.confirm_read_index().await;
         confirmed.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(proto::JoinReply::default()))
+        Ok(response)
     }
 
     async fn check_in(
