@@ -72,6 +72,7 @@ impl StoredState {
 }
 
 /// The result of comparing a segment with its stored index.
+#[derive(Clone)]
 struct TrustedPart {
     /// The part of the index that can be used without reading the segment.
     trusted: StoredIndex,
@@ -100,17 +101,44 @@ struct SegmentScan {
     /// The end offset and size at which the running checksum of the batch headers last matched the stored index.
     checked: (Offset, u64),
     has_gaps: bool,
+    /// The leader epoch of the last batch.
+    epoch: LeaderEpoch,
+    /// The position of the last batch, if it begins a new leader epoch.
+    new_epoch_at: Option<u64>,
+    /// The position of the last batch, if it follows a gap.
+    after_gap_at: Option<u64>,
+    /// The position of the last batch, if the next header shows that its epoch or its base offset may be corrupt.
+    contradicted_at: Option<u64>,
 }
 
 impl SegmentScan {
-    /// Whether a batch can come next in the scanned segment, whose last batch has the leader epoch `epoch`.
-    fn is_followed_by(&self, header: &BatchHeader, epoch: LeaderEpoch) -> bool {
+    /// Whether a batch can come next in the scanned segment.
+    fn is_followed_by(&self, header: &BatchHeader) -> bool {
         header.follows(self.end, self.has_gaps)
             && (self.has_gaps || header.is_dense())
-            && header.leader_epoch >= epoch
+            && header.leader_epoch >= self.epoch
+    }
+
+    /// Ends the scan at a batch that has a valid CRC, but cannot come next. The CRC covers neither the epoch nor the base
+    /// offset, so if one of them goes backward, it may be the previous batch in which it is too high. That does not apply
+    /// to the base offset if `may_be_torn` is set, because a power loss can zero that field alone.
+    fn cut_at_misplaced(&mut self, header: &BatchHeader, may_be_torn: bool) {
+        if header.leader_epoch < self.epoch {
+            self.contradicted_at = self.new_epoch_at;
+        } else if header.base_offset < self.end && !may_be_torn {
+            self.contradicted_at = self.after_gap_at;
+        }
+
+        let error = BatchError::Records("wrong offset or epoch");
+        let is_incomplete = false;
+        self.cut = Some((error, is_incomplete));
     }
 
     fn add(&mut self, header: &BatchHeader, epochs: &mut LeaderEpochCache, interval: u32) {
+        self.new_epoch_at = (header.leader_epoch > self.epoch).then_some(self.size);
+        self.after_gap_at = (header.base_offset > self.end).then_some(self.size);
+        self.epoch = header.leader_epoch;
+
         let end = header.end_offset();
         epochs.note_records(header.leader_epoch, header.base_offset, end);
         self.index.add_batch(header, self.size, interval);
@@ -390,7 +418,18 @@ impl<'a, D: Dir> Recovery<'a, D> {
         let TrustedPart {
             is_wrong, is_whole, ..
         } = trusted_part;
-        let mut scan = self.scan(&segment, trusted_part)?;
+        // Whether no power loss can have torn a write to this segment.
+        let is_written =
+            self.same_boot || next_base.is_some_and(|next| next <= self.recovery_point);
+        let mut scan = self.scan(&segment, trusted_part.clone(), length, !is_written)?;
+        if let Some(position) = scan.contradicted_at {
+            // Either of two batches may be corrupt, so keep neither. The index is built again without the first.
+            self.epochs.truncate_to(base);
+            let cut = scan.cut;
+            scan = self.scan(&segment, trusted_part, position, !is_written)?;
+            scan.cut = cut;
+        }
+        self.epoch = scan.epoch;
         let is_cut = scan.cut.is_some();
         self.unsynced |= is_cut || is_wrong || scan.unsynced_from.is_some();
 
@@ -398,7 +437,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             && self.has_gaps
             && !is_cut
             && !is_wrong
-            && (is_whole || self.same_boot || next <= self.recovery_point)
+            && (is_whole || is_written)
         {
             // The missing offsets are a gap, not lost batches: the index covers the whole segment, or no data can have
             // been lost (S20).
@@ -583,8 +622,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         })
     }
 
-    /// Checks every batch after the trusted part of a segment for a valid CRC, consecutive offsets, leader epochs that
-    /// never decrease, and the checksums in the index.
+    /// Checks every batch between the trusted part of a segment and the position `length` for a valid CRC, consecutive
+    /// offsets, leader epochs that never decrease, and the checksums in the index.
     ///
     /// For deleted batches, which are below the log start, it reads only the headers. If there is a trusted part, it
     /// reads only the headers of all batches below the recovery point.
@@ -592,11 +631,12 @@ impl<'a, D: Dir> Recovery<'a, D> {
         &mut self,
         segment: &Segment<D>,
         trusted_part: TrustedPart,
+        length: u64,
+        may_be_torn: bool,
     ) -> Result<SegmentScan, LogError> {
         let trusted = trusted_part.trusted;
         let file = &*segment.file;
         let path = &segment.path;
-        let length = segment.size();
         let interval = self.options.index_interval_bytes;
         let mut epoch = self.epoch;
 
@@ -617,6 +657,10 @@ impl<'a, D: Dir> Recovery<'a, D> {
             checksums: trusted_part.checksums.into_iter().peekable(),
             checked: (trusted.end, trusted.size),
             has_gaps: self.has_gaps,
+            epoch,
+            new_epoch_at: None,
+            after_gap_at: None,
+            contradicted_at: None,
         };
 
         // The records of deleted batches are never read, so corruption in them must not cause later batches to be
@@ -629,9 +673,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
         // Ignore errors here. The loop below reads the first invalid header again and handles it.
         let _result = find_batch(segment, scan.size, length, self.has_gaps, |header| {
             let needs_header = header.end_offset() <= headers_until;
-            let is_accepted = needs_header && scan.is_followed_by(header, epoch);
+            let is_accepted = needs_header && scan.is_followed_by(header);
             if is_accepted {
-                epoch = header.leader_epoch;
                 scan.add(header, &mut self.epochs, interval);
             }
             !is_accepted || scan.cut.is_some()
@@ -641,13 +684,10 @@ impl<'a, D: Dir> Recovery<'a, D> {
             match read_batch(file, path, scan.size, length)? {
                 Ok(batch) => {
                     let header = batch.header();
-                    if !scan.is_followed_by(header, epoch) || !batch.is_stamped() {
-                        let error = BatchError::Records("wrong offset or epoch");
-                        let is_incomplete = false;
-                        scan.cut = Some((error, is_incomplete));
+                    if !scan.is_followed_by(header) || !batch.is_stamped() {
+                        scan.cut_at_misplaced(header, may_be_torn);
                         break;
                     }
-                    epoch = header.leader_epoch;
                     if header.end_offset() > self.recovery_point {
                         scan.unsynced_from.get_or_insert(scan.size);
                     }
@@ -658,14 +698,13 @@ impl<'a, D: Dir> Recovery<'a, D> {
                     // intact batches follow the corrupt one.
                     let is_incomplete = matches!(error, BatchError::Truncated { .. })
                         && !SegmentWalk::open(&**self.dir, self.path, segment.base)?
-                            .has_batch_after(scan.size, scan.end, epoch)?;
+                            .has_batch_after(scan.size, scan.end, scan.epoch)?;
                     scan.cut = Some((error, is_incomplete));
                     break;
                 }
             }
         }
 
-        self.epoch = epoch;
         Ok(scan)
     }
 }

@@ -13,8 +13,8 @@ use tempfile::TempDir;
 
 use crate::test_dir::TestDir;
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, PATH, batch, copy_log, flush, open, options, read_all, save,
-    segment, segment_bases,
+    AFTER_KILL, AFTER_POWER_LOSS, PATH, batch, copy_log, flip, flush, open, options, read_all,
+    save, segment, segment_bases,
 };
 use crate::{CheckTotals, Finding, Findings, LogError, OsDir, PartitionLog, ReadError, Severity};
 
@@ -246,6 +246,49 @@ fn a_changed_offset_that_still_rises_differs_from_the_index() {
     assert!(log.log_end() <= batches[1].end_offset());
     let kept = read_all(&log);
     assert_eq!(kept, batches[..kept.len()]);
+}
+
+#[test]
+fn a_full_check_keeps_no_batch_with_a_changed_offset_or_epoch() {
+    let intact = TempDir::new().unwrap();
+    let (log, batches) = with_gaps(&intact);
+    log.mark_damaged("a batch could not be read").unwrap();
+    log.close().unwrap();
+
+    let first_segment = fs::read(segment(&intact, 0)).unwrap();
+    let mut position = 0;
+    for batch in Batch::split(first_segment.into()).unwrap() {
+        // The low bytes of the base offset and of the leader epoch, which the batch's CRC does not cover.
+        for (byte, bits) in [(6, 1), (7, 1), (7, 8), (15, 1), (15, 4)] {
+            for cx in [AFTER_KILL, AFTER_POWER_LOSS] {
+                let root = copy_log(&intact);
+                flip(&root, position + byte, bits);
+
+                let kept = read_all(&open(&root, cx).0);
+                let is_prefix = batches.starts_with(&kept);
+                assert!(is_prefix, "batch at {position}, byte {byte}, bits {bits}");
+            }
+        }
+        position += batch.size();
+    }
+}
+
+#[test]
+fn a_batch_after_a_gap_is_kept_if_a_power_loss_tears_the_next_offset() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    let acknowledged = append_with_gaps(&mut log, 10, 0, 1);
+    flush(&mut log);
+    append_with_gaps(&mut log, 0, 0, 1);
+    drop(log);
+    // The sector that ends with the next batch's base offset was not written.
+    let mut bytes = fs::read(segment(&root, 0)).unwrap();
+    bytes[acknowledged.size()..][..8].fill(0);
+    fs::write(segment(&root, 0), bytes).unwrap();
+
+    let (log, report) = open(&root, AFTER_POWER_LOSS);
+    assert_eq!(report.damaged, None);
+    assert_eq!(read_all(&log), [acknowledged]);
 }
 
 #[test]

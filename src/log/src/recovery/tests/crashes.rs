@@ -265,6 +265,21 @@ fn an_unreadable_header_below_the_recovery_point_is_damage() {
 }
 
 #[test]
+fn a_batch_whose_epoch_is_above_that_of_the_next_one_is_not_kept() {
+    for cx in [AFTER_KILL, AFTER_POWER_LOSS] {
+        let (root, all) = closed();
+        remove_indexes(&root);
+        // The last byte of the second batch's epoch.
+        flip(&root, all[0].size() + 15, 4);
+
+        let (log, report) = open(&root, cx);
+        assert!(report.damaged.is_some());
+        assert_eq!(read_all(&log), all[..1]);
+        assert_eq!(log.last_record_epoch(), Some(LeaderEpoch::new(1)));
+    }
+}
+
+#[test]
 fn an_invalid_or_falling_epoch_in_the_next_segment_is_damage() {
     let damaged_where = |changed: fn(&[Batch]) -> (usize, u32, usize)| {
         let (root, all) = closed();
