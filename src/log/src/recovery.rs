@@ -82,6 +82,19 @@ struct TrustedPart {
     is_wrong: bool,
     /// Whether the index covers the whole segment.
     is_whole: bool,
+    /// The number of bytes at the start of the segment that no power loss can have torn.
+    untorn_size: u64,
+}
+
+/// A batch that no stored checksum has confirmed. Its CRC covers neither its leader epoch nor its base offset, so either
+/// may be too high.
+#[derive(Clone, Copy)]
+struct Unconfirmed {
+    position: u64,
+    /// The leader epoch of the batch before it.
+    lowest_epoch: LeaderEpoch,
+    /// The offset at which it would end if there were no gap before it.
+    lowest_end: Offset,
 }
 
 /// The state of a scan through a segment.
@@ -103,10 +116,8 @@ struct SegmentScan {
     has_gaps: bool,
     /// The leader epoch of the last batch.
     epoch: LeaderEpoch,
-    /// The position of the last batch, if it begins a new leader epoch.
-    new_epoch_at: Option<u64>,
-    /// The position of the last batch, if it follows a gap.
-    after_gap_at: Option<u64>,
+    /// The last batch, unless the stored index has confirmed it.
+    unconfirmed: Option<Unconfirmed>,
     /// The position of the last batch, if the next header shows that its epoch or its base offset may be corrupt.
     contradicted_at: Option<u64>,
 }
@@ -119,27 +130,24 @@ impl SegmentScan {
             && header.leader_epoch >= self.epoch
     }
 
-    /// Ends the scan at a batch that has a valid CRC, but cannot come next. The CRC covers neither the epoch nor the base
-    /// offset, so if one of them goes backward, it may be the previous batch in which it is too high. That does not apply
-    /// to the base offset if `may_be_torn` is set, because a power loss can zero that field alone.
-    fn cut_at_misplaced(&mut self, header: &BatchHeader, may_be_torn: bool) {
-        if header.leader_epoch < self.epoch {
-            self.contradicted_at = self.new_epoch_at;
-        } else if header.base_offset < self.end && !may_be_torn {
-            self.contradicted_at = self.after_gap_at;
-        }
-
-        let error = BatchError::Records("wrong offset or epoch");
-        let is_incomplete = false;
-        self.cut = Some((error, is_incomplete));
+    /// The position of the last batch, if `header` cannot follow it but could if that batch's epoch or base offset were
+    /// lower. The base offset is ignored if `may_be_torn` is set, because a power loss can zero that field alone.
+    fn contradicted_by(&self, header: &BatchHeader, may_be_torn: bool) -> Option<u64> {
+        let last = self.unconfirmed?;
+        let by_epoch = (last.lowest_epoch..self.epoch).contains(&header.leader_epoch);
+        let by_offset = !may_be_torn && (last.lowest_end..self.end).contains(&header.base_offset);
+        (by_epoch || by_offset).then_some(last.position)
     }
 
     fn add(&mut self, header: &BatchHeader, epochs: &mut LeaderEpochCache, interval: u32) {
-        self.new_epoch_at = (header.leader_epoch > self.epoch).then_some(self.size);
-        self.after_gap_at = (header.base_offset > self.end).then_some(self.size);
+        let end = header.end_offset();
+        self.unconfirmed = Some(Unconfirmed {
+            position: self.size,
+            lowest_epoch: self.epoch,
+            lowest_end: self.end.plus(end.since(header.base_offset)),
+        });
         self.epoch = header.leader_epoch;
 
-        let end = header.end_offset();
         epochs.note_records(header.leader_epoch, header.base_offset, end);
         self.index.add_batch(header, self.size, interval);
         self.size += header.size as u64;
@@ -151,6 +159,7 @@ impl SegmentScan {
                 return;
             }
             self.checked = (self.end, self.size);
+            self.unconfirmed = None;
         }
     }
 
@@ -205,6 +214,8 @@ pub(crate) struct Recovery<'a, D: Dir> {
     pub(crate) truncated_bytes: u64,
     /// The first defect that a process crash alone cannot explain.
     corrupt: Option<String>,
+    /// Whether two adjacent batches have contradicted each other, which a power loss cannot explain either.
+    has_contradiction: bool,
 }
 
 impl<'a, D: Dir> Recovery<'a, D> {
@@ -235,6 +246,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             epoch: LeaderEpoch::ZERO,
             truncated_bytes: 0,
             corrupt: None,
+            has_contradiction: false,
         }
     }
 
@@ -300,7 +312,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             Some(format!(
                 "the log ends at {log_end}, but records up to {expected} had been flushed or committed"
             ))
-        } else if self.same_boot {
+        } else if self.rules_out_power_loss() {
             self.corrupt.clone()
         } else {
             None
@@ -418,15 +430,13 @@ impl<'a, D: Dir> Recovery<'a, D> {
         let TrustedPart {
             is_wrong, is_whole, ..
         } = trusted_part;
-        // Whether no power loss can have torn a write to this segment.
-        let is_written =
-            self.same_boot || next_base.is_some_and(|next| next <= self.recovery_point);
-        let mut scan = self.scan(&segment, trusted_part.clone(), length, !is_written)?;
+        let mut scan = self.scan(&segment, trusted_part.clone(), length)?;
         if let Some(position) = scan.contradicted_at {
             // Either of two batches may be corrupt, so keep neither. The index is built again without the first.
+            self.has_contradiction = true;
             self.epochs.truncate_to(base);
             let cut = scan.cut;
-            scan = self.scan(&segment, trusted_part, position, !is_written)?;
+            scan = self.scan(&segment, trusted_part, position)?;
             scan.cut = cut;
         }
         self.epoch = scan.epoch;
@@ -437,7 +447,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             && self.has_gaps
             && !is_cut
             && !is_wrong
-            && (is_whole || is_written)
+            && (is_whole || self.same_boot || next <= self.recovery_point)
         {
             // The missing offsets are a gap, not lost batches: the index covers the whole segment, or no data can have
             // been lost (S20).
@@ -559,7 +569,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
     /// Marks the damage before the log is truncated, because the truncation removes the evidence.
     fn mark_if_corrupt(&self) -> Result<(), LogError> {
         match &self.corrupt {
-            Some(why) if self.same_boot => {
+            Some(why) if self.rules_out_power_loss() => {
                 mark_damaged(&**self.dir, self.path, why, Some(self.expected))
             }
             _ => Ok(()),
@@ -567,9 +577,14 @@ impl<'a, D: Dir> Recovery<'a, D> {
     }
 
     /// Whether data that is truncated at `end` may have been acknowledged. That is the case if it had been flushed or
-    /// committed, or if the page cache has survived.
+    /// committed, or if no power loss explains the defect.
     fn may_be_acknowledged(&self, end: Offset) -> bool {
-        self.same_boot || end < self.expected
+        self.rules_out_power_loss() || end < self.expected
+    }
+
+    /// Whether an invalid batch must be corruption, and not a write that a power loss has torn.
+    fn rules_out_power_loss(&self) -> bool {
+        self.same_boot || self.has_contradiction
     }
 
     fn note_corrupt(&mut self, reason: String) {
@@ -606,6 +621,15 @@ impl<'a, D: Dir> Recovery<'a, D> {
         let is_whole = valid.as_ref().is_some_and(|index| index.size == length);
         let stored_index = valid.unwrap_or_else(|| StoredIndex::empty(base));
 
+        let is_flushed = |end: Offset| end <= self.recovery_point;
+        let untorn_size = if self.same_boot || next_base.is_some_and(is_flushed) {
+            length
+        } else if is_flushed(stored_index.end) {
+            stored_index.size
+        } else {
+            0
+        };
+
         let mut checksums = if stored_index.end <= recover_from {
             Vec::new()
         } else {
@@ -619,6 +643,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             checksums,
             is_wrong,
             is_whole,
+            untorn_size,
         })
     }
 
@@ -632,7 +657,6 @@ impl<'a, D: Dir> Recovery<'a, D> {
         segment: &Segment<D>,
         trusted_part: TrustedPart,
         length: u64,
-        may_be_torn: bool,
     ) -> Result<SegmentScan, LogError> {
         let trusted = trusted_part.trusted;
         let file = &*segment.file;
@@ -658,8 +682,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             checked: (trusted.end, trusted.size),
             has_gaps: self.has_gaps,
             epoch,
-            new_epoch_at: None,
-            after_gap_at: None,
+            unconfirmed: None,
             contradicted_at: None,
         };
 
@@ -685,7 +708,13 @@ impl<'a, D: Dir> Recovery<'a, D> {
                 Ok(batch) => {
                     let header = batch.header();
                     if !scan.is_followed_by(header) || !batch.is_stamped() {
-                        scan.cut_at_misplaced(header, may_be_torn);
+                        if batch.is_stamped() {
+                            let may_be_torn = scan.size >= trusted_part.untorn_size;
+                            scan.contradicted_at = scan.contradicted_by(header, may_be_torn);
+                        }
+                        let error = BatchError::Records("wrong offset or epoch");
+                        let is_incomplete = false;
+                        scan.cut = Some((error, is_incomplete));
                         break;
                     }
                     if header.end_offset() > self.recovery_point {

@@ -274,16 +274,31 @@ fn a_full_check_keeps_no_batch_with_a_changed_offset_or_epoch() {
 }
 
 #[test]
+fn a_raised_offset_in_the_flushed_active_segment_is_not_kept_after_a_reboot() {
+    let root = TempDir::new().unwrap();
+    let (mut log, _) = open(&root, AFTER_KILL);
+    append_with_gaps(&mut log, 10, 0, 1);
+    append_with_gaps(&mut log, 10, 0, 1);
+    flush(&mut log);
+    log.mark_damaged("a batch could not be read").unwrap();
+    log.close().unwrap();
+    flip(&root, 6, 1);
+
+    let (log, _) = open(&root, AFTER_POWER_LOSS);
+    assert_eq!(log.log_end(), Offset::ZERO);
+}
+
+#[test]
 fn a_batch_after_a_gap_is_kept_if_a_power_loss_tears_the_next_offset() {
     let root = TempDir::new().unwrap();
     let (mut log, _) = open(&root, AFTER_KILL);
-    let acknowledged = append_with_gaps(&mut log, 10, 0, 1);
+    let acknowledged = append_with_gaps(&mut log, 300, 0, 1);
     flush(&mut log);
     append_with_gaps(&mut log, 0, 0, 1);
     drop(log);
-    // The sector that ends with the next batch's base offset was not written.
+    // The sector that ends within the next batch's base offset was not written.
     let mut bytes = fs::read(segment(&root, 0)).unwrap();
-    bytes[acknowledged.size()..][..8].fill(0);
+    bytes[acknowledged.size()..][..7].fill(0);
     fs::write(segment(&root, 0), bytes).unwrap();
 
     let (log, report) = open(&root, AFTER_POWER_LOSS);

@@ -280,6 +280,22 @@ fn a_batch_whose_epoch_is_above_that_of_the_next_one_is_not_kept() {
 }
 
 #[test]
+fn a_batch_that_is_dropped_for_a_falling_epoch_is_damage_even_above_the_recovery_point() {
+    // The third batch's epoch becomes 2, which would be valid after the first batch, or 1, which would not.
+    for (bits, kept, is_damaged) in [(1, 1, true), (2, 2, false)] {
+        let root = TempDir::new().unwrap();
+        let (mut log, _) = open(&root, AFTER_KILL);
+        let all = [2, 3, 3].map(|epoch| append(&mut log, epoch, 1, 0));
+        drop(log);
+        flip(&root, all[0].size() + all[1].size() + 15, bits);
+
+        let (log, report) = open(&root, AFTER_POWER_LOSS);
+        assert_eq!(read_all(&log), all[..kept]);
+        assert_eq!(report.damaged.is_some(), is_damaged);
+    }
+}
+
+#[test]
 fn an_invalid_or_falling_epoch_in_the_next_segment_is_damage() {
     let damaged_where = |changed: fn(&[Batch]) -> (usize, u32, usize)| {
         let (root, all) = closed();
