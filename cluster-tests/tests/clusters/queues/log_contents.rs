@@ -75,10 +75,11 @@ async fn compacted_records(cluster: &Cluster) {
         6 => Some(format!("single-{number}")),
         key => Some(format!("key-{key}")),
     };
-    queue.produce_with(0..70, key_of, &[]).await;
+    // No key repeats yet, so compaction cannot remove the first records before they are delivered.
+    queue.produce_with(0..7, key_of, &[]).await;
     let keeper = keep_first_records(&queue).await;
 
-    for first in (70..350).step_by(70) {
+    for first in (7..357).step_by(70) {
         queue.produce_with(first..first + 70, key_of, &[]).await;
     }
     eventually("compaction", || async {
