@@ -13,6 +13,9 @@ use crate::error::{LogError, at};
 /// Bytes to copy at a time.
 const COPY_BLOCK: usize = 1 << 20;
 
+/// The smallest unit that a disk writes, in bytes.
+pub(crate) const SECTOR: usize = 512;
+
 /// The suffix of a small file's name while its new content is being written.
 pub(crate) const TEMP: &str = ".tmp";
 

@@ -24,7 +24,9 @@ use tracing::warn;
 
 use crate::compaction::merge::Merge;
 use crate::error::{LogError, at};
-use crate::fs::{Dir, DirFile, OpenMode, read_blocks, read_file, remove_if_exists, replace_file};
+use crate::fs::{
+    Dir, DirFile, OpenMode, SECTOR, read_blocks, read_file, remove_if_exists, replace_file,
+};
 use crate::options::LogOptions;
 use crate::partition::checkpoint::{CHECKPOINT_FILE, Positions};
 use crate::partition::gaps::GAPS_FILE;
@@ -709,7 +711,8 @@ impl<'a, D: Dir> Recovery<'a, D> {
                     let header = batch.header();
                     if !scan.is_followed_by(header) || !batch.is_stamped() {
                         if batch.is_stamped() {
-                            let may_be_torn = scan.size >= trusted_part.untorn_size;
+                            let may_be_torn = scan.size >= trusted_part.untorn_size
+                                && can_tear_base_offset(scan.size);
                             scan.contradicted_at = scan.contradicted_by(header, may_be_torn);
                         }
                         let error = BatchError::Records("wrong offset or epoch");
@@ -736,4 +739,11 @@ impl<'a, D: Dir> Recovery<'a, D> {
 
         Ok(scan)
     }
+}
+
+/// Whether a power loss can change the base offset of the batch at `position`, and leave the batch otherwise valid. For
+/// that, a sector must end before the last byte of the batch's length, which follows the base offset.
+fn can_tear_base_offset(position: u64) -> bool {
+    let left_in_sector = SECTOR - (position % SECTOR as u64) as usize;
+    left_in_sector < size_of::<i64>() + size_of::<i32>()
 }

@@ -6,7 +6,7 @@ use quorate_types::Offset;
 use crate::compaction::clean::CLEAN_FILE;
 use crate::compaction::merge::MERGED_FILE;
 use crate::error::{LogError, at};
-use crate::fs::{Dir, DirFile, OpenMode, TEMP, read_file};
+use crate::fs::{Dir, DirFile, OpenMode, SECTOR, TEMP, read_file};
 use crate::inspect::finding::{Findings, Severity};
 use crate::partition::checkpoint::{
     CHECKPOINT_FILE, POSITIONS_LEN, Positions, frame_defect, unframe,
@@ -152,8 +152,6 @@ fn check_positions(path: &str, file: &[u8], findings: &mut Findings) -> Option<(
     Some((positions, position))
 }
 
-/// The smallest unit that a disk writes, in bytes.
-const SECTOR: usize = 512;
 /// The smallest unit that the kernel writes back, in bytes.
 const PAGE: usize = 4096;
 

@@ -7,16 +7,19 @@ use std::path::Path;
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use quorate_record::Batch;
-use quorate_types::{Offset, Timestamp};
+use quorate_record::{Batch, BatchBuilder, Compression};
+use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
+use crate::fs::SECTOR;
 use crate::test_dir::TestDir;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, batch, copy_log, flip, flush, open, options, read_all,
     save, segment, segment_bases,
 };
-use crate::{CheckTotals, Finding, Findings, LogError, OsDir, PartitionLog, ReadError, Severity};
+use crate::{
+    CheckTotals, Finding, Findings, LogError, LogOptions, OsDir, PartitionLog, ReadError, Severity,
+};
 
 /// Appends a range with one batch after `before` offsets without records, and `after` such offsets behind it.
 fn append_with_gaps(log: &mut PartitionLog<OsDir>, before: u64, after: u64, epoch: u32) -> Batch {
@@ -289,16 +292,45 @@ fn a_raised_offset_in_the_flushed_active_segment_is_not_kept_after_a_reboot() {
 }
 
 #[test]
-fn a_batch_after_a_gap_is_kept_if_a_power_loss_tears_the_next_offset() {
+fn a_raised_offset_that_no_index_covers_is_damage_after_a_reboot() {
     let root = TempDir::new().unwrap();
     let (mut log, _) = open(&root, AFTER_KILL);
-    let acknowledged = append_with_gaps(&mut log, 300, 0, 1);
+    append_with_gaps(&mut log, 10, 0, 1);
+    append_with_gaps(&mut log, 0, 0, 1);
+    flush(&mut log);
+    log.checkpoint().unwrap();
+    drop(log);
+    assert!(!segment(&root, 0).with_extension("index").exists());
+    flip(&root, 6, 1);
+
+    let (log, report) = open(&root, AFTER_POWER_LOSS);
+    assert_eq!(log.log_end(), Offset::ZERO);
+    assert!(report.damaged.is_some());
+}
+
+#[test]
+fn a_batch_after_a_gap_is_kept_if_a_power_loss_tears_the_next_offset() {
+    let root = TempDir::new().unwrap();
+    let dir = Arc::new(OsDir::new(root.path()));
+    let (mut log, _) = PartitionLog::open(dir, PATH, LogOptions::default(), AFTER_KILL).unwrap();
+    // The first sector ends within the next batch's base offset.
+    let with_value = |length| {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(Timestamp::default(), None, Some(&vec![1; length]), &[]);
+        builder.build().stamped(Offset::new(300), LeaderEpoch::ZERO)
+    };
+    let mut candidates = (0..SECTOR).map(with_value);
+    let acknowledged = candidates.find(|batch| batch.size() == SECTOR - 7).unwrap();
+    let range = Offset::ZERO..acknowledged.end_offset();
+    let batches = std::slice::from_ref(&acknowledged);
+    log.append_range(range, batches, Timestamp::default())
+        .unwrap();
     flush(&mut log);
     append_with_gaps(&mut log, 0, 0, 1);
     drop(log);
-    // The sector that ends within the next batch's base offset was not written.
+    // The second sector reached the disk, but the new content of the first did not.
     let mut bytes = fs::read(segment(&root, 0)).unwrap();
-    bytes[acknowledged.size()..][..7].fill(0);
+    bytes[acknowledged.size()..SECTOR].fill(0);
     fs::write(segment(&root, 0), bytes).unwrap();
 
     let (log, report) = open(&root, AFTER_POWER_LOSS);
