@@ -69,7 +69,10 @@ def transact(proxy, direct):
     """Returns the numbers of the transactions that were reported as committed."""
     at = ",".join(f"127.0.0.1:{port + SHIFT}" for port in proxy.ports)
     quick = {"reconnect.backoff.ms": 1, "reconnect.backoff.max.ms": 5, "retry.backoff.ms": 2, "linger.ms": 0, "log_level": 0}
-    producer = confluent_kafka.Producer(quick | {"bootstrap.servers": at, "transactional.id": "late"})
+    # If the proxy closes all connections at once, librdkafka 2.16 bootstraps again and then never sends its next offsets
+    # (its issue 5511).
+    settings = {"bootstrap.servers": at, "transactional.id": "late", "metadata.recovery.strategy": "none"}
+    producer = confluent_kafka.Producer(quick | settings)
     producer.init_transactions()
     place, committed = confluent_kafka.TopicPartition(TOPIC, 0), []
     for number in range(1, TRANSACTIONS + 1):
