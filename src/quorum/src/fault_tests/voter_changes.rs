@@ -271,10 +271,22 @@ async fn a_finished_change_that_drops_the_old_voters_is_found() {
     for seed in 0..20 {
         let record = Arc::new(Record::default());
         let drops_old_voters = true;
-        run(seed, Arc::clone(&record), drops_old_voters).await;
+        let lost_member = || {
+            let mut violations = record.violations().into_iter();
+            violations.find(|it| it.contains("running member"))
+        };
+        let detection = async {
+            while lost_member().is_none() {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        // A quorum that has dropped its own leader may never recover, so the script does not have to finish.
+        tokio::select! {
+            _ = run(seed, Arc::clone(&record), drops_old_voters) => {}
+            () = detection => {}
+        }
 
-        let violations = record.violations();
-        if let Some(violation) = violations.iter().find(|it| it.contains("running member")) {
+        if let Some(violation) = lost_member() {
             return println!("seed {seed}: {violation}");
         }
     }
