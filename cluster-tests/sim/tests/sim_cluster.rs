@@ -37,6 +37,15 @@ fn seeds_hold() {
     }
 }
 
+/// In this seed, a sleep that begins just before the faults end delays a member's heartbeats beyond its session timeout.
+#[test]
+fn a_member_that_still_sleeps_does_not_count_as_running() {
+    const SEED: u64 = 1_502_219_438;
+    if let Err(failure) = first_failure(None, SEED..SEED + 1) {
+        panic!("{failure}");
+    }
+}
+
 /// `MOVES` sets the number of seeds.
 #[test]
 fn seeds_with_moves_hold() {

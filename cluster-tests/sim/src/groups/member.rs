@@ -31,6 +31,8 @@ pub(crate) struct Seat {
     /// No program starts in this seat again.
     pub(super) ended: bool,
     pub(super) paused_until: Duration,
+    /// When the last event that a sleep deferred is due. Ending the sleep early does not advance that event.
+    pub(super) deferred_until: Duration,
     joins: u64,
     pub(crate) core: Member<TopicPartition>,
     /// How far this program has read, also in partitions that it has given up.
@@ -95,6 +97,7 @@ impl Seat {
             up: false,
             ended: false,
             paused_until: Duration::ZERO,
+            deferred_until: Duration::ZERO,
             joins: 0,
             core: Member::new(
                 MemberId::new("nobody").expect("a good name"),
@@ -119,6 +122,7 @@ impl Seat {
         self.life += 1;
         self.up = true;
         self.paused_until = Duration::ZERO;
+        self.deferred_until = Duration::ZERO;
         self.profile.topics = topics;
         self.core = Member::new(self.core.id().clone(), true, Duration::ZERO);
         self.join_as_new_member();

@@ -112,6 +112,7 @@ impl World {
             return false;
         }
         if member.paused_until > now {
+            member.deferred_until = member.deferred_until.max(member.paused_until);
             let wait = member.paused_until - now;
             self.after(wait, SimEvent::Group(event()));
             return false;

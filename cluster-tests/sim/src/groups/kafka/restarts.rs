@@ -114,12 +114,15 @@ impl World {
                 since = self.now;
                 last = conditions;
             } else if self.now >= since + REST {
-                // A member that still sleeps may have been confirmed by a request that followed a response.
                 let since = since + REST / 2;
                 let mut seats = self.groups.as_ref()?.running_seats(KAFKA_GROUP);
-                if seats.all(|seat| match &seat.kafka {
-                    Some(consumer) => consumer.confirmed_at > since,
-                    None => seat.confirmed_at > seat.clock.now(since),
+                if seats.all(|seat| {
+                    let is_confirmed = match &seat.kafka {
+                        Some(consumer) => consumer.confirmed_at > since,
+                        None => seat.confirmed_at > seat.clock.now(since),
+                    };
+                    // A late response causes a heartbeat even if a sleep still defers the member's timer.
+                    is_confirmed && seat.deferred_until <= self.now
                 }) {
                     return conditions;
                 }
