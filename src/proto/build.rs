@@ -30,7 +30,8 @@ const INTERNAL: [&str; 4] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new("../../proto");
-    println!("cargo:rerun-if-changed={}", root.display());
+    // Not all of `proto/`, because running or editing one of its examples would then rebuild most crates.
+    println!("cargo:rerun-if-changed={}", root.join("quorate").display());
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
 
     let public = protox::compile(PUBLIC, [root])?;
