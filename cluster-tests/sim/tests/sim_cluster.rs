@@ -132,6 +132,13 @@ fn a_lookup_does_not_answer_from_a_truncated_log() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// Two brokers stop at once, and the first shutdown completes a move that removes an in-sync replica (OPS-27).
+#[test]
+fn a_shutdown_waits_although_another_one_completes_a_move() {
+    let seed = std::iter::once(4_000_048_418);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// A copy is elected while its reset waits for a stalled disk (OPS-8).
 #[test]
 fn a_copy_may_complete_its_reset_after_its_election() {

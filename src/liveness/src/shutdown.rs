@@ -8,7 +8,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_metadata::{Broker, BrokerState, DiskState, MetadataImage};
+use quorate_metadata::{Broker, BrokerState, DiskState, MetadataImage, Registration};
 use quorate_types::{Bug, DirectoryId, NodeId, is_injected};
 
 use crate::messages::ShutdownDelay;
@@ -43,12 +43,27 @@ impl ShutdownCheck<'_> {
                 continue;
             };
 
-            let remaining = registration.isr.iter().filter(|node| !self.leaves(**node));
-            if remaining.count() < registration.effective_min_isr(&topic.settings) {
+            if self.remaining_in_sync(registration)
+                < registration.effective_min_isr(&topic.settings)
+            {
                 return Err(ShutdownDelay::Replica(catching_up));
             }
         }
         Ok(())
+    }
+
+    /// The number of replicas that are certain to be in the ISR after this shutdown and those that are already proposed.
+    fn remaining_in_sync(&self, registration: &Registration) -> usize {
+        let isr = &registration.isr;
+        // Another shutdown can complete a move (OPS-6), which removes the replicas outside the move's target.
+        let may_finish_move = isr
+            .iter()
+            .any(|node| *node != self.node && self.leaves(*node));
+        let may_be_removed =
+            |node: &NodeId| may_finish_move && registration.removing.contains(node);
+        isr.iter()
+            .filter(|node| !self.leaves(**node) && !may_be_removed(node))
+            .count()
     }
 
     /// Fails if the broker is a voter, and the others will be a majority only when one of them has caught up. A voter is

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{
-    Command, CreateTopic, DiskReport, DiskState, MetadataImage, RegisterBroker, Tenant,
+    AlterPartition, Command, CreateTopic, DiskReport, DiskState, MetadataImage, RegisterBroker,
+    ReplicaChange, Tenant,
 };
 use quorate_types::{
-    BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex, TopicId, TopicName,
+    BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, Offset, RaftIndex, TopicId, TopicName,
 };
 
 use crate::tests::apply;
@@ -59,6 +60,33 @@ impl Controller {
             tenant: Tenant::Privileged,
         }));
         controller.start(3, directory(3));
+        controller
+    }
+
+    /// With one partition that moves from nodes 1, 2 and 3 to nodes 3 and 4. All but node 3 are in sync.
+    fn with_move() -> Self {
+        let mut controller = Self::with_restarted_replica(1);
+        controller.start(4, directory(4));
+        controller.unfence(4);
+        let (&partition, _) = controller.image.partitions().iter().next().unwrap();
+        let target = vec![NODE_3, NodeId::new(4)];
+        controller.apply(Command::AlterReplicas {
+            changes: vec![ReplicaChange::asked(partition, Some(target))],
+        });
+
+        let registration = controller.image.partition(&partition).unwrap();
+        let leader = registration.leader.unwrap();
+        let isr = [1, 2, 4].map(|id| (NodeId::new(id), controller.epoch(id)));
+        controller.apply(Command::AlterPartition(AlterPartition {
+            partition,
+            leader,
+            leader_broker_epoch: controller.epoch(leader.get()),
+            leader_epoch: registration.leader_epoch,
+            partition_epoch: registration.partition_epoch,
+            isr: isr.to_vec(),
+            fsync_established: true,
+            tombstone_horizon: Offset::ZERO,
+        }));
         controller
     }
 
@@ -213,6 +241,23 @@ fn a_proposed_shutdown_counts_against_the_next_even_after_its_timeout() {
     assert_eq!(controller.stop(2), Err(ShutdownDelay::Replica(NODE_3)));
     controller.liveness.on_proposal_done(Some(NodeId::new(1)));
     assert_eq!(controller.stop(2), Err(ShutdownDelay::Replica(NODE_3)));
+}
+
+#[test]
+fn a_shutdown_does_not_count_on_replicas_that_a_proposed_shutdown_may_remove() {
+    assert_eq!(Controller::with_move().stop(4), Ok(true));
+
+    let mut controller = Controller::with_move();
+    assert_eq!(controller.stop(1), Ok(true));
+    assert_eq!(controller.stop(4), Err(ShutdownDelay::Replica(NODE_3)));
+
+    // The first shutdown completes the move, which removes node 2.
+    controller.apply(Command::BeginControlledShutdown {
+        node: NodeId::new(1),
+        epoch: controller.epoch(1),
+    });
+    let (_, registration) = controller.image.partitions().iter().next().unwrap();
+    assert_eq!(registration.isr, [NodeId::new(4)]);
 }
 
 #[test]
