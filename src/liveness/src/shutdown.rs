@@ -52,7 +52,7 @@ impl ShutdownCheck<'_> {
         Ok(())
     }
 
-    /// The number of replicas that are certain to be in the ISR after this shutdown and those that are already proposed.
+    /// The smallest number of in-sync replicas that can remain after this shutdown and all proposed shutdowns.
     fn remaining_in_sync(&self, registration: &Registration) -> usize {
         let isr = &registration.isr;
         // Another shutdown can complete a move (OPS-6), which removes the replicas outside the move's target.

@@ -247,6 +247,11 @@ fn a_proposed_shutdown_counts_against_the_next_even_after_its_timeout() {
 fn a_shutdown_does_not_count_on_replicas_that_a_proposed_shutdown_may_remove() {
     assert_eq!(Controller::with_move().stop(4), Ok(true));
 
+    // Node 4 is in the move's target, so it remains in any case.
+    let mut controller = Controller::with_move();
+    assert_eq!(controller.stop(1), Ok(true));
+    assert_eq!(controller.stop(2), Ok(true));
+
     let mut controller = Controller::with_move();
     assert_eq!(controller.stop(1), Ok(true));
     assert_eq!(controller.stop(4), Err(ShutdownDelay::Replica(NODE_3)));
