@@ -139,6 +139,13 @@ fn a_shutdown_waits_although_another_one_completes_a_move() {
     first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+/// A replica is removed and created again while the save of its old index is still pending.
+#[test]
+fn a_removed_log_writes_nothing_into_the_directory_of_its_successor() {
+    let seed = std::iter::once(9_200_734_914);
+    first_failure(None, seed).unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// A copy is elected while its reset waits for a stalled disk (OPS-8).
 #[test]
 fn a_copy_may_complete_its_reset_after_its_election() {

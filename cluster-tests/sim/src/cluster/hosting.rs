@@ -86,6 +86,7 @@ impl World {
             has_journal_failed: false,
             directory_state,
             replicas: BTreeMap::new(),
+            ticket_cancellers: BTreeMap::new(),
             beats: Beats::new(self.plan.timing.heartbeat_interval),
             hosting: Hosting::new(node, OPEN_RETRY),
             kept_epochs: Default::default(),
@@ -380,7 +381,10 @@ impl World {
         for id in ids {
             let removed = self.process_mut(node).and_then(|process| {
                 process.beats.remove(id);
-                process.replicas.remove(id)
+                let replica = process.replicas.remove(id)?;
+                let canceller = replica.core.log().ticket_canceller();
+                process.ticket_cancellers.insert(*id, Box::new(canceller));
+                Some(replica)
             });
             let Some(mut replica) = removed else {
                 continue;
@@ -402,9 +406,14 @@ impl World {
             let life = self.life(node);
             return self.after(ms(5), SimEvent::DeleteLogs { node, life, ids });
         }
-        let Some(process) = self.process(node) else {
+        let Some(process) = self.process_mut(node) else {
             return;
         };
+        for id in &ids {
+            if let Some(cancel_tickets) = process.ticket_cancellers.remove(id) {
+                cancel_tickets();
+            }
+        }
         if let Err(error) = process.directory_state.mark_deleted(&ids) {
             note!(
                 self,

@@ -116,6 +116,8 @@ pub(crate) struct Process {
     pub(crate) has_journal_failed: bool,
     pub(crate) directory_state: DirectoryState<NodeDisk>,
     pub(crate) replicas: BTreeMap<TopicPartition, HostedReplica>,
+    /// For each removed replica whose directory has not been renamed yet, the function that cancels its tickets.
+    pub(crate) ticket_cancellers: BTreeMap<TopicPartition, Box<dyn FnOnce()>>,
     pub(crate) beats: Beats,
     pub(crate) hosting: Hosting,
     pub(crate) kept_epochs: KeptEpochs,
