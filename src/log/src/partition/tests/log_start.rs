@@ -8,8 +8,8 @@ use tempfile::TempDir;
 
 use crate::partition::checkpoint::{CHECKPOINT_FILE, POSITIONS_LEN};
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, log_file, open,
-    read_all, save, segment, segment_bases, snapshots,
+    AFTER_KILL, AFTER_POWER_LOSS, PATH, append, delete_before, filled, flush, log_file,
+    lose_snapshots, open, read_all, save, segment, segment_bases, snapshots,
 };
 use crate::{LogStart, PartitionLog, ReadError};
 
@@ -264,4 +264,24 @@ fn segments_are_removed_only_when_the_new_start_is_on_disk() {
     assert_eq!(log.flushed_start(), start.offset);
     save(&mut log);
     assert_eq!(segment_bases(&root), bases[4..]);
+}
+
+#[test]
+fn cancelled_saves_and_removals_change_no_file() {
+    let root = TempDir::new().unwrap();
+    let mut log = filled(&root, 30);
+    let offset = Offset::new(segment_bases(&root)[3]);
+    let batch = offset;
+    log.delete_before(LogStart { offset, batch }).unwrap();
+    flush(&mut log);
+    let save = log.save_ticket();
+    let removal = log.removal_ticket().unwrap();
+    lose_snapshots(&root);
+    let bases = segment_bases(&root);
+
+    log.ticket_canceller()();
+    save.run().unwrap();
+    removal.run().unwrap();
+    assert!(snapshots(&root).is_empty());
+    assert_eq!(segment_bases(&root), bases);
 }
