@@ -11,7 +11,7 @@ use crate::compaction::settled_end::SettledEnd;
 use crate::fs::Dir;
 use crate::partition::checkpoint::frame;
 use crate::partition::log::PartitionLog;
-use crate::partition::save::{FileWork, RemovalTicket, SaveTicket};
+use crate::partition::save::{CANCELLED, FileWork, RemovalTicket, SaveTicket};
 use crate::segment::Segment;
 use crate::segment::index::StoredIndex;
 
@@ -125,8 +125,7 @@ impl<D: Dir> PartitionLog<D> {
     /// the directory is deleted, because a later log of the same partition gets the same path.
     pub fn ticket_canceller(&self) -> impl FnOnce() + Send + use<D> {
         let gate = Arc::clone(&self.save_gate);
-        // No ticket has this generation, so none of them runs afterward.
-        move || *gate.lock() = u64::MAX
+        move || *gate.lock() = CANCELLED
     }
 
     /// Starts a new generation, which invalidates the saves and flushes that began earlier. A ticket takes effect only

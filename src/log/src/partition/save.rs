@@ -33,6 +33,9 @@ const SNAPSHOTS_KEPT: usize = 1;
 /// the log's small files. A ticket holds the lock while it runs, and does nothing if it belongs to an older generation.
 pub(crate) type SaveGate = Arc<Mutex<u64>>;
 
+/// The generation of a log whose directory is about to be deleted. No ticket belongs to it.
+pub(crate) const CANCELLED: u64 = u64::MAX;
+
 /// A snapshot of a log's state that is to be saved.
 pub struct SaveTicket<D: Dir> {
     pub(crate) dir: Arc<D>,

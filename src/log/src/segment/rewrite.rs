@@ -15,6 +15,7 @@ use crate::error::{LogError, at};
 use crate::fs::{Dir, DirFile, OpenMode, remove_if_exists, replace_file};
 use crate::partition::gaps::create_gaps_file;
 use crate::partition::log::PartitionLog;
+use crate::partition::save::CANCELLED;
 use crate::reader::LogShared;
 use crate::segment::Segment;
 use crate::segment::file::{NEW, remove_derived, write_derived};
@@ -34,9 +35,10 @@ pub(crate) struct Rewriter<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) folder: String,
     pub(crate) shared: Arc<LogShared<D>>,
-    /// The log's current generation, a counter that every truncation increases. The rewriter changes files only while
-    /// it holds this lock and the counter equals `generation`. The reference is weak, because the log counts the strong
-    /// references to find out whether its background saves have finished.
+    /// The log's current generation, a counter that every truncation increases. The rewriter creates, renames and
+    /// removes files only while it holds this lock, and changes the log only if the counter equals `generation`. The
+    /// reference is weak, because the log counts the strong references to find out whether its background saves have
+    /// finished.
     gate: Weak<Mutex<u64>>,
     generation: u64,
     index_interval: u32,
@@ -123,12 +125,16 @@ impl<D: Dir> Rewriter<D> {
 
     /// Creates the file that will replace `segment`. The caller must set the new segment's end offset.
     pub(crate) fn begin(&self, segment: &Segment<D>) -> Result<NewSegment<'_, D>, LogError> {
-        self.finish_merge()?;
         let path = format!("{}{NEW}", segment.path);
-        remove_if_exists(&*self.dir, &path)?;
+        let file = self.unless_closed(|generation| {
+            self.finish_merge(generation)?;
+            remove_if_exists(&*self.dir, &path)?;
+            self.dir.open(&path, OpenMode::Append).map_err(at(&path))
+        })?;
+
         Ok(NewSegment {
             rewriter: self,
-            file: self.dir.open(&path, OpenMode::Append).map_err(at(&path))?,
+            file: file.ok_or_else(|| LogError::Failed("the log was closed".to_owned()))?,
             path,
             buffer: Vec::with_capacity(SYNC_BYTES),
             stored: StoredIndex::empty(segment.base),
@@ -137,32 +143,46 @@ impl<D: Dir> Rewriter<D> {
 
     /// Removes the file of a segment that is not needed. Its space is freed when the returned file is dropped.
     pub(crate) fn discard(&self, new: NewSegment<'_, D>) -> Result<D::File, LogError> {
-        remove_if_exists(&*self.dir, &new.path)?;
+        self.unless_closed(|_| remove_if_exists(&*self.dir, &new.path))?;
         Ok(new.file)
     }
 
     /// Removes all unfinished segment files after an error, so that they do not occupy a full disk.
     pub(crate) fn discard_all(&self) -> Result<(), LogError> {
-        if self.finish_merge().is_err() {
-            return Ok(());
-        }
-        for entry in self.dir.list(&self.folder).map_err(at(&self.folder))? {
-            if entry.name.ends_with(NEW) {
-                remove_if_exists(&*self.dir, &format!("{}/{}", self.folder, entry.name))?;
+        self.unless_closed(|generation| {
+            if self.finish_merge(generation).is_err() {
+                return Ok(());
             }
-        }
+            for entry in self.dir.list(&self.folder).map_err(at(&self.folder))? {
+                if entry.name.ends_with(NEW) {
+                    remove_if_exists(&*self.dir, &format!("{}/{}", self.folder, entry.name))?;
+                }
+            }
+            Ok(())
+        })?;
         Ok(())
     }
 
-    /// Completes a merge that an error interrupted. Its `merged` file must be gone before another new segment is
-    /// created.
-    fn finish_merge(&self) -> Result<(), LogError> {
+    /// Calls `change` with the log's current generation, while holding the gate. Returns `None` instead if the log was
+    /// closed or its tickets were cancelled, because its path may then belong to another log (S39).
+    fn unless_closed<T>(
+        &self,
+        change: impl FnOnce(u64) -> Result<T, LogError>,
+    ) -> Result<Option<T>, LogError> {
         let Some(gate) = self.gate.upgrade() else {
-            // The log may have been reopened, and the files now belong to the new instance.
-            return Err(LogError::Failed("the log was closed".to_owned()));
+            return Ok(None);
         };
         let generation = gate.lock();
-        if *generation == self.generation {
+        if *generation == CANCELLED {
+            return Ok(None);
+        }
+        change(*generation).map(Some)
+    }
+
+    /// Completes a merge that an error interrupted. Its `merged` file must be gone before another new segment is
+    /// created. The caller must hold the gate, whose value is `generation`.
+    fn finish_merge(&self, generation: u64) -> Result<(), LogError> {
+        if generation == self.generation {
             Merge::finish_interrupted(&*self.dir, &self.folder)?;
         }
         Ok(())
@@ -244,7 +264,9 @@ impl<D: Dir> Rewriter<D> {
         };
         let generation = gate.lock();
         if *generation != self.generation {
-            remove_if_exists(&*self.dir, &path)?;
+            if *generation != CANCELLED {
+                remove_if_exists(&*self.dir, &path)?;
+            }
             return Ok(Replaced::Changed);
         }
 

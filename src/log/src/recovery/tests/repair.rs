@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::ops::Range;
+use std::sync::Once;
 
 use proptest::prelude::*;
 use quorate_types::Offset;
 use tempfile::TempDir;
 
 use crate::test_log::{
-    AFTER_KILL, AFTER_POWER_LOSS, delete_before, filled, flip, flush, lose_snapshots, open,
+    AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, filled, flip, flush, lose_snapshots, open,
     read_all, segment, segment_bases,
 };
 use crate::{Copied, OffsetMap, OsDir, PartitionLog, Repair, Repaired};
@@ -108,6 +109,68 @@ fn a_replica_that_lacks_the_records_changes_nothing() {
     let entries = fs::read_dir(segment(&root, 0).parent().unwrap()).unwrap();
     let mut names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert!(!names.any(|name| name.ends_with(".new")));
+}
+
+/// Removes the log as a broker does, and creates another at its path that has begun to replace its first segment.
+fn replace_with_successor(root: &TempDir, log: &PartitionLog<OsDir>) {
+    log.ticket_canceller()();
+    fs::rename(root.path().join(PATH), root.path().join("deleted")).unwrap();
+    filled(root, 12);
+    fs::write(segment(root, 0).with_extension("log.new"), "successor").unwrap();
+}
+
+#[track_caller]
+fn assert_successor_is_untouched(root: &TempDir) {
+    let content = fs::read(segment(root, 0).with_extension("log.new"));
+    assert_eq!(content.ok(), Some(b"successor".to_vec()));
+}
+
+/// Starts a repair, and replaces the log while the repair waits for the other replica.
+fn repair_during_removal(root: &TempDir, copy: impl Fn(Range<Offset>) -> Result<Copied, String>) {
+    let mut log = filled(root, 12);
+    flip(root, 90, 4);
+    let Repair::Ready(ticket) = log.repair_segment(Offset::ZERO).unwrap() else {
+        panic!("the segment can be repaired");
+    };
+
+    let removal = Once::new();
+    let repaired = ticket.run(|range| {
+        removal.call_once(|| replace_with_successor(root, &log));
+        copy(range)
+    });
+    assert!(repaired.unwrap().copied.is_empty());
+}
+
+#[test]
+fn a_repair_that_fails_after_its_log_was_removed_leaves_the_next_log_alone() {
+    let root = TempDir::new().unwrap();
+    repair_during_removal(&root, |_| Err("timed out".to_owned()));
+    assert_successor_is_untouched(&root);
+}
+
+#[test]
+fn a_repair_that_finishes_after_its_log_was_removed_leaves_the_next_log_alone() {
+    let (root, other_root) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    repair_during_removal(&root, copy_from(&filled(&other_root, 12)));
+    assert_successor_is_untouched(&root);
+}
+
+#[test]
+fn a_compaction_that_stops_after_its_log_was_removed_leaves_the_next_log_alone() {
+    let root = TempDir::new().unwrap();
+    let mut log = filled(&root, 12);
+    log.checkpoint().unwrap();
+    let ticket = log.compaction_ticket(log.log_end(), Offset::ZERO, true);
+
+    let compacted = ticket.unwrap().run(OffsetMap::new(100), || {
+        let is_rewriting = segment(&root, 0).with_extension("log.new").exists();
+        if is_rewriting {
+            replace_with_successor(&root, &log);
+        }
+        !is_rewriting
+    });
+    assert_eq!(compacted.unwrap(), None);
+    assert_successor_is_untouched(&root);
 }
 
 /// All records of `filled` have the same key.
