@@ -221,6 +221,11 @@ enum Rewritten<'a, D: Dir> {
 }
 
 impl<D: Dir> CompactionTicket<D> {
+    /// Identifies the log that this ticket belongs to. See [`PartitionLog::instance`].
+    pub fn log(&self) -> u64 {
+        self.rewriter.log
+    }
+
     /// Runs the pass. If `map` becomes full, the pass ends at that offset, and the next pass continues from there.
     /// `should_continue` is called after each MiB, and may block to throttle the pass or return `false` to stop it.
     ///

@@ -303,10 +303,20 @@ pub enum Event {
         id: ProposalId,
         result: ProposalResult,
     },
-    /// A compaction pass has finished or failed. `Ok(false)` means that it stopped before its target offset.
-    Compacted(Result<bool, LogError>),
+    /// A compaction pass has finished or failed.
+    Compacted {
+        /// See [`CompactionTicket::log`].
+        log: u64,
+        /// `Ok(false)` means that the pass stopped before its target offset.
+        result: Result<bool, LogError>,
+    },
     /// An [`Action::Repair`] has finished.
-    Repaired(Result<Repaired, String>),
+    Repaired {
+        /// See [`RepairTicket::log`].
+        log: u64,
+        /// What was copied, or why the repair failed.
+        result: Result<Repaired, String>,
+    },
     /// A new image has changed a producer that was named in [`Action::WatchProducer`].
     ProducerChanged(ProducerId),
     /// Time has passed. See [`Replica::next_deadline`](crate::Replica::next_deadline).

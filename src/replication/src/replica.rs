@@ -249,8 +249,10 @@ impl<D: Dir> Replica<D> {
                     follower.on_stream_closed(&timing, cx.now);
                 }
             }
-            // The flush belongs to an earlier log of this partition, which a reassignment has removed from this node.
+            // The result belongs to an earlier log of this partition, which a reassignment has removed from this node.
             Event::Flushed(flush) if flush.log != self.log.instance() => {}
+            Event::Compacted { log, .. } | Event::Repaired { log, .. }
+                if log != self.log.instance() => {}
             Event::Flushed(flush) => self.on_flush(cx, flush, out),
             Event::Read(read) => self.on_read(cx, read, out),
             Event::Unreadable(damage) => self.on_unreadable(cx, damage, out),
@@ -262,8 +264,8 @@ impl<D: Dir> Replica<D> {
             Event::ProposalEnded { id, result } => self.on_proposal_result(cx, id, result),
             Event::DeleteBefore { epoch, start } => self.delete_before(cx, epoch, start, out),
             Event::DeleteUploaded { before } => self.delete_uploaded(cx, before, out),
-            Event::Compacted(result) => self.on_compacted(cx, result, out),
-            Event::Repaired(result) => self.on_repaired(cx, result, out),
+            Event::Compacted { result, .. } => self.on_compacted(cx, result, out),
+            Event::Repaired { result, .. } => self.on_repaired(cx, result, out),
             Event::ProducerChanged(id) => {
                 if let Role::Leader(leader) = &mut self.role {
                     leader.transactions.unchecked_producers.insert(id);

@@ -463,8 +463,9 @@ impl Cluster {
                 }
                 Action::Compact(ticket) => self.compact(id.get(), ticket),
                 Action::Repair { ticket, sources } => {
+                    let log = ticket.log();
                     let result = ticket.run(|range| self.copy(&sources, range));
-                    self.events.push_back((id, Event::Repaired(result)));
+                    self.events.push_back((id, Event::Repaired { log, result }));
                 }
                 Action::PublishHistory => {
                     self.node_mut(id.get()).history = self.replica(id.get()).read_history();
@@ -480,9 +481,11 @@ impl Cluster {
             return passes.push(ticket);
         }
 
-        let result = ticket.run(OffsetMap::new(1_000), || true);
-        let ended = result.map(|done| done.is_some());
-        self.events.push_back((node(id), Event::Compacted(ended)));
+        let log = ticket.log();
+        let done = ticket.run(OffsetMap::new(1_000), || true);
+        let result = done.map(|compacted| compacted.is_some());
+        self.events
+            .push_back((node(id), Event::Compacted { log, result }));
     }
 
     /// Reads for a repair from the first replica that has the records.

@@ -127,6 +127,7 @@ impl World {
         if self.process(node).is_none() {
             return;
         }
+        let log = ticket.log();
         let done = ticket.run(OffsetMap::new(COMPACTED_KEYS), || true);
         let result = done.map(|compacted| compacted.is_some());
         note!(
@@ -134,7 +135,7 @@ impl World {
             Some(id),
             "node {node} has compacted its log: {result:?}"
         );
-        self.step_replica(node, id, Event::Compacted(result));
+        self.step_replica(node, id, Event::Compacted { log, result });
     }
 
     /// Repairs a damaged segment with batches from other nodes (R13).
@@ -145,6 +146,7 @@ impl World {
         ticket: RepairTicket<NodeDisk>,
         sources: &[NodeId],
     ) {
+        let log = ticket.log();
         let result = ticket.run(|range| self.copy(node, id, sources, range));
         note!(
             self,
@@ -159,7 +161,7 @@ impl World {
                 replica.repairs += 1;
             }
         }
-        self.step_replica(node, id, Event::Repaired(result));
+        self.step_replica(node, id, Event::Repaired { log, result });
     }
 
     /// Reads as `Broker::copy_for_repair` does.

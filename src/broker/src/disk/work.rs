@@ -186,6 +186,7 @@ impl DiskWork {
                 !has_stopped.load(Ordering::Acquire)
             };
 
+            let log = ticket.log();
             let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue);
             let result = with_low_priority(pass)
                 .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
@@ -198,7 +199,11 @@ impl DiskWork {
             if let Ok(Some(compacted)) = &result {
                 counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
             }
-            Mail::Compacted(partition, result.map(|compacted| compacted.is_some()))
+            Mail::Compacted {
+                partition,
+                log,
+                result: result.map(|compacted| compacted.is_some()),
+            }
         });
     }
 
@@ -212,8 +217,13 @@ impl DiskWork {
         let repairer = self.repairer.clone();
         let has_stopped = Arc::clone(&self.has_stopped);
         self.run(&self.repairs, ready(()), move |()| {
+            let log = ticket.log();
             let result = repairer.run(partition, ticket, &sources, &has_stopped);
-            Mail::Repaired(partition, result)
+            Mail::Repaired {
+                partition,
+                log,
+                result,
+            }
         });
     }
 

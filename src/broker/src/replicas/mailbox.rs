@@ -140,10 +140,18 @@ pub(crate) enum Mail {
     Opened(OpenedLogs),
     /// The logs of these replicas are marked as deleted.
     Deleted(Vec<TopicPartition>),
-    /// A compaction pass has ended or failed. The value is `false` if the pass did not run to completion.
-    Compacted(TopicPartition, Result<bool, LogError>),
-    /// A repair has ended.
-    Repaired(TopicPartition, Result<Repaired, String>),
+    /// A compaction pass has ended or failed. See [`quorate_replication::Event::Compacted`].
+    Compacted {
+        partition: TopicPartition,
+        log: u64,
+        result: Result<bool, LogError>,
+    },
+    /// A repair has ended. See [`quorate_replication::Event::Repaired`].
+    Repaired {
+        partition: TopicPartition,
+        log: u64,
+        result: Result<Repaired, String>,
+    },
     /// Batches for a follower were read.
     Read(TopicPartition, ReadDone),
     DiskWorkDone(DiskWorkDone),

@@ -156,6 +156,11 @@ struct PatchedSegment<'a, D: Dir> {
 }
 
 impl<D: Dir> RepairTicket<D> {
+    /// Identifies the log that this ticket belongs to. See [`PartitionLog::instance`].
+    pub fn log(&self) -> u64 {
+        self.rewriter.log
+    }
+
     /// Rewrites the segment. `copy` must read at least one batch of the given range from another in-sync replica.
     ///
     /// # Errors

@@ -35,6 +35,8 @@ pub(crate) struct Rewriter<D: Dir> {
     pub(crate) dir: Arc<D>,
     pub(crate) folder: String,
     pub(crate) shared: Arc<LogShared<D>>,
+    /// See [`PartitionLog::instance`].
+    pub(crate) log: u64,
     /// The log's current generation, a counter that every truncation increases. The rewriter creates, renames and
     /// removes files only while it holds this lock, and changes the log only if the counter equals `generation`. The
     /// reference is weak, because the log counts the strong references to find out whether its background saves have
@@ -71,6 +73,7 @@ impl<D: Dir> PartitionLog<D> {
             dir: Arc::clone(&self.dir),
             folder: self.path.clone(),
             shared: Arc::clone(&self.shared),
+            log: self.instance,
             gate: Arc::downgrade(&self.save_gate),
             generation: self.generation,
             index_interval: self.options.index_interval_bytes,
@@ -163,8 +166,8 @@ impl<D: Dir> Rewriter<D> {
         Ok(())
     }
 
-    /// Calls `change` with the log's current generation, while holding the gate. Returns `None` instead if the log was
-    /// closed or its tickets were cancelled, because its path may then belong to another log (S39).
+    /// Calls `change` with the log's current generation, while holding the gate. Returns `None` instead if the log's
+    /// tickets were cancelled or the gate is gone, because its path may then belong to another log (S39).
     fn unless_closed<T>(
         &self,
         change: impl FnOnce(u64) -> Result<T, LogError>,

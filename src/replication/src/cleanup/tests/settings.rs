@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use quorate_types::{Acks, Offset};
 
-use crate::Timing;
 use crate::cleanup::tests::compaction::{compacted, end, half_copied, restart, write};
-use crate::test_cluster::Cluster;
+use crate::test_cluster::{Cluster, node};
+use crate::{Event, Timing};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -124,6 +124,20 @@ fn a_pass_that_the_new_settings_forbid_is_canceled() {
         cluster.pass(SECOND);
         assert_eq!(cluster.values(1), ["1", "2", "3"], "{setting}");
     }
+}
+
+#[test]
+fn the_result_of_compacting_an_earlier_log_starts_no_second_pass() {
+    let mut cluster = compacted(Timing::default());
+    cluster.node_mut(1).kept_passes = Some(Vec::new());
+    write_all(&mut cluster, "key", &["1", "2", "3"]);
+    cluster.pass(SECOND);
+
+    let log = cluster.replica(2).log().instance();
+    let result = Ok(false);
+    cluster.step(node(1), Event::Compacted { log, result });
+    cluster.pass(SECOND * 10);
+    assert_eq!(cluster.node_mut(1).kept_passes.take().unwrap().len(), 1);
 }
 
 #[test]

@@ -464,6 +464,20 @@ fn records_that_are_not_committed_are_not_repaired_for_ever() {
 }
 
 #[test]
+fn the_result_of_repairing_an_earlier_log_is_ignored() {
+    let mut cluster = Cluster::new();
+    cluster.node_mut(2).paused = true;
+    cluster.node_mut(3).paused = true;
+    cluster.produce(1, 0, Acks::Leader, None);
+    cluster.step(node(1), found_in_first_segment());
+
+    let log = cluster.replica(2).log().instance();
+    let result = Err("timed out".to_owned());
+    cluster.step(node(1), Event::Repaired { log, result });
+    assert!(cluster.replica(1).is_repairing());
+}
+
+#[test]
 fn a_leader_that_cannot_read_a_batch_hands_over_and_the_next_start_reports_it() {
     let mut cluster = Cluster::new();
     cluster.produce(1, 0, Acks::All, None);
