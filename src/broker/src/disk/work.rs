@@ -199,11 +199,7 @@ impl DiskWork {
             if let Ok(Some(compacted)) = &result {
                 counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
             }
-            Mail::Compacted {
-                partition,
-                log,
-                result: result.map(|compacted| compacted.is_some()),
-            }
+            Mail::Compacted(partition, log, result.map(|compacted| compacted.is_some()))
         });
     }
 
@@ -219,11 +215,7 @@ impl DiskWork {
         self.run(&self.repairs, ready(()), move |()| {
             let log = ticket.log();
             let result = repairer.run(partition, ticket, &sources, &has_stopped);
-            Mail::Repaired {
-                partition,
-                log,
-                result,
-            }
+            Mail::Repaired(partition, log, result)
         });
     }
 

@@ -140,18 +140,10 @@ pub(crate) enum Mail {
     Opened(OpenedLogs),
     /// The logs of these replicas are marked as deleted.
     Deleted(Vec<TopicPartition>),
-    /// A compaction pass has ended or failed. See [`quorate_replication::Event::Compacted`].
-    Compacted {
-        partition: TopicPartition,
-        log: u64,
-        result: Result<bool, LogError>,
-    },
-    /// A repair has ended. See [`quorate_replication::Event::Repaired`].
-    Repaired {
-        partition: TopicPartition,
-        log: u64,
-        result: Result<Repaired, String>,
-    },
+    /// A compaction pass has ended. The fields after the first are those of [`quorate_replication::Event::Compacted`].
+    Compacted(TopicPartition, u64, Result<bool, LogError>),
+    /// A repair has ended. The fields after the first are those of [`quorate_replication::Event::Repaired`].
+    Repaired(TopicPartition, u64, Result<Repaired, String>),
     /// Batches for a follower were read.
     Read(TopicPartition, ReadDone),
     DiskWorkDone(DiskWorkDone),

@@ -369,16 +369,12 @@ impl ReplicaLoop {
                 }
             }
             Mail::Read(partition, read) => self.feed(partition, Event::Read(read)),
-            Mail::Compacted {
-                partition,
-                log,
-                result,
-            } => self.feed(partition, Event::Compacted { log, result }),
-            Mail::Repaired {
-                partition,
-                log,
-                result,
-            } => self.step(partition, Event::Repaired { log, result }),
+            Mail::Compacted(partition, log, result) => {
+                self.feed(partition, Event::Compacted { log, result })
+            }
+            Mail::Repaired(partition, log, result) => {
+                self.step(partition, Event::Repaired { log, result })
+            }
             Mail::DiskWorkDone(work) => self.on_disk_work_done(work),
             Mail::Opened(logs) => self.on_opened(logs),
             Mail::Deleted(ids) => self.end_absence(&ids, |hosting, now, out| {

@@ -267,9 +267,8 @@ impl<D: Dir> Rewriter<D> {
         };
         let generation = gate.lock();
         if *generation != self.generation {
-            if *generation != CANCELLED {
-                remove_if_exists(&*self.dir, &path)?;
-            }
+            drop(generation);
+            self.unless_closed(|_| remove_if_exists(&*self.dir, &path))?;
             return Ok(Replaced::Changed);
         }
 
