@@ -105,8 +105,11 @@ impl<D: Dir> NewSegment<'_, D> {
         }
     }
 
-    /// Writes and syncs the buffered batches.
+    /// Writes and syncs the buffered batches. Fails if the log was closed, because the file may have to be reopened by
+    /// its path, which may then belong to another log (S39).
     pub(crate) fn flush(&mut self) -> Result<(), LogError> {
+        // Do not hold the gate during the write, which would postpone the log's saves.
+        self.rewriter.while_open(|_| Ok(()))?;
         self.rewriter.dir.claim_space(self.buffer.len() as u64)?;
         let result = self.file.append(&[&self.buffer]);
         self.buffer.clear();
@@ -129,7 +132,7 @@ impl<D: Dir> Rewriter<D> {
     /// Creates the file that will replace `segment`. The caller must set the new segment's end offset.
     pub(crate) fn begin(&self, segment: &Segment<D>) -> Result<NewSegment<'_, D>, LogError> {
         let path = format!("{}{NEW}", segment.path);
-        let file = self.unless_closed(|generation| {
+        let file = self.while_open(|generation| {
             self.finish_merge(generation)?;
             remove_if_exists(&*self.dir, &path)?;
             self.dir.open(&path, OpenMode::Append).map_err(at(&path))
@@ -137,7 +140,7 @@ impl<D: Dir> Rewriter<D> {
 
         Ok(NewSegment {
             rewriter: self,
-            file: file.ok_or_else(|| LogError::Failed("the log was closed".to_owned()))?,
+            file,
             path,
             buffer: Vec::with_capacity(SYNC_BYTES),
             stored: StoredIndex::empty(segment.base),
@@ -180,6 +183,15 @@ impl<D: Dir> Rewriter<D> {
             return Ok(None);
         }
         change(*generation).map(Some)
+    }
+
+    /// Like [`Self::unless_closed`], but fails if the log was closed.
+    fn while_open<T>(
+        &self,
+        change: impl FnOnce(u64) -> Result<T, LogError>,
+    ) -> Result<T, LogError> {
+        self.unless_closed(change)?
+            .ok_or_else(|| LogError::Failed("the log was closed".to_owned()))
     }
 
     /// Completes a merge that an error interrupted. Its `merged` file must be gone before another new segment is

@@ -156,6 +156,17 @@ fn a_repair_that_finishes_after_its_log_was_removed_leaves_the_next_log_alone() 
 }
 
 #[test]
+fn a_repair_writes_nothing_after_its_log_was_removed() {
+    let (root, other_root) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    repair_during_removal(&root, copy_from(&filled(&other_root, 12)));
+
+    let unfinished = segment(&root, 0).with_extension("log.new");
+    let removed = root.path().join("deleted");
+    let content = fs::read(removed.join(unfinished.file_name().unwrap()));
+    assert_eq!(content.unwrap().len(), 0);
+}
+
+#[test]
 fn a_compaction_that_stops_after_its_log_was_removed_leaves_the_next_log_alone() {
     let root = TempDir::new().unwrap();
     let mut log = filled(&root, 12);
