@@ -16,10 +16,10 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Response;
 
+use crate::backoff::Backoff;
 use crate::client::{Client, node_error, request_for_leader};
 use crate::consumer::types::TopicPartition;
 use crate::error::ClientError;
-use crate::group::Backoff;
 use crate::metadata::refresh::SUSPECT_AFTER;
 use crate::producer::accumulator::now;
 use crate::producer::ids::ProducerIds;

@@ -22,6 +22,5 @@ mod start;
 pub use commit::OffsetToCommit;
 pub(crate) use commit::ReturnedOffsets;
 pub use consumer::{GroupConsumer, GroupEvent};
-pub(crate) use coordinator::Backoff;
 pub(crate) use options::check_topics;
 pub use options::{GroupOptions, StartPosition};

@@ -86,6 +86,7 @@
 mod address_fallback;
 mod admin;
 mod append;
+mod backoff;
 mod client;
 mod consumer;
 mod credentials;

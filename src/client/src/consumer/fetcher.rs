@@ -13,14 +13,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::address_fallback::Route;
+use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::consumer::types::{ConsumerOptions, ConsumerRecords, TopicPartition};
 use crate::error::{ClientError, error_info};
 use crate::leader_stream::{FetchCall, LeaderStreams, PartitionStream};
 use crate::metadata::refresh::SUSPECT_AFTER;
 
-const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// How long to wait for a leader's response beyond [`ConsumerOptions::max_wait`].
 const GRACE: Duration = Duration::from_secs(2);
 
@@ -78,7 +77,7 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) async fn run(mut self, out: mpsc::Sender<FetchResult>) {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::without_jitter();
         let mut wait_reason = self.client.new_wait_reason();
         loop {
             let requested_at = Instant::now();
@@ -89,7 +88,7 @@ impl Fetcher {
 
             match result {
                 Ok((records, corruption)) => {
-                    backoff = MIN_BACKOFF;
+                    backoff.reset();
                     wait_reason.clear();
 
                     // Records before the corrupt ones are returned first.
@@ -116,10 +115,7 @@ impl Fetcher {
                 }
                 Err(error) if error.is_retriable() && !error.is_topic_gone() => {
                     wait_reason.set(format!("{}: {error}", self.partition));
-                    backoff = match timeout(backoff, self.wait_for_new_leader()).await {
-                        Ok(()) => MIN_BACKOFF,
-                        Err(_) => (backoff * 2).min(MAX_BACKOFF),
-                    };
+                    self.back_off(&mut backoff).await;
                 }
                 Err(error) => {
                     if error.is_topic_gone() {
@@ -139,7 +135,7 @@ impl Fetcher {
         mut self,
         deadline: Instant,
     ) -> Result<ConsumerRecords, ClientError> {
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff::without_jitter();
         let mut wait_reason = self.client.new_wait_reason();
         loop {
             let requested_at = Instant::now();
@@ -158,10 +154,15 @@ impl Fetcher {
             }
 
             wait_reason.set(format!("{}: {error}", self.partition));
-            backoff = match timeout(backoff, self.wait_for_new_leader()).await {
-                Ok(()) => MIN_BACKOFF,
-                Err(_) => (backoff * 2).min(MAX_BACKOFF),
-            };
+            self.back_off(&mut backoff).await;
+        }
+    }
+
+    /// Waits before a retry. The election of a new leader ends the wait early.
+    async fn back_off(&self, backoff: &mut Backoff) {
+        let leader_change = self.wait_for_new_leader();
+        if timeout(backoff.next(), leader_change).await.is_ok() {
+            backoff.reset();
         }
     }
 

@@ -11,10 +11,11 @@ use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, TopicId};
 use quorate_wire::ErrorInfo;
 use tokio::time::Instant;
 
-use super::coordinator::{Backoff, Coordinator, OFFSETS_TIMEOUT, or_timed_out};
+use super::coordinator::{Coordinator, OFFSETS_TIMEOUT, or_timed_out};
 use super::options::millis;
 use super::partitions::TopicIdPartition;
 use super::session::{Membership, is_membership_lost};
+use crate::backoff::Backoff;
 use crate::error::ClientError;
 
 /// The maximum number of offsets in one request.

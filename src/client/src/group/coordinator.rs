@@ -9,11 +9,11 @@ use parking_lot::Mutex;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::{Endpoint, ErrorCode};
-use rand::Rng;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::address_fallback::Route;
+use crate::backoff::Backoff;
 use crate::client::{Client, RetryBudget, node_error, request_for_leader};
 use crate::credentials::Channel;
 use crate::error::ClientError;
@@ -23,24 +23,6 @@ use crate::metadata::refresh::SUSPECT_AFTER;
 pub(super) const OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a coordinator that is known to be fenced, before checking whether it still is.
 const FENCED_RECHECK_AFTER: Duration = Duration::from_millis(50);
-const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
-
-/// Exponential backoff with jitter, so that members do not all retry at once.
-#[derive(Debug)]
-pub(crate) struct Backoff(Duration);
-
-impl Backoff {
-    pub(crate) fn new() -> Self {
-        Self(MIN_BACKOFF)
-    }
-
-    pub(crate) fn next(&mut self) -> Duration {
-        let longest = self.0;
-        self.0 = (longest * 2).min(MAX_BACKOFF);
-        longest.mul_f64(rand::rng().random_range(0.5..1.0))
-    }
-}
 
 /// The connection to a group's coordinator.
 pub(super) struct Coordinator {

@@ -13,9 +13,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
 
-use super::coordinator::{Backoff, Coordinator};
+use super::coordinator::Coordinator;
 use super::options::{GroupOptions, millis};
 use super::partitions::{TopicIdPartition, by_topic, parse_answer};
+use crate::backoff::Backoff;
 use crate::client::RetryBudget;
 use crate::error::ClientError;
 
@@ -276,7 +277,7 @@ pub(super) async fn run(membership: Arc<Membership>) {
         let pause = match result {
             Ok(response) => match membership.on_response(&heartbeat, &response) {
                 Ok(()) => {
-                    backoff = Backoff::new();
+                    backoff.reset();
                     if response.assigned.is_empty() {
                         wait_reason
                             .set("the group has not assigned any partitions to this member yet");

@@ -14,6 +14,7 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
+use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{ClientError, error_info};
 use crate::leader_stream::{LeaderStreams, PartitionStream, ProduceCall};
@@ -25,8 +26,6 @@ use crate::producer::in_flight::{InFlightBatch, encode_on_blocking_thread, split
 use crate::producer::types::ProducerOptions;
 use crate::waiting::{REPORT_WAIT_AFTER, WaitReason};
 
-const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
 /// How long to wait for a leader's response beyond [`ProducerOptions::request_timeout`].
 const GRACE: Duration = Duration::from_secs(1);
 
@@ -62,7 +61,7 @@ pub(crate) struct PartitionSender {
     stream: Option<PartitionStream<ProduceCall>>,
     /// The leader epoch, from the metadata with which the sender joined the stream.
     leader_epoch: i32,
-    backoff: Duration,
+    backoff: Backoff,
     wait_reason: WaitReason,
     /// Why the batches in flight are not delivered yet.
     last_error: Option<String>,
@@ -105,7 +104,7 @@ impl PartitionSender {
             streams,
             stream: None,
             leader_epoch: 0,
-            backoff: MIN_BACKOFF,
+            backoff: Backoff::without_jitter(),
             last_error: None,
             unknown_partition: None,
         }
@@ -407,7 +406,7 @@ impl PartitionSender {
 
         match response.result {
             Some(Outcome::Response(response)) => {
-                self.backoff = MIN_BACKOFF;
+                self.backoff.reset();
                 self.last_error = None;
                 self.wait_reason.clear();
 
@@ -631,10 +630,9 @@ impl PartitionSender {
         let leader_change =
             self.client
                 .wait_for_new_leader(&self.topic, self.partition, self.leader_epoch);
-        self.backoff = match timeout(self.backoff, leader_change).await {
-            // Reset the backoff, because the new leader may learn of its election a moment later than this client.
-            Ok(()) => MIN_BACKOFF,
-            Err(_) => (self.backoff * 2).min(MAX_BACKOFF),
-        };
+        if timeout(self.backoff.next(), leader_change).await.is_ok() {
+            // The new leader may learn of its election a moment later than this client.
+            self.backoff.reset();
+        }
     }
 }

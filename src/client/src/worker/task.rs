@@ -8,20 +8,18 @@ use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::{Endpoint, ErrorCode};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
+use crate::backoff::Backoff;
 use crate::client::{Client, RetryBudget, node_error};
 use crate::error::ClientError;
-use crate::group::Backoff;
 use crate::worker::state::{SharedWorkerState, WorkerState};
 use crate::worker::types::WorkerOptions;
 
 /// How long a node may take to confirm the join. It has to reach the coordinator and the leaders first.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(12);
-/// The backoff starts over after a call that lasted this long.
-const STABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// Runs calls until the worker is drained or refused.
 pub(super) async fn run(
@@ -49,7 +47,6 @@ async fn run_calls(
             return Ok(());
         };
 
-        let start = Instant::now();
         let result = match join(client, &node, requests, shared).await {
             Ok(responses) => {
                 budget = None;
@@ -82,9 +79,6 @@ async fn run_calls(
 
         client.note_no_response(&node);
         wait_reason.set(error);
-        if start.elapsed() >= STABLE_AFTER {
-            backoff = Backoff::new();
-        }
         sleep(backoff.next()).await;
     }
 }
