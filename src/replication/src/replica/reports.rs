@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_log::Dir;
 use quorate_metadata::{
-    Command, LogEnd, ReportDataLoss, ReportLogEnd, ReportedLog, TransactionStatus,
+    Command, LogEnd, Registration, ReportDataLoss, ReportLogEnd, ReportedLog, TransactionStatus,
     UnmarkedTransaction,
 };
 use quorate_types::{BrokerEpoch, Bug, is_injected};
@@ -217,6 +217,16 @@ impl<D: Dir> Replica<D> {
             self.quorum_report
                 .take_if(|report| matches!(report.command, Command::ReportLogEnd(_)));
         }
+    }
+
+    /// Drops the pending report if it belongs to an earlier election, so that the quorum would refuse it.
+    pub(crate) fn withdraw_outdated_report(&mut self, registration: &Registration) {
+        self.quorum_report.take_if(|report| match &report.command {
+            Command::ReportDataLoss(loss) => Some(loss.unclean_epoch) < registration.unclean_epoch,
+            Command::ResignLeadership { leader_epoch, .. }
+            | Command::BeginCopy { leader_epoch, .. } => *leader_epoch < registration.leader_epoch,
+            _ => false,
+        });
     }
 
     fn describe_log(&self) -> ReportedLog {

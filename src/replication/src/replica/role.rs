@@ -161,6 +161,7 @@ impl<D: Dir> Replica<D> {
         // record their loss, because the partition has no leader until then (R7).
         if let Some(start) = self.restart_for_remote_log(&view) {
             self.withdraw_log_report();
+            self.withdraw_outdated_report(&view.registration);
             self.report_loss_if_needed(cx.now, &view.registration, start);
         }
 

@@ -240,6 +240,20 @@ fn a_log_with_a_failed_sync_is_kept_while_its_replica_may_be_elected() {
     assert_eq!(cluster.values(2), ["7"], "from its leader");
 }
 
+/// A remote log whose only record belongs to the current leader epoch, which no replica has in its log.
+fn remote_log_of_another_history(cluster: &Cluster) -> Arc<RemoteLog> {
+    let folder = TopicFolder {
+        cluster_id: ClusterId::from_bytes([1; 16]),
+        topic: TopicName::new("t").unwrap(),
+        index: RaftIndex::new(1),
+        is_owned: true,
+    };
+    let mut remote = RemoteLog::new(folder, RaftIndex::new(1));
+    remote.stored.end = Offset::new(1);
+    remote.stored.last_epoch = cluster.partition().leader_epoch;
+    Arc::new(remote)
+}
+
 /// The winner learns of its election while the report of its log is still pending (OPS-34, TS-20).
 #[test]
 fn a_leader_elected_by_report_reports_the_records_that_it_discards() {
@@ -255,16 +269,7 @@ fn a_leader_elected_by_report_reports_the_records_that_it_discards() {
     cluster.run();
     assert_eq!(cluster.partition().leader, None);
 
-    // The store has a record of another epoch at offset 0.
-    let folder = TopicFolder {
-        cluster_id: ClusterId::from_bytes([1; 16]),
-        topic: TopicName::new("t").unwrap(),
-        index: RaftIndex::new(1),
-        is_owned: true,
-    };
-    let mut remote = RemoteLog::new(folder, RaftIndex::new(1));
-    remote.stored.end = Offset::new(1);
-    remote.stored.last_epoch = cluster.partition().leader_epoch;
+    let remote = remote_log_of_another_history(&cluster);
 
     // Replica 3 reports its log. The view that elects it is queued before the result of that proposal.
     cluster.apply(Command::RecoverPartition { partition: ID });
@@ -273,9 +278,52 @@ fn a_leader_elected_by_report_reports_the_records_that_it_discards() {
     let Some((_, Event::View(elected))) = cluster.events.front_mut() else {
         panic!("the report must complete the election");
     };
-    elected.remote = Some(Arc::new(remote));
+    elected.remote = Some(remote);
     cluster.run();
 
     assert_eq!(cluster.leader(), 3);
     assert_eq!(cluster.losses(), [(cluster.leader_epoch(), 1, Some(3))]);
+}
+
+#[test]
+fn an_outdated_report_does_not_keep_a_leader_from_reporting_the_records_that_it_discards() {
+    let mut cluster = Cluster::new();
+    cluster.set_topic("unclean.leader.election.enable", "true");
+    cluster.produce(1, 0, Acks::All, None);
+    cluster.kill(3);
+    cluster.fence(3);
+    for mark in 1..3 {
+        cluster.produce(1, mark, Acks::All, None);
+    }
+    for id in [2, 1] {
+        cluster.kill(id);
+        cluster.fence(id);
+    }
+    cluster.start(3, 2);
+    cluster.run();
+    let remote = remote_log_of_another_history(&cluster);
+
+    // Replica 2 returns with the lost records, but its report does not reach the quorum.
+    cluster.lose_proposals = true;
+    cluster.start(2, 2);
+    cluster.pass(Duration::from_secs(1));
+    assert_eq!(cluster.losses(), [(cluster.leader_epoch(), 1, None)]);
+
+    // It wins the next unclean election, so the quorum would refuse that report.
+    cluster.kill(3);
+    cluster.apply(Command::FenceBroker {
+        node: node(3),
+        epoch: cluster.image.broker(node(3)).unwrap().epoch,
+        cause: "test".into(),
+    });
+    for (_, event) in &mut cluster.events {
+        if let Event::View(view) = event {
+            view.remote = Some(Arc::clone(&remote));
+        }
+    }
+    cluster.lose_proposals = false;
+    cluster.pass(Duration::from_secs(1));
+
+    assert_eq!(cluster.leader(), 2);
+    assert_eq!(cluster.losses()[1], (cluster.leader_epoch(), 1, Some(3)));
 }
