@@ -161,6 +161,22 @@ impl Script {
         }
     }
 
+    /// Waits until the leader's metrics show a change that Raft has been asked for. A cancelled request may still be in
+    /// Raft's queue, and until it is handled, all members agree on the old voters.
+    async fn wait_for_queued_change(&self, leader: usize) {
+        let core = self.handle(leader).core;
+        // This call passes through the same queue.
+        let membership = core
+            .raft
+            .with_raft_state(|state| *state.membership_state.effective().log_id());
+        let appended = membership.await.unwrap();
+
+        eventually("the metrics to show the last membership", || {
+            *core.metrics().membership_config.log_id() >= appended
+        })
+        .await;
+    }
+
     /// Injects a fault, and repairs it after `pause`.
     async fn interrupt(&mut self, change: &PendingChange, fault: Fault, pause: Duration) {
         match fault {
@@ -224,6 +240,9 @@ impl Script {
         self.interrupt(&change, fault, pause).await;
 
         let result = change.await;
+        if matches!(fault, Fault::Cancel) {
+            self.wait_for_queued_change(leader).await;
+        }
         let voters = self.wait_for_voters().await;
         let is_allowed = match &result {
             Ok(Ok(())) => voters == new,
