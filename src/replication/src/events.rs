@@ -218,8 +218,19 @@ pub struct ReadTicket<D: Dir> {
     pub(crate) up_to: Offset,
     /// The maximum number of bytes to read, unless the first batch is larger.
     pub max: usize,
-    /// Whether the follower is a new replica added by a reassignment. It may delay its acks as a throttle (OPS-9).
-    pub is_paced: bool,
+    /// Determines how the read is throttled.
+    pub kind: ReadKind,
+}
+
+/// The purpose of a [`ReadTicket`]. Each kind has its own budget of unacknowledged bytes (S9).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadKind {
+    /// Makes up for bytes that producers have appended since the follower subscribed, so that its lag does not grow.
+    KeepUp,
+    /// Reduces the follower's lag.
+    CatchUp,
+    /// For a new replica added by a reassignment, which may delay its acks as a throttle (OPS-9).
+    Paced,
 }
 
 /// A guard that is held until the follower has acknowledged the batches that were read for it, or its subscription has
@@ -231,6 +242,7 @@ pub type ReadPermit = Box<dyn Any + Send>;
 pub struct ReadDone {
     pub(crate) stream: StreamId,
     pub(crate) subscription: SubscriptionId,
+    pub(crate) kind: ReadKind,
     pub(crate) result: Result<LogSlice, ReadError>,
     pub(crate) permit: ReadPermit,
 }
@@ -242,6 +254,7 @@ impl<D: Dir> ReadTicket<D> {
         ReadDone {
             stream: self.stream,
             subscription: self.subscription,
+            kind: self.kind,
             permit: permit(result.as_ref().map_or(0, |slice| slice.bytes.len())),
             result,
         }

@@ -78,6 +78,9 @@ pub(crate) struct Subscription {
     pub(crate) bytes_in_flight: u64,
     /// Whether a [`ReadTicket`](crate::ReadTicket) is reading the next batches from disk.
     pub(crate) is_reading: bool,
+    /// The value of [`PartitionLog::appended_bytes`] up to which the follower has been sent as much as was appended
+    /// (S9). Only pushes from memory and [`ReadKind::KeepUp`](crate::ReadKind::KeepUp) reads count.
+    pub(crate) matched_bytes: u64,
     pub(crate) sent_high_watermark: Offset,
     pub(crate) last_sent: Duration,
     /// Throttles the pushes if the follower is a new replica that a reassignment has added.
@@ -123,6 +126,7 @@ impl Subscription {
             in_flight: VecDeque::new(),
             bytes_in_flight: 0,
             is_reading: false,
+            matched_bytes: log.appended_bytes(),
             sent_high_watermark: Offset::ZERO,
             last_sent: now,
             pace: SendPace::default(),

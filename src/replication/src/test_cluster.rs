@@ -26,8 +26,8 @@ use tempfile::TempDir;
 
 use crate::{
     Action, ConfirmedImage, Context, Event, FirstSequence, FollowerMessage, NodeCounters,
-    PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult, ReadHistory, Replica,
-    RequestId, StreamId, Streams, Timing,
+    PartitionView, Peer, Produce, ProduceError, Produced, ProposalResult, ReadHistory, ReadKind,
+    Replica, RequestId, StreamId, Streams, Timing,
 };
 
 const TOPIC: TopicId = TopicId::from_bytes([3; 16]);
@@ -101,6 +101,8 @@ pub(crate) struct Cluster {
     pub(crate) expected_end: Option<Offset>,
     /// While set, acks are kept here instead of being delivered.
     pub(crate) kept_acks: Option<Vec<(NodeId, Event)>>,
+    /// While set, the results of throttled reads are kept here instead of being delivered.
+    pub(crate) kept_reads: Option<Vec<(NodeId, Event)>>,
     /// Nodes that reach the quorum but no other replica.
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// No proposal reaches the quorum, and its outcome stays unknown.
@@ -183,6 +185,7 @@ impl Cluster {
             first_sequence: FirstSequence::Zero,
             expected_end: None,
             kept_acks: None,
+            kept_reads: None,
             cut_off: BTreeSet::new(),
             lose_proposals: false,
             has_racks,
@@ -451,9 +454,14 @@ impl Cluster {
                 Action::Flush(ticket) if flushes => {
                     self.events.push_back((id, Event::Flushed(ticket.run())));
                 }
-                Action::Read(ticket) => self
-                    .events
-                    .push_back((id, Event::Read(ticket.run(|_| Box::new(()))))),
+                Action::Read(ticket) => {
+                    let is_throttled = ticket.kind != ReadKind::KeepUp;
+                    let event = Event::Read(ticket.run(|_| Box::new(())));
+                    match &mut self.kept_reads {
+                        Some(kept) if is_throttled => kept.push((id, event)),
+                        _ => self.events.push_back((id, event)),
+                    }
+                }
                 Action::WatchProducer(_) | Action::AbortTransaction(_) => {
                     unreachable!("the simulator has the transactions")
                 }

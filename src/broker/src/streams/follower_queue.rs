@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use quorate_replication::{LeaderMessage, ToFollower};
+use quorate_replication::{LeaderMessage, ReadKind, ToFollower};
 use quorate_types::NodeId;
 use tokio::sync::mpsc;
 
@@ -19,6 +19,14 @@ const READ_BYTES: usize = 2 << 20;
 /// The same limit for replicas that are being moved to the follower. They throttle (*pace*) themselves by delaying their
 /// acknowledgments. With a shared budget, that would also slow down replicas that are catching up after an outage (OPS-9).
 const PACED_READ_BYTES: usize = 1 << 20;
+
+/// The same limit for reads that only keep the follower's lag from growing. On average they cause no more traffic than
+/// an in-sync follower does, so they do not pause.
+const KEEP_UP_READ_BYTES: usize = 4 << 20;
+
+/// The least that such a read reserves, which is the usual size of a full batch. Otherwise many reads could start after a
+/// small one, return large batches, and overflow the queue.
+const MIN_KEEP_UP_RESERVATION: usize = 1 << 20;
 
 /// The bytes that a message is charged in addition to its payload.
 const MESSAGE_OVERHEAD: usize = 64;
@@ -39,6 +47,7 @@ pub(crate) struct FollowerQueue {
     pub(crate) level: Arc<QueueLevel>,
     reads: Arc<ReadBudget>,
     paced_reads: Arc<ReadBudget>,
+    keep_up_reads: Arc<ReadBudget>,
 }
 
 fn cost(message: &ToFollower) -> usize {
@@ -72,6 +81,7 @@ impl FollowerQueue {
             level,
             reads: ReadBudget::new(READ_BYTES),
             paced_reads: ReadBudget::new(PACED_READ_BYTES),
+            keep_up_reads: ReadBudget::without_pauses(KEEP_UP_READ_BYTES),
         }
     }
 
@@ -88,12 +98,12 @@ impl FollowerQueue {
     pub(crate) fn share_for_read(
         &self,
         bytes: usize,
-        is_paced: bool,
+        kind: ReadKind,
     ) -> impl Future<Output = ReadShare> + use<> {
-        let budget = if is_paced {
-            &self.paced_reads
-        } else {
-            &self.reads
+        let (budget, bytes) = match kind {
+            ReadKind::KeepUp => (&self.keep_up_reads, bytes.max(MIN_KEEP_UP_RESERVATION)),
+            ReadKind::CatchUp => (&self.reads, bytes),
+            ReadKind::Paced => (&self.paced_reads, bytes),
         };
         Arc::clone(budget).reserve(bytes)
     }

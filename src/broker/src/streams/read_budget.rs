@@ -19,6 +19,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct ReadBudget {
     limit: usize,
+    max_pause: Duration,
     usage: Mutex<ReadUsage>,
     /// Held by the first waiting read, so that small reads cannot starve a large one.
     turn: tokio::sync::Mutex<()>,
@@ -36,8 +37,18 @@ struct ReadUsage {
 
 impl ReadBudget {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
+        Self::with_max_pause(limit, PAUSE_MAX)
+    }
+
+    /// Creates a budget whose shares are released as soon as they are dropped.
+    pub(crate) fn without_pauses(limit: usize) -> Arc<Self> {
+        Self::with_max_pause(limit, Duration::ZERO)
+    }
+
+    fn with_max_pause(limit: usize, max_pause: Duration) -> Arc<Self> {
         Arc::new(Self {
             limit,
+            max_pause,
             usage: Mutex::new(ReadUsage {
                 bytes: 0,
                 last_read_bytes: limit,
@@ -77,8 +88,8 @@ impl ReadBudget {
 }
 
 /// The part of a [`ReadBudget`] that one read holds. When dropped, it is released only after a pause that lasts as long
-/// as it was held. Catching up therefore takes at most half of the time, and leaves the rest of the CPU and the disk to
-/// other work.
+/// as it was held, up to the budget's maximum. Catching up therefore takes at most half of the time, and leaves the rest
+/// of the CPU and the disk to other work.
 pub(crate) struct ReadShare {
     budget: Arc<ReadBudget>,
     bytes: usize,
@@ -104,7 +115,7 @@ impl Drop for ReadShare {
     fn drop(&mut self) {
         let budget = Arc::clone(&self.budget);
         let bytes = self.bytes;
-        let pause = self.since.elapsed().min(PAUSE_MAX);
+        let pause = self.since.elapsed().min(budget.max_pause);
         self.runtime.spawn(async move {
             sleep(pause).await;
             budget.usage.lock().bytes -= bytes;
@@ -170,5 +181,18 @@ mod tests {
         let _share = budget.reserve(MAX_BYTES).await;
         let pause = acknowledged_at.elapsed();
         assert!((read_time..read_time * 2).contains(&pause), "{pause:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_budget_without_pauses_starts_the_next_read_at_once() {
+        let budget = ReadBudget::without_pauses(LIMIT);
+        let permit = Arc::clone(&budget).reserve(MAX_BYTES).await.charge(LIMIT);
+        sleep(PAUSE_MAX).await;
+        assert!(start_reads(&budget).is_empty());
+        drop(permit);
+
+        let acknowledged_at = Instant::now();
+        let _share = budget.reserve(MAX_BYTES).await;
+        assert!(acknowledged_at.elapsed() < PAUSE_MAX / 10);
     }
 }

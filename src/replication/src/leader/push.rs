@@ -8,13 +8,19 @@ use quorate_types::{ErrorCode, LeaderEpoch, Offset, TopicPartition};
 use tracing::error;
 
 use crate::copying::NodeCounters;
-use crate::events::{Action, Context, ReadDone, ReadPermit, ReadTicket, StreamId, Timing};
+use crate::events::{
+    Action, Context, ReadDone, ReadKind, ReadPermit, ReadTicket, StreamId, Timing,
+};
 use crate::leader::{Follower, MessageInFlight, ReplicaLeader, Subscription};
 use crate::messages::{Batches, Heartbeat, LeaderMessage, OutOfRange, SubscriptionError};
 
 /// How long a new log start waits for records to travel with, before a heartbeat is sent for it. The same applies to a
 /// new high watermark if consumers may soon need it on the follower.
 const POSITIONS_DELAY: Duration = Duration::from_millis(10);
+
+/// The most appended bytes that [`ReadKind::KeepUp`] reads make up for at once. Appends accumulate while a throttled
+/// read waits for its turn. Without a limit, a long stall of the follower would disable the throttle for a long time.
+const MAX_KEEP_UP_BYTES: u64 = 32 << 20;
 
 impl ReplicaLeader {
     /// Pushes to each follower as many records as it can accept. Ends the subscriptions of followers that need records
@@ -94,6 +100,9 @@ impl ReplicaLeader {
 
         let error = match read.result {
             Ok(slice) if slice.to > subscription.next => {
+                if read.kind == ReadKind::KeepUp {
+                    subscription.matched_bytes += slice.bytes.len() as u64;
+                }
                 subscription.send(cx, partition, log, slice, Some(read.permit), out);
                 return Ok(());
             }
@@ -228,9 +237,20 @@ impl Subscription {
                 && slice.to > self.next
             {
                 free_bytes = free_bytes.saturating_sub(slice.bytes.len());
+                self.matched_bytes += self.unmatched_bytes(log).min(slice.bytes.len() as u64);
                 self.send(cx, partition, log, slice, None, out);
                 continue;
             }
+
+            let oldest_match = log.appended_bytes().saturating_sub(MAX_KEEP_UP_BYTES);
+            self.matched_bytes = self.matched_bytes.max(oldest_match);
+            let kind = if is_paced {
+                ReadKind::Paced
+            } else if self.unmatched_bytes(log) >= max as u64 {
+                ReadKind::KeepUp
+            } else {
+                ReadKind::CatchUp
+            };
 
             self.is_reading = true;
             out.push(Action::Read(ReadTicket {
@@ -240,9 +260,14 @@ impl Subscription {
                 from: self.next,
                 up_to,
                 max,
-                is_paced,
+                kind,
             }));
         }
+    }
+
+    /// The appended bytes that have not been made up for yet. See [`Self::matched_bytes`].
+    fn unmatched_bytes<D: Dir>(&self, log: &PartitionLog<D>) -> u64 {
+        log.appended_bytes().saturating_sub(self.matched_bytes)
     }
 
     fn send<D: Dir>(

@@ -1,5 +1,6 @@
 //! Tests of the `leader` module.
 
+mod catch_up;
 mod idempotence;
 mod isolation;
 mod produce;
