@@ -36,10 +36,11 @@ struct ProducerWrites {
 }
 
 impl ProducerWrites {
-    fn add(&mut self, bytes: u64, bytes_per_second: u64, now: Duration) {
-        // A period begins with a write, so that idle time before it does not lower the measured rate.
+    /// Adds the bytes that producers have written to one partition between `since` and `now`.
+    fn add(&mut self, bytes: u64, since: Duration, bytes_per_second: u64, now: Duration) {
+        // A period begins with a write, so that earlier copies of idle partitions do not lower the measured rate.
         if self.bytes == 0 && self.credit.is_none() {
-            self.period_start = now;
+            self.period_start = since;
         }
         self.bytes += bytes;
 
@@ -135,13 +136,13 @@ pub(crate) enum CopyReport {
 pub(crate) struct CopyPace {
     /// When the follower may acknowledge the batches that it has received. `None` if no ack is being delayed.
     held_until: Option<Duration>,
-    /// [`Batches::appended_bytes`] of the last message.
-    leader_appended_bytes: Option<u64>,
+    /// [`Batches::appended_bytes`] of the last message, and when that message arrived.
+    leader_appended_bytes: Option<(u64, Duration)>,
 }
 
 impl CopyPace {
     /// Charges the batches that an added copy has received. Only acks for batches below the high watermark are delayed.
-    /// Those were committed without this replica, so no producer is waiting for them (R2).
+    /// Those were committed without this replica, so producers wait for them only while it is about to join the ISR (R2).
     pub(crate) fn on_batches(
         &mut self,
         view: &PartitionView,
@@ -154,10 +155,11 @@ impl CopyPace {
         }
 
         let appended_bytes = batches.appended_bytes;
-        let previous = self.leader_appended_bytes.replace(appended_bytes);
-        let written_bytes = previous.map_or(0, |previous| appended_bytes.saturating_sub(previous));
+        let previous = self.leader_appended_bytes.replace((appended_bytes, now));
+        let (previous_bytes, since) = previous.unwrap_or((appended_bytes, now));
+        let written_bytes = appended_bytes.saturating_sub(previous_bytes);
         let mut writes = counters.producer_writes.lock();
-        writes.add(written_bytes, view.move_bytes, now);
+        writes.add(written_bytes, since, view.move_bytes, now);
         let bytes = writes.deduct(batches.bytes.len());
 
         let paid_at = counters

@@ -184,6 +184,44 @@ fn a_copy_that_producers_outpace_gets_the_limit_on_top_of_their_writes() {
 }
 
 #[test]
+fn long_delays_of_acks_do_not_make_moderate_writes_exempt_from_the_limit() {
+    let mut cluster = Cluster::with(Timing {
+        window_bytes: crate::test_cluster::batch(0, None).size() as u64 * 40,
+        ..one_at_a_time()
+    });
+    for _ in 0..500 {
+        cluster.produce(1, 0, Acks::All, None);
+    }
+    begin_copy(&mut cluster);
+
+    // The copy gets 40 batches every four seconds, and producers write 80% of that.
+    for _ in 0..42 {
+        cluster.pass(SECOND);
+        for _ in 0..8 {
+            cluster.produce(1, 0, Acks::All, None);
+        }
+    }
+    assert_eq!(copied(&cluster), 440);
+}
+
+#[test]
+fn a_write_neither_waits_for_the_delayed_ack_of_a_small_copy_nor_ends_the_delay() {
+    let mut cluster = Cluster::new();
+    for _ in 0..100 {
+        cluster.produce(1, 0, Acks::All, None);
+    }
+    begin_copy(&mut cluster);
+    assert_eq!((copied(&cluster), cluster.isr()), (100, vec![1, 2]));
+
+    let request = cluster.produce(1, 0, Acks::All, None);
+    assert_eq!(cluster.offset(request), 100);
+    cluster.pass(SECOND * 9);
+    assert_eq!(cluster.isr(), [1, 2]);
+    cluster.pass(SECOND * 2);
+    assert_eq!(cluster.isr(), [1, 2, 3]);
+}
+
+#[test]
 fn a_copy_keeps_the_limit_while_it_falls_behind_in_offsets_but_not_in_bytes() {
     let mut cluster = copying(200);
     let mut builder = BatchBuilder::new(Compression::None);
