@@ -220,6 +220,8 @@ pub struct ReadTicket<D: Dir> {
     pub max: usize,
     /// Determines how the read is throttled.
     pub kind: ReadKind,
+    /// Whether the follower is a new replica added by a reassignment. It may delay its acks as a throttle (OPS-9).
+    pub is_paced: bool,
 }
 
 /// The purpose of a [`ReadTicket`]. Each kind has its own budget of unacknowledged bytes (S9).
@@ -229,8 +231,6 @@ pub enum ReadKind {
     KeepUp,
     /// Reduces the follower's lag.
     CatchUp,
-    /// For a new replica added by a reassignment, which may delay its acks as a throttle (OPS-9).
-    Paced,
 }
 
 /// A guard that is held until the follower has acknowledged the batches that were read for it, or its subscription has

@@ -547,7 +547,7 @@ impl ReplicaLoop {
             Action::Flush(ticket) => self.flusher.add(partition, ticket),
             Action::Read(ticket) => {
                 if let Some(queue) = self.streams.followers.get(&ticket.stream) {
-                    let share = queue.share_for_read(ticket.max, ticket.kind);
+                    let share = queue.share_for_read(ticket.max, ticket.kind, ticket.is_paced);
                     self.disk_work.read(partition, ticket, share);
                 }
             }

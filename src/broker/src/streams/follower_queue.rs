@@ -16,8 +16,7 @@ const QUEUE_BYTES: usize = 16 << 20;
 /// with new records, and must not delay those that producers are waiting for.
 const READ_BYTES: usize = 2 << 20;
 
-/// The same limit for replicas that are being moved to the follower. They throttle (*pace*) themselves by delaying their
-/// acknowledgments. With a shared budget, that would also slow down replicas that are catching up after an outage (OPS-9).
+/// The same limit for replicas that are being moved to the follower.
 const PACED_READ_BYTES: usize = 1 << 20;
 
 /// The same limit for reads that only keep the follower's lag from growing. On average they cause no more traffic than
@@ -45,9 +44,26 @@ pub(crate) struct FollowerQueue {
     pub(crate) follower: NodeId,
     pub(crate) sender: mpsc::UnboundedSender<ToFollower>,
     pub(crate) level: Arc<QueueLevel>,
-    reads: Arc<ReadBudget>,
-    paced_reads: Arc<ReadBudget>,
-    keep_up_reads: Arc<ReadBudget>,
+    reads: ReadBudgets,
+    /// For replicas that are being moved to the follower. They throttle (*pace*) themselves by delaying their
+    /// acknowledgments. With shared budgets, that would also slow down replicas that are catching up after an outage (OPS-9).
+    paced_reads: ReadBudgets,
+}
+
+/// A budget for each [`ReadKind`].
+#[derive(Debug)]
+struct ReadBudgets {
+    catch_up: Arc<ReadBudget>,
+    keep_up: Arc<ReadBudget>,
+}
+
+impl ReadBudgets {
+    fn new(catch_up_bytes: usize) -> Self {
+        Self {
+            catch_up: ReadBudget::new(catch_up_bytes),
+            keep_up: ReadBudget::without_pauses(KEEP_UP_READ_BYTES),
+        }
+    }
 }
 
 fn cost(message: &ToFollower) -> usize {
@@ -79,9 +95,8 @@ impl FollowerQueue {
             follower,
             sender,
             level,
-            reads: ReadBudget::new(READ_BYTES),
-            paced_reads: ReadBudget::new(PACED_READ_BYTES),
-            keep_up_reads: ReadBudget::without_pauses(KEEP_UP_READ_BYTES),
+            reads: ReadBudgets::new(READ_BYTES),
+            paced_reads: ReadBudgets::new(PACED_READ_BYTES),
         }
     }
 
@@ -99,11 +114,16 @@ impl FollowerQueue {
         &self,
         bytes: usize,
         kind: ReadKind,
+        is_paced: bool,
     ) -> impl Future<Output = ReadShare> + use<> {
+        let budgets = if is_paced {
+            &self.paced_reads
+        } else {
+            &self.reads
+        };
         let (budget, bytes) = match kind {
-            ReadKind::KeepUp => (&self.keep_up_reads, bytes.max(MIN_KEEP_UP_RESERVATION)),
-            ReadKind::CatchUp => (&self.reads, bytes),
-            ReadKind::Paced => (&self.paced_reads, bytes),
+            ReadKind::KeepUp => (&budgets.keep_up, bytes.max(MIN_KEEP_UP_RESERVATION)),
+            ReadKind::CatchUp => (&budgets.catch_up, bytes),
         };
         Arc::clone(budget).reserve(bytes)
     }

@@ -244,9 +244,7 @@ impl Subscription {
 
             let oldest_match = log.appended_bytes().saturating_sub(MAX_KEEP_UP_BYTES);
             self.matched_bytes = self.matched_bytes.max(oldest_match);
-            let kind = if is_paced {
-                ReadKind::Paced
-            } else if self.unmatched_bytes(log) >= max as u64 {
+            let kind = if self.unmatched_bytes(log) >= max as u64 {
                 ReadKind::KeepUp
             } else {
                 ReadKind::CatchUp
@@ -261,6 +259,7 @@ impl Subscription {
                 up_to,
                 max,
                 kind,
+                is_paced,
             }));
         }
     }
