@@ -15,6 +15,7 @@
 mod catch_up;
 mod compaction;
 mod measurement;
+pub mod probe;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -11,23 +11,21 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::os::unix::fs::FileExt;
+use std::fs;
 use std::sync::Arc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 use cluster_tests::{Cluster, metrics_page};
 use quorate_types::NodeId;
-use quorate_workload::{Latencies, Monitor, Percentiles};
+use quorate_workload::{Monitor, Percentiles};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
+use super::probe::probe_machine;
 use super::{STOP, write_steadily};
 
 /// The length of one measurement. With fewer records, one slow sync would decide the 99th percentile.
 const WINDOW: Duration = Duration::from_secs(4);
-const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 /// A produce can wait for a sync that is in progress, for the leader's sync and for a follower's.
 const SYNCS_PER_PRODUCE: f64 = 3.0;
 const STAGES: &str = "quorate_produce_stage_duration_seconds";
@@ -110,13 +108,17 @@ async fn measure_window(cluster: &Cluster, name: &str) -> Window {
     sleep(WINDOW).await;
     drop(stop_guard);
     let report = producer.await.unwrap();
-    let (wakeups, syncs) = probe.await.unwrap();
+    let probe = probe.await.unwrap();
+    let syncs = probe.sync_latencies();
     let after = Snapshot::take(cluster).await;
 
     println!("{name}, {:.1} s:", report.seconds);
     println!("  produce: {}", describe(report.latency));
     println!("  probe's sync: {}", describe(syncs.percentiles()));
-    println!("  probe's wakeup: {}", describe(wakeups.percentiles()));
+    println!(
+        "  probe's wakeup: {}",
+        describe(probe.wakeups.percentiles())
+    );
     after.print_since(&before);
 
     let longest_sync = syncs.percentiles().max_ms.unwrap();
@@ -124,23 +126,6 @@ async fn measure_window(cluster: &Cluster, name: &str) -> Window {
         p99: report.latency.p99_ms.unwrap(),
         unexplained_delay: report.latency.max_ms.unwrap() - SYNCS_PER_PRODUCE * longest_sync,
     }
-}
-
-/// Sleeps and syncs one block, until the monitor stops it. Returns the delays of the wakeups and the durations of the syncs.
-fn probe_machine(file: &File, monitor: &Monitor) -> (Latencies, Latencies) {
-    let mut wakeups = Latencies::default();
-    let mut syncs = Latencies::default();
-    while !monitor.stop.is_cancelled() {
-        let start = Instant::now();
-        thread::sleep(PROBE_INTERVAL);
-        wakeups.record(start.elapsed().saturating_sub(PROBE_INTERVAL));
-
-        let start = Instant::now();
-        file.write_all_at(&[1; 4 << 10], 0).unwrap();
-        file.sync_data().unwrap();
-        syncs.record(start.elapsed());
-    }
-    (wakeups, syncs)
 }
 
 fn describe(percentiles: Percentiles) -> String {
