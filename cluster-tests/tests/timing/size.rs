@@ -11,7 +11,9 @@
 //!   client reads everything.
 //! - `compaction_size`: `RECORDS` updates of `KEYS` keys: how large the log is in the end, and what compaction costs.
 //! - `catch_up`: a node misses `MEGABYTES` and returns: how fast it gets them, and what producers notice.
+//! - `busy_partition`: a replica catches up while producers write faster than the throttle for old records.
 
+mod busy_partition;
 mod catch_up;
 mod compaction;
 mod measurement;

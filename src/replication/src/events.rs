@@ -78,6 +78,13 @@ pub struct Timing {
     pub producer_id_expiration: Duration,
 }
 
+impl Timing {
+    /// A follower outside the ISR that is at most this far behind holds the high watermark back, for at most this long (R2).
+    pub(crate) fn join_wait(&self) -> Duration {
+        self.slow_flush / 2
+    }
+}
+
 impl Default for Timing {
     fn default() -> Self {
         Self {

@@ -81,6 +81,8 @@ pub(crate) struct Subscription {
     /// The value of [`PartitionLog::appended_bytes`] up to which the follower has been sent as much as was appended
     /// (S9). Only pushes from memory and [`ReadKind::KeepUp`](crate::ReadKind::KeepUp) reads count.
     pub(crate) matched_bytes: u64,
+    /// Until when the high watermark may wait for the follower, so that it can join the ISR. See [`Timing::join_wait`].
+    pub(crate) awaited_until: Duration,
     pub(crate) sent_high_watermark: Offset,
     pub(crate) last_sent: Duration,
     /// Throttles the pushes if the follower is a new replica that a reassignment has added.
@@ -127,6 +129,7 @@ impl Subscription {
             bytes_in_flight: 0,
             is_reading: false,
             matched_bytes: log.appended_bytes(),
+            awaited_until: Duration::ZERO,
             sent_high_watermark: Offset::ZERO,
             last_sent: now,
             pace: SendPace::default(),
@@ -469,10 +472,12 @@ impl ReplicaLeader {
             }
         }
 
-        // A follower that is about to be proposed for the ISR also holds the high watermark back. Otherwise, under
-        // load, that follower might never reach the high watermark.
-        for node in self.eligible_followers(cx, log, timing) {
-            target = target.min(self.position(node).unwrap_or(target));
+        // A follower that is about to join the ISR also holds the high watermark back. Otherwise, under load, that
+        // follower might never reach the high watermark.
+        for node in self.followers.keys().copied() {
+            if self.is_about_to_join(cx, node, log, timing) {
+                target = target.min(self.position(node).unwrap_or(target));
+            }
         }
 
         if target <= log.high_watermark() {
@@ -573,6 +578,7 @@ impl ReplicaLeader {
         from: NodeId,
         stream: StreamId,
         ack: &Ack,
+        timing: &Timing,
         now: Duration,
     ) {
         let durability = self.view.settings.durability;
@@ -623,6 +629,9 @@ impl ReplicaLeader {
 
         let position = ends.catch_up_position(durability);
         let (target, target_set_at) = follower.catch_up_target;
+        if position >= target && now.saturating_sub(target_set_at) <= timing.join_wait() {
+            subscription.awaited_until = now + timing.join_wait();
+        }
         if position >= log.log_end() {
             follower.caught_up_at = now;
             follower.catch_up_target = (log.log_end(), now);

@@ -14,7 +14,7 @@ use quorate_types::{Bug, Durability, NodeId, Offset, TopicPartition, is_injected
 use tracing::{info, warn};
 
 use crate::events::{Action, Context, ProduceError, ProposalId, ProposalResult, Timing};
-use crate::leader::{Proposal, ReplicaLeader};
+use crate::leader::{Proposal, ReplicaLeader, Subscription};
 
 impl ReplicaLeader {
     /// Whether a follower has had all of the leader's records at some time within `replica-lag-time-max`.
@@ -100,11 +100,41 @@ impl ReplicaLeader {
         self.followers
             .keys()
             .copied()
-            .filter(|node| !self.is_in_maximal_isr(*node) && self.may_join(cx, *node, log, timing))
+            .filter(|node| {
+                self.is_candidate(cx, *node, log, timing) && self.has_committed_records(*node, log)
+            })
             .collect()
     }
 
-    fn may_join<D: Dir>(
+    /// Whether a follower is eligible to join the ISR, or will be once it acknowledges records that it has already been
+    /// sent. The high watermark waits for such a follower (R2).
+    pub(crate) fn is_about_to_join<D: Dir>(
+        &self,
+        cx: &Context<'_>,
+        node: NodeId,
+        log: &PartitionLog<D>,
+        timing: &Timing,
+    ) -> bool {
+        let is_close = |subscription: &Subscription| {
+            cx.now < subscription.awaited_until && subscription.next >= log.high_watermark()
+        };
+        self.is_candidate(cx, node, log, timing)
+            && (self.has_committed_records(node, log)
+                || self.subscription(node).is_some_and(is_close))
+    }
+
+    fn has_committed_records<D: Dir>(&self, node: NodeId, log: &PartitionLog<D>) -> bool {
+        // A new leader's high watermark may lag, so records up to the start of its epoch may be committed too.
+        let threshold = log.high_watermark().max(self.epoch_start);
+        let ends = self
+            .subscription(node)
+            .and_then(|subscription| subscription.acked);
+        self.position(node) >= Some(threshold)
+            || is_injected(Bug::JoinByLeo) && ends.is_some_and(|ends| ends.leo >= threshold)
+    }
+
+    /// Whether a follower is outside the maximal ISR, and may join it as soon as it has all committed records.
+    fn is_candidate<D: Dir>(
         &self,
         cx: &Context<'_>,
         node: NodeId,
@@ -114,9 +144,9 @@ impl ReplicaLeader {
         let Some(subscription) = self.subscription(node) else {
             return false;
         };
-        let Some(ends) = subscription.acked else {
+        if self.is_in_maximal_isr(node) || subscription.acked.is_none() {
             return false;
-        };
+        }
 
         // The acks of an earlier process prove nothing, because a restart may have lost records (KIP-903).
         let Some(broker_epoch) = self.view.eligible_epoch(node) else {
@@ -126,11 +156,7 @@ impl ReplicaLeader {
             return false;
         }
 
-        // A new leader's high watermark may lag, so records up to the start of its epoch may be committed too.
-        let threshold = log.high_watermark().max(self.epoch_start);
-        let has_committed_records = self.position(node) >= Some(threshold)
-            || is_injected(Bug::JoinByLeo) && ends.leo >= threshold;
-        if !has_committed_records || !self.is_caught_up(cx, node, log, timing) {
+        if !self.is_caught_up(cx, node, log, timing) {
             return false;
         }
 

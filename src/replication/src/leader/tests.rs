@@ -3,4 +3,5 @@
 mod catch_up;
 mod idempotence;
 mod isolation;
+mod joining;
 mod produce;

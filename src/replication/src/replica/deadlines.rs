@@ -43,10 +43,20 @@ impl ReplicaLeader {
                 .map(|at| at + timing.replica_lag_time_max)
                 .filter(|at| *at > cx.now);
             let return_at = self.return_check_at(cx, *node, timing, ticked_at);
-            [heartbeat_at, throttle_end, removal_at, rejoin_at, return_at]
-                .into_iter()
-                .flatten()
-                .min()
+            let join_wait_end = subscription
+                .map(|subscription| subscription.awaited_until)
+                .filter(|until| *until > cx.now && !self.is_in_maximal_isr(*node));
+            [
+                heartbeat_at,
+                throttle_end,
+                removal_at,
+                rejoin_at,
+                return_at,
+                join_wait_end,
+            ]
+            .into_iter()
+            .flatten()
+            .min()
         });
 
         // While the ISR is too small, the leader keeps checking whether it should resign (R6).

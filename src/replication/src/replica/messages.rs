@@ -68,7 +68,7 @@ impl<D: Dir> Replica<D> {
                 self.on_subscribe(cx, stream, from, subscribe, out);
             }
             (FollowerMessage::Ack(ack), Role::Leader(leader)) => {
-                leader.on_ack(&self.log, from, stream, &ack, cx.now);
+                leader.on_ack(&self.log, from, stream, &ack, &self.timing, cx.now);
             }
             (FollowerMessage::Unsubscribe(unsubscribe), Role::Leader(leader)) => {
                 leader.on_unsubscribe(cx, self.log.log_end(), from, unsubscribe.subscription);
