@@ -19,7 +19,7 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
  * <ul>
  * <li>implicit: Kafka's defaults, with which every record is accepted.
  * <li>explicit: acknowledges each record, and waits for the response.
- * <li>record_limit: the same, with a strict limit of RECORD_LIMIT records per poll.
+ * <li>record_limit: the same, with a strict limit of RECORD_LIMIT records per response.
  * <li>renew: takes one record at a time, and keeps its first one for RENEWAL_ROUNDS times a third of the lock duration.
  * </ul>
  */
@@ -110,10 +110,22 @@ public class QueueWorkers extends Thread {
         }
     }
 
+    /** Checks the size of responses, because one poll can return the records of two of them, and so exceed the limit. */
+    void checkRecordLimit() {
+        var metric = consumer.metrics().values().stream()
+                .filter(candidate -> candidate.metricName().name().equals("records-per-request-max"))
+                .findAny()
+                .orElseThrow();
+        var records = (double) metric.metricValue();
+        if (records > RECORD_LIMIT) {
+            throw new IllegalStateException("a response had " + (int) records + " records");
+        }
+    }
+
     void poll() throws InterruptedException {
         var records = consumer.poll(POLL_TIMEOUT);
-        if (mode.equals("record_limit") && records.count() > RECORD_LIMIT) {
-            throw new IllegalStateException("a poll returned " + records.count() + " records");
+        if (mode.equals("record_limit")) {
+            checkRecordLimit();
         }
         records.forEach(record -> report(record, outcome(record)));
 
