@@ -59,6 +59,12 @@ pub(crate) fn client_failure(what: impl Into<String>, error: &ClientError) -> Fa
     }
 }
 
+/// Learns the addresses of all nodes, so that a long-running command can continue when its bootstrap node stops.
+pub(crate) async fn learn_nodes(client: &Client) {
+    // If the cluster cannot be reached, the command's next call reports why.
+    let _metadata = client.refresh().await;
+}
+
 /// Prints a notice if too few controllers are up to change any metadata.
 pub(crate) async fn notice_outage(client: &Client) {
     let metadata = client.refresh().await;

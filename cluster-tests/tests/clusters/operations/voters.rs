@@ -285,6 +285,15 @@ async fn an_observer_replaces_a_dead_voter_which_returns_as_an_observer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_can_be_removed_through_its_own_address() {
+    let mut cluster = start(4).await;
+    let address = cluster.processes.addresses()[0].to_string();
+    let remove = ["broker", "remove", "1", "--wait", "--bootstrap", &address];
+    assert_eq!(succeeds(&cluster, &remove).await, "node 1 was removed\n");
+    cluster.stopped_cleanly(NodeId::new(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_was_removed_while_it_was_down_stops_when_it_returns() {
     let mut cluster = start(4).await;
     let removed = NodeId::new(2);

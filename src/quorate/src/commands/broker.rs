@@ -11,7 +11,7 @@ use quorate_proto::v1;
 use quorate_types::NodeId;
 use serde_json::json;
 
-use crate::client::{client, client_failure};
+use crate::client::{client, client_failure, learn_nodes};
 use crate::commands::broker::status::{mark_name, mark_text};
 use crate::commands::cluster;
 use crate::commands::partition::args::MoveOptions;
@@ -79,6 +79,11 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
             (v1::BrokerMark::Leaves, args)
         }
     };
+
+    if options.wait {
+        // This must come first, because a node without replicas stops as soon as it is removed.
+        learn_nodes(&client).await;
+    }
 
     let request = v1::MarkBrokerRequest {
         node_id: node.get(),

@@ -10,7 +10,7 @@ use quorate_types::ErrorCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::client::{client, client_failure};
+use crate::client::{client, client_failure, learn_nodes};
 use crate::commands::partition::args::{MoveOptions, ReassignArgs};
 use crate::commands::partition::moves;
 use crate::failure::{Failure, Outcome};
@@ -244,6 +244,7 @@ async fn report(
             .map(|result| (&result.topic, result.partition))
             .collect();
         let topics: BTreeSet<String> = accepted.iter().map(|result| result.topic.clone()).collect();
+        learn_nodes(client).await;
         moves::wait(client, topics.into_iter().collect(), |move_list| {
             let is_truncated = move_list.count as usize > move_list.moves.len();
             let is_in_progress = is_truncated
