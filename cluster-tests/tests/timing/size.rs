@@ -55,8 +55,8 @@ const PROMISED_STOP: Duration = Duration::from_secs(2);
 /// On such a file system, the promised time as a multiple of the time that `copy_logs` takes.
 ///
 /// A node writes three small files for each partition that has changed, and the speed of that differs widely between
-/// machines. It also hands over its leaderships and syncs a second time, which the copy does not. With 3,000 partitions
-/// and three nodes on two cores, seven runs had ratios from 1.1 to 2.5.
+/// machines. The copy writes these and the segment. Unlike the node, it does not hand over leaderships or sync a second
+/// time. With 3,000 partitions and three nodes on two cores, seven runs had ratios from 1.1 to 2.5.
 const PROMISED_STOP_RATIO: u32 = 3;
 /// The promised time until a node has registered after a clean stop and after a kill, and the bytes that it reads
 /// before.
@@ -268,9 +268,13 @@ fn copy_logs(partitions: Vec<PathBuf>, target: &Path) -> Duration {
     for partition in partitions {
         let directory = target.join(partition.file_name().unwrap());
         fs::create_dir_all(&directory).unwrap();
-        for file in list(partition) {
-            let copy = directory.join(file.file_name().unwrap());
-            copies.push((copy, fs::read(file).unwrap()));
+        // The limit must not grow if a node starts to write more files, or larger ones.
+        let files: Vec<PathBuf> = list(partition).collect();
+        assert!(files.len() <= 4, "{files:?}");
+        for file in files {
+            let bytes = fs::read(&file).unwrap();
+            assert!(bytes.len() <= 4096, "{file:?} has {} bytes", bytes.len());
+            copies.push((directory.join(file.file_name().unwrap()), bytes));
         }
     }
     let file_system = File::open(target).unwrap();
@@ -297,7 +301,7 @@ async fn stop_and_return() {
     let node = not_controller(&cluster).await;
     let begun = Instant::now();
     cluster.processes.terminate(node).unwrap();
-    cluster.processes.wait_down(node, STOP).await.unwrap();
+    cluster.stopped_cleanly(node).await;
     let stopped = begun.elapsed();
     metadata_at_rest(&cluster).await;
 
