@@ -2,8 +2,10 @@
 //! specifies how the cluster uses it (the TS rules).
 //!
 //! No other crate depends on `object_store`. Requests run on threads of their own with a low priority, so that hashing and
-//! copying large objects never delays a client, and each of them ends within a minute (TS-3).
+//! copying large objects never delays a client, and each of them ends soon after it stops making progress (TS-3).
 
+mod connector;
+mod lanes;
 mod metrics;
 mod store;
 

@@ -17,20 +17,23 @@ use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, DynObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use quorate_replication::{ObjectStore, StoreError};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::connector::ProgressConnector;
+use crate::lanes::{LaneKind, Lanes, Progress};
 use crate::metrics::{record_bytes, record_request};
 
-/// The time after which a request fails, including its retries and its wait for a turn.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The maximum number of requests in flight.
-const MAX_REQUESTS: usize = 256;
+/// The time after which a request that has failed is no longer repeated.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum number of transfers of one kind in flight to a bucket.
+const MAX_BUCKET_TRANSFERS: usize = 256;
+/// The same for a directory. Together, they leave threads for small requests.
+const MAX_DIRECTORY_TRANSFERS: usize = 16;
 /// The number of threads for requests to a bucket.
 const THREADS: usize = 2;
 /// The maximum number of threads for requests to a directory, which block.
-const MAX_BLOCKING_THREADS: usize = 16;
+const MAX_BLOCKING_THREADS: usize = 80;
 /// The nice value of those threads.
 const NICE: i32 = 5;
 
@@ -47,7 +50,7 @@ struct StoreInner {
     /// `None` only while the store is being dropped.
     runtime: Option<Runtime>,
     handle: Handle,
-    turns: Semaphore,
+    lanes: Arc<Lanes>,
     /// The path of the cluster's marker, once this process has found it (TS-2).
     marker: watch::Sender<Option<String>>,
 }
@@ -84,10 +87,11 @@ fn connect(location: &str) -> object_store::Result<Client> {
     let retry = RetryConfig {
         backoff: BackoffConfig::default(),
         max_retries: 2,
-        retry_timeout: REQUEST_TIMEOUT / 2,
+        retry_timeout: RETRY_TIMEOUT,
     };
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
+        .with_http_connector(ProgressConnector)
         .with_retry(retry);
     // An operator who names an endpoint without TLS should not need a second variable to confirm it.
     let endpoints = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].map(std::env::var);
@@ -183,7 +187,10 @@ impl Store {
             client: OnceLock::new(),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
-            turns: Semaphore::new(MAX_REQUESTS),
+            lanes: Lanes::new(match bucket_of(location) {
+                Some(_) => MAX_BUCKET_TRANSFERS,
+                None => MAX_DIRECTORY_TRANSFERS,
+            }),
             marker: watch::Sender::new(None),
         })))
     }
@@ -226,7 +233,7 @@ impl Store {
     /// [`StoreError::Failed`].
     pub async fn folders(&self, folder: &str) -> Result<Vec<String>, StoreError> {
         let listing = self
-            .request("list", folder, |client, path| {
+            .request("list", LaneKind::List, folder, |client, path| {
                 async move { client.list_with_delimiter(Some(&path)).await }.boxed()
             })
             .await?;
@@ -262,13 +269,13 @@ impl Store {
     async fn request<T: Send + 'static>(
         &self,
         operation: &'static str,
+        lane: LaneKind,
         path: &str,
         send: impl FnOnce(Client, Path) -> BoxFuture<'static, object_store::Result<T>> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
         let path = path.to_owned();
         let attempt = async move {
-            let _turn = store.0.turns.acquire().await;
             store.check_directory().await?;
             let client = store
                 .client()
@@ -278,16 +285,13 @@ impl Store {
         };
 
         let started = Instant::now();
+        let lanes = Arc::clone(&self.0.lanes);
         let task = self
             .0
             .handle
-            .spawn(async move { timeout(REQUEST_TIMEOUT, attempt).await });
+            .spawn(async move { lanes.run(lane, attempt).await });
         let result = match AbortOnDropHandle::new(task).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(StoreError::Failed(format!(
-                "no response within {} s",
-                REQUEST_TIMEOUT.as_secs()
-            ))),
+            Ok(result) => result,
             Err(error) => Err(StoreError::Failed(error.to_string())),
         };
         record_request(operation, result.as_ref().err(), started.elapsed());
@@ -299,7 +303,8 @@ impl ObjectStore for Store {
     async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
         let payload = PutPayload::from_iter(parts);
         let size = payload.content_length();
-        self.request("put", path, |client, path| {
+        let lane = LaneKind::Put.unless_small(size as u64);
+        self.request("put", lane, path, |client, path| {
             async move { client.put(&path, payload).await }.boxed()
         })
         .await?;
@@ -309,8 +314,9 @@ impl ObjectStore for Store {
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
+        let lane = LaneKind::Get.unless_small(range.end - range.start);
         let bytes = self
-            .request("get", path, |client, path| {
+            .request("get", lane, path, |client, path| {
                 get_range(client, path, range).boxed()
             })
             .await?;
@@ -332,6 +338,7 @@ impl ObjectStore for Store {
                 let mut objects = client.list(Some(&folder));
                 let mut paths = Vec::new();
                 while let Some(object) = objects.try_next().await? {
+                    Progress::note_step();
                     let path = String::from(object.location);
                     let is_wanted = before.as_ref().is_none_or(|before| path < *before);
                     if is_wanted {
@@ -348,7 +355,7 @@ impl ObjectStore for Store {
             }
             .boxed()
         };
-        self.request("list", folder, list).await
+        self.request("list", LaneKind::List, folder, list).await
     }
 
     async fn delete(&self, paths: Vec<String>) -> Result<(), StoreError> {
@@ -360,12 +367,14 @@ impl ObjectStore for Store {
                 if let Some(directory) = directory {
                     for path in &paths {
                         remove_partial_files(&directory, path).await;
+                        Progress::note_step();
                     }
                 }
 
                 let paths: Vec<_> = paths.into_iter().map(Path::from).map(Ok).collect();
                 let mut results = client.delete_stream(stream::iter(paths).boxed());
                 while let Some(result) = results.next().await {
+                    Progress::note_step();
                     match result {
                         Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                         Err(error) => return Err(error),
@@ -375,7 +384,7 @@ impl ObjectStore for Store {
             }
             .boxed()
         };
-        self.request("delete", "", delete).await
+        self.request("delete", LaneKind::Delete, "", delete).await
     }
 }
 

@@ -6,7 +6,7 @@ use quorate_metadata::{Command, MetadataImage, StoreAccess, StoreChange};
 use quorate_quorum::QuorumHandle;
 use quorate_store::{ObjectStore, Store, StoreError};
 use quorate_types::Incarnation;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::remote::backups::is_store_ahead;
@@ -15,8 +15,6 @@ use crate::remote::backups::is_store_ahead;
 const INTERVAL: Duration = Duration::from_secs(30);
 /// The interval while the last check has failed, or its report was not applied.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The timeout of a check. With [`INTERVAL`], an outage is reported within a minute.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of checks after which a problem is reported again if only its text has changed.
 const CHECKS_PER_NEW_TEXT: u32 = 30;
@@ -24,13 +22,7 @@ const CHECKS_PER_NEW_TEXT: u32 = 30;
 /// Returns the number of the marker if the store has it, and `None` if the image names none yet.
 async fn read_marker(store: &Store, image: &MetadataImage) -> Result<Option<u64>, StoreError> {
     match image.marker_path() {
-        Some(path) => match timeout(CHECK_TIMEOUT, store.get(&path, 0..1)).await {
-            Ok(result) => result.map(|_| image.store().marker),
-            Err(_) => Err(StoreError::Failed(format!(
-                "no response within {} s",
-                CHECK_TIMEOUT.as_secs()
-            ))),
-        },
+        Some(path) => store.get(&path, 0..1).await.map(|_| image.store().marker),
         // The controller has not written the marker. If the store is the reason, this node should get the same error.
         None => store.list("marker", None, 1).await.map(|_| None),
     }

@@ -36,6 +36,9 @@ const MAX_UPLOADS: usize = 64;
 const MAX_CLEANUP_REQUESTS: usize = 32;
 /// The maximum number of concurrent reads of local logs.
 const MAX_LOG_READS: usize = 2;
+/// The time without contact to the controller after which an upload is abandoned. Its topic may have been deleted, and an
+/// object that arrives much later would never be removed (TS-23, TS-24).
+const MAX_SILENCE: Duration = Duration::from_secs(60);
 /// The number of consecutive failures after which a warning is logged. Single failures are normal during a failover.
 const FAILURES_TO_WARN: u32 = 4;
 
@@ -175,13 +178,27 @@ impl LeaderHost<'_> {
                 progress.waiting_since.get_or_insert(state.now);
             }
 
-            let result = Box::pin(uploader.step(self, &state)).await;
+            let result = tokio::select! {
+                result = Box::pin(uploader.step(self, &state)) => result,
+                () = self.lose_contact() => Err(RemoteError::NotApplied),
+            };
             {
                 let mut progress = self.leader.hosted.remote_progress.lock();
                 progress.waiting_since = uploader.waiting_since();
                 progress.upload_error = upload_error(result.as_ref().err(), state.has_store);
             }
             self.wait(&mut schedule, result, "upload records").await;
+        }
+    }
+
+    /// Returns when the controller has not responded for [`MAX_SILENCE`], or for a session if that is longer.
+    async fn lose_contact(&self) {
+        let parts = &self.shared.parts;
+        let max_silence = MAX_SILENCE.max(parts.session_timeout);
+        while let Some(remaining) =
+            (parts.contact.last() + max_silence).checked_sub(parts.clock.now())
+        {
+            sleep(remaining).await;
         }
     }
 

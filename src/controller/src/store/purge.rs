@@ -14,7 +14,7 @@ use tracing::info;
 use crate::store::duty::{DutyContext, DutyError, DutyPacer};
 
 /// The time between the two passes over a topic's folders. The second one removes the objects that former leaders were
-/// still writing during the first. It is twice the timeout of a request.
+/// still writing during the first. A leader abandons its uploads after a minute without the controller (TS-8).
 const SECOND_PASS_DELAY: Duration = Duration::from_secs(120);
 /// The maximum number of objects in one listing. Each listing of a directory reads all of it, so this is large.
 const MAX_LISTED: usize = 50_000;

@@ -33,7 +33,7 @@ impl StoreError {
     }
 }
 
-/// A store of immutable objects with paths that are separated by slashes. Every request ends within a bounded time.
+/// A store of immutable objects with paths that are separated by slashes. A request that stops making progress fails.
 pub trait ObjectStore {
     /// Writes an object from these parts, atomically replacing any object with the same path. It is durable on success.
     fn put(&self, path: &str, parts: Vec<Bytes>) -> impl Future<Output = Result<(), StoreError>>;
