@@ -157,3 +157,16 @@ tests:
         eval_time: 32m
         exp_samples:
           - { labels: '{alertname="QuorateUploadsBehind", severity="warning", job="quorate", topic="stuck"}', value: 1 }
+
+  - name: the store refuses deletions, while a read fails only briefly
+    interval: 1m
+    input_series:
+      - *up
+      - { series: 'quorate_store_failing_seconds{job="quorate", instance="a", operation="delete"}', values: 0+60x10 }
+      - { series: 'quorate_store_failing_seconds{job="quorate", instance="a", operation="get"}', values: 0 60 120 0x7 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="QuorateStoreRequestsFailing", severity="warning", job="quorate", operation="delete"}', value: 1 }

@@ -115,3 +115,12 @@ groups:
         annotations:
           summary: Records of {{ $labels.topic }} have waited {{ $value | humanizeDuration }} for their upload to the object store.
           runbook: deploy/object-store.md#when-the-store-fails
+
+      - alert: QuorateStoreRequestsFailing
+        expr: max by (job, operation) (quorate_store_failing_seconds) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Requests to the object store ({{ $labels.operation }}) have kept failing for {{ $value | humanizeDuration }}.
+          runbook: deploy/object-store.md#when-the-store-fails

@@ -125,6 +125,7 @@ struct BrokerInner {
     tails: Arc<TailBudget>,
     timestamp_lookups: WorkQueue,
     recompressions: WorkQueue,
+    store: Option<Store>,
     remote_cache: Arc<RemoteCache>,
     remote_changes: Arc<RemoteChanges>,
     /// Limits the concurrent lookups in remote logs, each of which holds a block.

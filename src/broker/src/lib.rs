@@ -35,6 +35,7 @@ pub use groups::Groups;
 pub use groups::offset_commits::{CommitCall, RefusedOffsets};
 pub use metrics::{Queue, describe as describe_metrics};
 pub use quorate_log::Space;
+pub use quorate_store::FailingRequest;
 pub use quorum::lifecycle::{LifecycleConfig, ShutdownOutcome};
 pub use remote::status::{RemoteStatus, UnreadableObject};
 pub use replicas::hosted::{HostedPartition, TopicUsage};

@@ -67,7 +67,10 @@ impl Insight {
             settings: self.state.settings.clone(),
             security: (self.state.security)(),
             queue_problems: self.state.queues.problems(),
-            remote: RemoteProblems::of(led_remote_logs(broker, &image), upload_lag_limit(&image)),
+            remote: RemoteProblems {
+                failing: broker.failing_store_requests(),
+                ..RemoteProblems::of(led_remote_logs(broker, &image), upload_lag_limit(&image))
+            },
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_broker::{Broker, RemoteStatus, UnreadableObject};
+use quorate_broker::{Broker, FailingRequest, RemoteStatus, UnreadableObject};
 use quorate_metadata::MetadataImage;
 use quorate_types::TopicPartition;
 
@@ -46,6 +46,8 @@ pub struct RemoteProblems {
     pub backlog: Option<UploadBacklog>,
     /// The objects that reads have found missing or damaged, at most one per partition.
     pub unreadable: Vec<(TopicPartition, UnreadableObject)>,
+    /// The node's requests that keep failing, at most one for each operation.
+    pub failing: Vec<FailingRequest>,
 }
 
 impl RemoteProblems {

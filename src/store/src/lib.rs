@@ -5,10 +5,12 @@
 //! copying large objects never delays a client, and each of them ends soon after it stops making progress (TS-3).
 
 mod connector;
+mod failures;
 mod lanes;
 mod metrics;
 mod store;
 
+pub use failures::{FailingRequest, STORE_OPERATIONS};
 pub use metrics::describe as describe_metrics;
 pub use quorate_replication::{ObjectStore, StoreError};
 pub use store::Store;

@@ -15,12 +15,14 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, DynObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
+use parking_lot::Mutex;
 use quorate_replication::{ObjectStore, StoreError};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::connector::ProgressConnector;
+use crate::failures::{FailingRequest, Failures};
 use crate::lanes::{LaneKind, Lanes, Progress};
 use crate::metrics::{record_bytes, record_request};
 
@@ -51,6 +53,7 @@ struct StoreInner {
     runtime: Option<Runtime>,
     handle: Handle,
     lanes: Arc<Lanes>,
+    failures: Mutex<Failures>,
     /// The path of the cluster's marker, once this process has found it (TS-2).
     marker: watch::Sender<Option<String>>,
 }
@@ -191,6 +194,7 @@ impl Store {
                 Some(_) => MAX_BUCKET_TRANSFERS,
                 None => MAX_DIRECTORY_TRANSFERS,
             }),
+            failures: Mutex::default(),
             marker: watch::Sender::new(None),
         })))
     }
@@ -244,6 +248,16 @@ impl Store {
         Ok(names)
     }
 
+    /// For each operation, the request that has failed at least three times and for 20 s, if there is one (TS-30).
+    pub fn failing_requests(&self) -> Vec<FailingRequest> {
+        self.0.failures.lock().lasting(Instant::now())
+    }
+
+    /// Forgets all failures, because they were caused by an outage that has ended.
+    pub fn forget_failures(&self) {
+        *self.0.failures.lock() = Failures::default();
+    }
+
     fn client(&self) -> object_store::Result<Client> {
         if let Some(client) = self.0.client.get() {
             return Ok(Arc::clone(client));
@@ -274,14 +288,14 @@ impl Store {
         send: impl FnOnce(Client, Path) -> BoxFuture<'static, object_store::Result<T>> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = self.clone();
-        let path = path.to_owned();
+        let owned_path = path.to_owned();
         let attempt = async move {
             store.check_directory().await?;
             let client = store
                 .client()
                 .map_err(|error| StoreError::Failed(describe(&error)))?;
-            let result = send(client, Path::from(path.as_str())).await;
-            result.map_err(|error| to_store_error(error, &path))
+            let result = send(client, Path::from(owned_path.as_str())).await;
+            result.map_err(|error| to_store_error(error, &owned_path))
         };
 
         let started = Instant::now();
@@ -295,6 +309,13 @@ impl Store {
             Err(error) => Err(StoreError::Failed(error.to_string())),
         };
         record_request(operation, result.as_ref().err(), started.elapsed());
+        let mut failures = self.0.failures.lock();
+        match &result {
+            Err(StoreError::Failed(why)) => {
+                failures.note_failure(operation, path, why, Instant::now())
+            }
+            _ => failures.note_success(operation, path),
+        }
         result
     }
 }
@@ -362,6 +383,7 @@ impl ObjectStore for Store {
         let directory = bucket_of(self.location())
             .is_none()
             .then(|| PathBuf::from(self.location()));
+        let first_path = paths.first().cloned().unwrap_or_default();
         let delete = |client: Client, _| {
             async move {
                 if let Some(directory) = directory {
@@ -384,7 +406,8 @@ impl ObjectStore for Store {
             }
             .boxed()
         };
-        self.request("delete", LaneKind::Delete, "", delete).await
+        self.request("delete", LaneKind::Delete, &first_path, delete)
+            .await
     }
 }
 

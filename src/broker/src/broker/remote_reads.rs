@@ -9,6 +9,7 @@ use quorate_auth::Tenant;
 use quorate_log::LogSlice;
 use quorate_record::AbortedTransaction;
 use quorate_replication::{ReadView, RemoteBlock, RemoteData, TimedOffset};
+use quorate_store::{FailingRequest, Store};
 use quorate_types::{Offset, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
@@ -161,6 +162,12 @@ impl Broker {
             .hosted
             .get(partition)
             .is_some_and(|hosted| hosted.state().is_remote(offset))
+    }
+
+    /// This node's requests to the object store that keep failing, at most one for each operation.
+    pub fn failing_store_requests(&self) -> Vec<FailingRequest> {
+        let store = self.inner.store.as_ref();
+        store.map(Store::failing_requests).unwrap_or_default()
     }
 
     /// The state of a partition's uploads and objects. `None` unless this node leads it and it has a remote log.

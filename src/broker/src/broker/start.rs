@@ -10,7 +10,6 @@ use quorate_log::{DataDirectory, TailBudget};
 use quorate_metadata::{DamagedReplica, RegisterBroker};
 use quorate_net::{SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
-use quorate_store::Store;
 use quorate_types::BrokerEpoch;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -167,6 +166,7 @@ impl Broker {
                 ),
                 remote_changes: RemoteChanges::new(quorum.clone()),
                 remote_lookups: WorkQueue::new(MAX_REMOTE_LOOKUPS),
+                store: config.store,
                 incarnation: directory.incarnation(),
                 node: config.node,
                 session_timeout: config.lifecycle.session_timeout,
@@ -203,7 +203,7 @@ impl Broker {
                 tasks: Mutex::new(tasks),
             }),
         };
-        broker.start_remote_tasks(config.store, config.remote_bytes / 2, new_leaders);
+        broker.start_remote_tasks(config.remote_bytes / 2, new_leaders);
         Ok(broker)
     }
 
@@ -211,11 +211,11 @@ impl Broker {
     /// remote logs that it leads, and withdraws the report of a store that it had before.
     fn start_remote_tasks(
         &self,
-        store: Option<Store>,
         upload_bytes: usize,
         new_leaders: mpsc::UnboundedReceiver<NewLeader>,
     ) {
         let inner = &self.inner;
+        let store = inner.store.clone();
         let quorum = || inner.quorum.clone();
         let leaders = RemoteLeaders::new(RemoteParts {
             store: store.clone(),

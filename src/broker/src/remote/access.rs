@@ -108,6 +108,7 @@ pub(crate) async fn watch_access(
         .is_err();
 
     let mut last_marker = None;
+    let mut had_problem = false;
     let mut checks_since_report = 0;
     loop {
         let checked_image = quorum.image();
@@ -118,6 +119,10 @@ pub(crate) async fn watch_access(
                 store.set_marker(result.marker.and(checked_image.marker_path()));
             }
             last_marker = result.marker;
+            if had_problem && result.problem.is_none() {
+                store.forget_failures();
+            }
+            had_problem = result.problem.is_some();
             access = Some(result);
         }
 

@@ -26,6 +26,8 @@ const MAX_LISTED: usize = 1_000;
 struct WrittenBackup {
     image: Arc<MetadataImage>,
     started_at: Instant,
+    /// Whether the older backups have been deleted since.
+    is_pruned: bool,
 }
 
 /// Whether topics, users, ACLs or settings differ, which are backed up without waiting for `store-interval`.
@@ -49,8 +51,25 @@ pub(super) async fn run(context: DutyContext<'_>) {
     let mut last = None;
     loop {
         let result = back_up_if_due(context, &mut last).await;
-        pacer.pause_after(result).await;
+        pacer
+            .pause_after(result.and(prune(context, &mut last).await))
+            .await;
     }
+}
+
+/// Deletes the old backups, unless that has succeeded since the last backup.
+async fn prune(
+    context: DutyContext<'_>,
+    last: &mut Option<WrittenBackup>,
+) -> Result<(), DutyError> {
+    if let Some(last) = last
+        && !last.is_pruned
+        && context.has_shared_store(&context.quorum.image())
+    {
+        delete_old_backups(context.store, context.cluster_id).await?;
+        last.is_pruned = true;
+    }
+    Ok(())
 }
 
 async fn back_up_if_due(
@@ -77,9 +96,12 @@ async fn back_up_if_due(
     let index = image.applied().index;
     write_backup(context.store, context.cluster_id, index, file).await?;
     debug!(%index, "backed up the metadata to the object store");
-    *last = Some(WrittenBackup { image, started_at });
-
-    Ok(delete_old_backups(context.store, context.cluster_id).await?)
+    *last = Some(WrittenBackup {
+        image,
+        started_at,
+        is_pruned: false,
+    });
+    Ok(())
 }
 
 /// Writes a backup under a name that sorts by its log index.

@@ -1,10 +1,10 @@
-//! Findings about the object store: nodes that cannot use it, overdue uploads, and objects that cannot be read (TS-30).
-//! This module also summarizes the store for the cluster's status.
+//! Findings about the object store: nodes that cannot use it, requests that keep failing, overdue uploads, and objects that
+//! cannot be read (TS-30). This module also summarizes the store for the cluster's status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_broker::UnreadableObject;
+use quorate_broker::{FailingRequest, UnreadableObject};
 use quorate_metadata::{EventKind, MetadataImage, StoreAccess, StoreState};
 use quorate_types::words::{counted, duration, nodes, sentence};
 use quorate_types::{ByteSize, NodeId, PartitionId, Timestamp, TopicName};
@@ -53,6 +53,11 @@ impl Insight {
             summary += &format!("; still has the objects of {topics}");
         }
 
+        let undeleted = store.undeleted_size();
+        if undeleted > 0 {
+            summary += &format!("; up to {} to be deleted", ByteSize(undeleted));
+        }
+
         let access = self.store_access(image).into_iter();
         let failing = access.filter(|(_, access)| access.problem.is_some());
         let failing: Vec<NodeId> = failing.map(|(node, _)| node).collect();
@@ -76,7 +81,24 @@ impl Evidence<'_> {
             self.findings.extend(no_store_finding(&lacking));
         }
 
+        // All requests of a node fail while it cannot reach the store, which has its own finding.
         let reports = self.reports;
+        let mut failing = BTreeMap::<&str, Vec<_>>::new();
+        for (node, _) in access.iter().filter(|(_, access)| access.problem.is_none()) {
+            for request in reports
+                .get(node)
+                .iter()
+                .flat_map(|report| &report.remote.failing)
+            {
+                let requests = failing.entry(&request.operation).or_default();
+                requests.push((*node, request));
+            }
+        }
+        for requests in failing.values() {
+            self.findings
+                .extend(failing_finding(image.store(), requests, self.now));
+        }
+
         let backlogs = reports
             .values()
             .filter_map(|report| report.remote.backlog.clone());
@@ -210,6 +232,64 @@ fn no_store_finding(affected: &[NodeId]) -> Option<Finding> {
                and records that are only in the store cannot be read.";
     let advice = format!("Restart {names} with the same `store` setting as the other nodes.");
     node_finding(Severity::Critical, affected, what, why.to_owned(), &advice)
+}
+
+/// Describes the requests of one operation that keep failing on these nodes. `None` if there are none.
+fn failing_finding(
+    store: &StoreState,
+    requests: &[(NodeId, &FailingRequest)],
+    now: Timestamp,
+) -> Option<Finding> {
+    let (node, request) = requests
+        .iter()
+        .max_by_key(|(_, request)| request.duration)?;
+    let undeleted = format!(
+        "Up to {} of expired records and deleted topics remain in the store.",
+        ByteSize(store.undeleted_size())
+    );
+    let (severity, kind, consequence, permission) = match request.operation.as_str() {
+        "put" => (
+            Severity::Warning,
+            "Writes to",
+            "Records that cannot be written stay on the disks, and backups of the metadata become out of date.",
+            "s3:PutObject",
+        ),
+        "get" => (
+            Severity::Critical,
+            "Reads from",
+            "Consumers cannot advance past records that cannot be read.",
+            "s3:GetObject",
+        ),
+        "list" => (
+            Severity::Warning,
+            "Listings of",
+            undeleted.as_str(),
+            "s3:ListBucket",
+        ),
+        _ => (
+            Severity::Warning,
+            "Deletions from",
+            undeleted.as_str(),
+            "s3:DeleteObject",
+        ),
+    };
+
+    let affected: Vec<NodeId> = requests.iter().map(|(node, _)| *node).collect();
+    let names = nodes(affected.iter().copied(), "and");
+    let what = format!("{kind} the object store keep failing on {names}");
+    let error = format!("for {}, node {node} gets: {}", request.path, request.error);
+    let why = format!("{} {consequence}", sentence(&error));
+    let advice = format!(
+        "Check the nodes' permissions ({permission} in a bucket), and any quota, object lock or archive rule of the \
+         store. The requests are repeated automatically."
+    );
+
+    let duration_ms = i64::try_from(request.duration.as_millis()).unwrap_or(i64::MAX);
+    let mut finding = node_finding(severity, &affected, what, why, &advice)?;
+    finding.since = Some(Timestamp::from_millis(
+        now.millis().saturating_sub(duration_ms),
+    ));
+    Some(finding)
 }
 
 /// Says when the first disk will be full. The rate is known only after ten minutes of samples.

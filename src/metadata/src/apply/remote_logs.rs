@@ -75,6 +75,7 @@ fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) 
             log.first = first;
             log.dropped_bytes = dropped_bytes;
         }
+        RemoteChange::NoteDeleted { bytes } => log.deleted_bytes = log.deleted_bytes.max(bytes),
         RemoteChange::ForgetRuns { first } => {
             let next_index = log
                 .runs

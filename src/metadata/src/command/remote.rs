@@ -66,6 +66,11 @@ pub enum RemoteChange {
         /// The total bytes before that object.
         dropped_bytes: u64,
     },
+    /// Notes that the dropped objects have been deleted from the store (TS-30).
+    NoteDeleted {
+        /// The `dropped_bytes` on which the deletion was based.
+        bytes: u64,
+    },
     /// Forgets the runs whose objects have all been deleted from the store.
     ForgetRuns {
         /// No object with a lower number is left.

@@ -1,4 +1,4 @@
-//! The size and the upload lag of the remote logs that this node leads, by topic (TS-30).
+//! The size and the upload lag of the remote logs that this node leads, by topic, and the failures of the store (TS-30).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_broker::Broker;
 use quorate_insight::{led_remote_logs, upload_lag_limit};
 use quorate_metadata::MetadataImage;
+use quorate_store::STORE_OPERATIONS;
 use quorate_types::TopicId;
 
 use super::exposition::Exposition;
@@ -60,4 +61,28 @@ pub(super) fn write(out: &mut Exposition, image: &MetadataImage, broker: &Broker
         "Upload lag from which uploads are overdue: three times store-interval, but at least 30 s",
         lag_limit.as_secs_f64(),
     );
+
+    out.single(
+        "quorate_remote_undeleted_bytes",
+        "Upper bound on the size of expired records and deleted topics that wait for their deletion from the object store, cluster-wide",
+        image.store().undeleted_size(),
+    );
+
+    let name = "quorate_store_failing_seconds";
+    out.gauge(
+        name,
+        "Longest time for which a request of this node to the object store has kept failing, by operation",
+    );
+    let failing = broker.failing_store_requests();
+    for operation in STORE_OPERATIONS {
+        let request = failing
+            .iter()
+            .find(|request| request.operation == operation);
+        let duration = request.map_or(Duration::ZERO, |request| request.duration);
+        out.value(
+            name,
+            &format!("operation=\"{operation}\""),
+            duration.as_secs_f64(),
+        );
+    }
 }

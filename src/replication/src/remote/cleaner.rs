@@ -262,6 +262,13 @@ impl RemoteCleaner {
             delete_obsolete(host, state, folder).await?;
         }
 
+        if remote.undeleted_size() > 0 {
+            let bytes = remote.dropped_bytes;
+            state
+                .propose(host, RemoteChange::NoteDeleted { bytes })
+                .await?;
+        }
+
         // A late write to an old run is found for as long as the current run has the same folder.
         let is_repetition = last_sweep.is_some();
         let has_empty_runs = remote

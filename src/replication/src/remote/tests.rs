@@ -113,6 +113,7 @@ impl History {
             stored: RemoteTotals::EMPTY,
             first: 0,
             dropped_bytes: 0,
+            deleted_bytes: 0,
             next: objects,
             planned: Vec::new(),
             runs: vec![ObjectRun {

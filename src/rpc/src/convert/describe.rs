@@ -205,6 +205,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
     let queue_problems = report.queue_problems.into_iter().map(queue_problem);
     let unreadable = report.remote.unreadable.into_iter();
     let unreadable = unreadable.map(|(id, object)| remote_logs::unreadable(id, object));
+    let failing = report.remote.failing.into_iter();
     v1::NodeDescription {
         node_id: report.node.get(),
         version: report.version,
@@ -220,6 +221,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
         queue_problems: queue_problems.collect(),
         upload_backlog: report.remote.backlog.map(remote_logs::backlog),
         unreadable_objects: unreadable.collect(),
+        failing_store_requests: failing.map(remote_logs::failing).collect(),
     }
 }
 
@@ -235,6 +237,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
     });
     let problems = description.queue_problems.into_iter();
     let unreadable = description.unreadable_objects.into_iter();
+    let failing = description.failing_store_requests.into_iter();
     NodeReport {
         node: NodeId::new(description.node_id),
         version: description.version,
@@ -262,6 +265,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
             unreadable: unreadable
                 .filter_map(remote_logs::unreadable_from_proto)
                 .collect(),
+            failing: failing.map(remote_logs::failing_from_proto).collect(),
         },
     }
 }

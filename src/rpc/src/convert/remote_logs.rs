@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_broker::{RemoteLogDescription, UnreadableObject};
+use quorate_broker::{FailingRequest, RemoteLogDescription, UnreadableObject};
 use quorate_insight::UploadBacklog;
 use quorate_proto::v1;
 use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
@@ -60,6 +60,25 @@ pub(crate) fn backlog_from_proto(backlog: v1::UploadBacklog) -> Option<UploadBac
         lag: Duration::from_millis(backlog.lag_ms),
         error: backlog.error,
     })
+}
+
+pub(crate) fn failing(request: FailingRequest) -> v1::FailingStoreRequest {
+    v1::FailingStoreRequest {
+        operation: request.operation,
+        path: request.path,
+        error: request.error,
+        duration_ms: millis(request.duration),
+    }
+}
+
+/// The inverse of [`failing`].
+pub(crate) fn failing_from_proto(request: v1::FailingStoreRequest) -> FailingRequest {
+    FailingRequest {
+        operation: request.operation,
+        path: request.path,
+        error: request.error,
+        duration: Duration::from_millis(request.duration_ms),
+    }
 }
 
 pub(crate) fn unreadable(id: TopicPartition, object: UnreadableObject) -> v1::UnreadableObject {

@@ -136,6 +136,8 @@ pub struct RemoteLog {
     pub first: u64,
     /// The [`RemoteTotals::bytes`] before object `first`.
     pub dropped_bytes: u64,
+    /// The `dropped_bytes` when a leader last found that no dropped object was left in the store. For display only.
+    pub deleted_bytes: u64,
     /// The number after that of the last stored object.
     pub next: u64,
     /// The totals of the objects that are being uploaded, which have the numbers from `next` on.
@@ -153,6 +155,7 @@ impl RemoteLog {
             stored: RemoteTotals::EMPTY,
             first: 0,
             dropped_bytes: 0,
+            deleted_bytes: 0,
             next: 0,
             planned: Vec::new(),
             runs: vec![ObjectRun {
@@ -196,6 +199,11 @@ impl RemoteLog {
     /// The size of the batches in the stored objects, in bytes.
     pub fn size(&self) -> u64 {
         self.stored.bytes.saturating_sub(self.dropped_bytes)
+    }
+
+    /// An upper bound on the size of the batches in the dropped objects that are still in the store, in bytes.
+    pub fn undeleted_size(&self) -> u64 {
+        self.dropped_bytes.saturating_sub(self.deleted_bytes)
     }
 
     /// The numbers of the stored objects.

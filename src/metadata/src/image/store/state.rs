@@ -100,6 +100,18 @@ impl StoreState {
         self.access.values().any(StoreAccess::is_ahead)
     }
 
+    /// An upper bound on the size of the records that wait for their deletion from the store, in bytes. Topics that can
+    /// still be restored do not wait.
+    pub fn undeleted_size(&self) -> u64 {
+        let dropped = self.logs.values().map(|log| log.undeleted_size());
+        let topics = self.deleted.values();
+        let purged = topics
+            .filter(|deleted| !deleted.remains.is_restorable)
+            .flat_map(|deleted| &deleted.remains.logs)
+            .flat_map(|log| [log.size(), log.undeleted_size()]);
+        dropped.chain(purged).fold(0, u64::saturating_add)
+    }
+
     /// Whether any topic has, or had, records in the store.
     pub fn is_in_use(&self) -> bool {
         !self.logs.is_empty() || !self.deleted.is_empty()

@@ -46,6 +46,7 @@ pub(super) fn remote_logs(life: &mut Life) {
             first: 1,
             dropped_bytes: 1_000,
         },
+        RemoteChange::NoteDeleted { bytes: 1_000 },
         RemoteChange::ForgetRuns { first: 1 },
     ] {
         life.run(change(&life.image, partition, remote_change));
