@@ -395,14 +395,15 @@ impl ObjectStore for Store {
 
                 let paths: Vec<_> = paths.into_iter().map(Path::from).map(Ok).collect();
                 let mut results = client.delete_stream(stream::iter(paths).boxed());
+                let mut outcome = Ok(());
                 while let Some(result) = results.next().await {
                     Progress::note_step();
                     match result {
                         Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                        Err(error) => return Err(error),
+                        Err(error) => outcome = outcome.and(Err(error)),
                     }
                 }
-                Ok(())
+                outcome
             }
             .boxed()
         };
@@ -469,6 +470,20 @@ mod tests {
 
         std::fs::rename(&elsewhere, &directory).unwrap();
         assert_eq!(store.get("a/x", 0..3).await.unwrap(), "abc");
+    }
+
+    #[tokio::test]
+    async fn an_object_that_cannot_be_deleted_spares_no_other() {
+        let root = tempfile::tempdir().unwrap();
+        let store = Store::new(root.path().to_str().unwrap()).unwrap();
+        std::fs::create_dir(root.path().join("0")).unwrap();
+        let paths: Vec<String> = (0..50).map(|number| number.to_string()).collect();
+        for path in &paths[1..] {
+            std::fs::write(root.path().join(path), "x").unwrap();
+        }
+
+        store.delete(paths).await.unwrap_err();
+        assert_eq!(store.list("", None, 100).await.unwrap(), [""; 0]);
     }
 
     #[test]

@@ -278,6 +278,10 @@ impl RemoteCache {
 
     /// Records a missing or damaged object for operators, unless its records have been deleted meanwhile (TS-23).
     async fn note_unreadable(&self, source: &RemoteSource, offset: Offset, error: &StoreError) {
+        // Such an error may pass, so nobody must be advised to give up the records. If it lasts, the request is reported.
+        if matches!(error, StoreError::Unavailable { .. }) {
+            return;
+        }
         let Some(ObjectName { number, .. }) = error.path().and_then(ObjectName::from_path) else {
             return;
         };

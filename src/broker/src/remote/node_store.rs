@@ -76,7 +76,14 @@ impl ObjectStore for NodeStore {
         };
 
         let (store, _turn) = self.turn().await?;
-        let bytes = store.get(path, range).await?;
+        let bytes = match store.get(path, range).await {
+            // A search stops if the store has failed, but passes a single object that cannot be read (TS-13).
+            Err(StoreError::Failed(reason)) if store.check_marker().await.is_ok() => {
+                let path = path.to_owned();
+                return Err(StoreError::Unavailable { path, reason });
+            }
+            result => result?,
+        };
         if let Some(placeholder) = placeholder
             && ObjectHead::decode(&bytes).is_ok()
         {
@@ -125,5 +132,23 @@ mod tests {
         store.delete(vec!["marker".to_owned()]).await.unwrap();
         assert!(uploads.put("late", vec!["x".into()]).await.is_err());
         assert_eq!(store.list("", None, 10).await.unwrap(), ["object"]);
+    }
+
+    #[tokio::test]
+    async fn a_read_that_fails_while_the_marker_is_readable_concerns_only_its_object() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = Store::new(directory.path().to_str().unwrap()).unwrap();
+        let reads = NodeStore::new(Some(store.clone()), 1);
+        store.put("marker", vec!["x".into()]).await.unwrap();
+        store.set_marker(Some("marker".to_owned()));
+        // Unlike a missing permission, a loop of links also stops the super user.
+        std::os::unix::fs::symlink("object", directory.path().join("object")).unwrap();
+
+        let error = reads.get("object", HEAD).await.unwrap_err();
+        assert!(matches!(error, StoreError::Unavailable { .. }), "{error:?}");
+
+        directory.close().unwrap();
+        let error = reads.get("object", HEAD).await.unwrap_err();
+        assert!(matches!(error, StoreError::Failed(_)), "{error:?}");
     }
 }

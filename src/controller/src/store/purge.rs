@@ -86,24 +86,30 @@ async fn finish(
     context.propose(StoreChange::ForgetTopic { deletion }).await
 }
 
-/// Deletes all objects in these folders, and returns their number.
+/// Deletes all objects in these folders, and returns their number. An object or a folder that fails spares no other.
 pub(super) async fn empty_folders(
     store: &Store,
     folders: BTreeSet<String>,
 ) -> Result<usize, StoreError> {
     let mut count = 0;
+    let mut result = Ok(());
     for folder in folders {
-        loop {
-            let paths = store.list(&folder, None, MAX_LISTED).await?;
-            for chunk in paths.chunks(MAX_DELETED) {
-                store.delete(chunk.to_vec()).await?;
-            }
+        result = result.and(empty_folder(store, &folder, &mut count).await);
+    }
+    result.map(|()| count)
+}
 
-            count += paths.len();
-            if paths.len() < MAX_LISTED {
-                break;
-            }
+async fn empty_folder(store: &Store, folder: &str, count: &mut usize) -> Result<(), StoreError> {
+    loop {
+        let paths = store.list(folder, None, MAX_LISTED).await?;
+        let mut result = Ok(());
+        for chunk in paths.chunks(MAX_DELETED) {
+            result = result.and(store.delete(chunk.to_vec()).await);
+        }
+
+        *count += paths.len();
+        if result.is_err() || paths.len() < MAX_LISTED {
+            return result;
         }
     }
-    Ok(count)
 }

@@ -135,3 +135,16 @@ async fn emptying_a_folder_spares_those_whose_names_start_alike() {
     assert_eq!(purge::empty_folders(&store, folders).await.unwrap(), 2);
     assert_eq!(objects(&store).await, ["orders.5.6/0/c", "orders.51/0/d"]);
 }
+
+#[tokio::test]
+async fn a_folder_that_cannot_be_listed_spares_no_other() {
+    let (directory, store) = new_store();
+    store.put("b/x", vec!["x".into()]).await.unwrap();
+    // Unlike a missing permission, a loop of links also stops the super user.
+    std::fs::create_dir(directory.path().join("a")).unwrap();
+    std::os::unix::fs::symlink(".", directory.path().join("a/loop")).unwrap();
+
+    let folders = BTreeSet::from(["a", "b"].map(str::to_owned));
+    purge::empty_folders(&store, folders).await.unwrap_err();
+    assert!(!directory.path().join("b/x").exists());
+}

@@ -164,7 +164,7 @@ impl RemoteCleaner {
         match self.read_oldest(host, state).await {
             Ok(head) if is_past(&head.plan.after) => Ok(head),
             Err(error @ StoreError::Failed(_)) => Err(error),
-            _ => reader_of(host, state).search(is_past).await,
+            _ => search_or_stop_at_unreadable(reader_of(host, state), is_past).await,
         }
     }
 
@@ -258,9 +258,11 @@ impl RemoteCleaner {
         let mut folders: Vec<_> = remote.runs.iter().map(|run| &run.folder).collect();
         folders.dedup();
         folders.retain(|folder| folder.is_owned);
+        let mut result = Ok(());
         for folder in folders {
-            delete_obsolete(host, state, folder).await?;
+            result = result.and(delete_obsolete(host, state, folder).await);
         }
+        result?;
 
         if remote.undeleted_size() > 0 {
             let bytes = remote.dropped_bytes;
@@ -292,6 +294,29 @@ impl RemoteCleaner {
         self.sweep = Some(Sweep { version, repeat_at });
         Ok(repeat_at)
     }
+}
+
+/// Finds the first object for whose totals `is_past` holds. If that may be one that cannot be read, returns it as an object
+/// without records, so that it does not keep the earlier ones from being deleted.
+async fn search_or_stop_at_unreadable<S: ObjectStore>(
+    reader: RemoteReader<'_, S>,
+    is_past: impl Fn(&RemoteTotals) -> bool,
+) -> Result<ObjectHead, StoreError> {
+    let error = match reader.search(&is_past).await {
+        Ok(head) => return Ok(head),
+        Err(error) => error,
+    };
+
+    if let Some(name) = error.path().and_then(ObjectName::from_path)
+        && name.number > reader.log.first
+        && let Ok(mut head) = reader.head(name.number - 1).await
+        && !is_past(&head.plan.after)
+    {
+        head.plan.number = name.number;
+        head.plan.before = head.plan.after;
+        return Ok(head);
+    }
+    Err(error)
 }
 
 /// Whether the log has dropped so many objects of its current run that no write to an earlier run can still be pending. A

@@ -18,16 +18,26 @@ pub enum StoreError {
         /// The defect.
         reason: String,
     },
+    /// The store refuses to read this object, or does not respond for it, although it serves others. That may pass.
+    #[error("the object {path} in the store cannot be read: {reason}")]
+    Unavailable {
+        /// The object's path.
+        path: String,
+        /// The store's error.
+        reason: String,
+    },
     /// The store refused the request or did not respond. A write or a deletion may still take effect.
     #[error("the object store failed: {0}")]
     Failed(String),
 }
 
 impl StoreError {
-    /// The path of the object that is missing or damaged. `None` if the store itself has failed.
+    /// The path of the object that is missing, damaged or unavailable. `None` if the store itself has failed.
     pub fn path(&self) -> Option<&str> {
         match self {
-            Self::Missing(path) | Self::Damaged { path, .. } => Some(path),
+            Self::Missing(path) | Self::Damaged { path, .. } | Self::Unavailable { path, .. } => {
+                Some(path)
+            }
             Self::Failed(_) => None,
         }
     }
@@ -51,6 +61,6 @@ pub trait ObjectStore {
         limit: usize,
     ) -> impl Future<Output = Result<Vec<String>, StoreError>>;
 
-    /// Deletes objects. An object that does not exist is no error.
+    /// Deletes objects. An object that does not exist is no error, and one that cannot be deleted spares no other.
     fn delete(&self, paths: Vec<String>) -> impl Future<Output = Result<(), StoreError>>;
 }
