@@ -112,7 +112,7 @@ impl Rebalance {
             }
 
             let last = self.transfers.get(id);
-            if let Some(to) = self.next_leader(image, registration)
+            if let Some(to) = self.next_leader(image, id, registration)
                 && Transfer::is_allowed(last, to, interval, now)
             {
                 let has_leader = registration.leader.is_some();
@@ -143,6 +143,7 @@ impl Rebalance {
     fn next_leader(
         &self,
         image: &MetadataImage,
+        id: &TopicPartition,
         registration: &Registration,
     ) -> Option<BrokerEpoch> {
         if registration.leader.is_none() {
@@ -165,7 +166,8 @@ impl Rebalance {
         let should_lead = registration.leader != Some(preferred)
             && registration.isr.contains(&preferred)
             && broker.state == BrokerState::Active
-            && !broker.avoids_leading();
+            && !broker.avoids_leading()
+            && !image.lacks_store_for(id, preferred);
         should_lead.then_some(broker.epoch)
     }
 }

@@ -6,7 +6,7 @@ use quorate_metadata::{
     AlterTopic, Command, MIN_LEVEL, Outcome, RestoreTopic, StoreAccess, StoreChange, Tenant,
 };
 use quorate_replication::Event;
-use quorate_types::{ClusterId, NodeId, Offset, PartitionId, TopicPartition};
+use quorate_types::{ClusterId, NodeId, Offset, PartitionId, RaftIndex, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -36,6 +36,8 @@ impl World {
             let access = Some(StoreAccess {
                 location: "simulated".to_owned(),
                 marker: Some(1),
+                // The report also holds for the node's later processes.
+                checked_at: RaftIndex::new(u64::MAX),
                 problem: None,
             });
             self.apply_now(Command::AlterStore(StoreChange::ReportAccess {

@@ -1,9 +1,11 @@
 //! After a start, tracks the replicas that have not been in sync yet. The node is not ready until they have (OPS-26).
 //!
-//! A replica is forgotten once it has been in the ISR, so falling behind later never makes a node unready.
+//! A replica is forgotten once it has been in the ISR, so falling behind later never makes a node unready. The same holds
+//! for the node's access to the object store (TS-2).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_auth::Mode;
 use quorate_metadata::{Delta, DiskState, MetadataImage};
@@ -11,10 +13,13 @@ use quorate_quorum::QuorumHandle;
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{Incarnation, NodeId, TopicPartition};
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 use tracing::info;
 
 /// The maximum number of partitions that the reason names.
 const MAX_NAMED: usize = 5;
+/// The time within which the other nodes confirm that the object store is available, if it is.
+const STORE_CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 
 /// Returns a channel with the reason why this process is not in sync yet, and the task that updates it. The task runs until
 /// it is dropped.
@@ -55,6 +60,7 @@ async fn follow_images(
     };
     let image = Arc::clone(&*images.wait_for(is_active).await?);
     let mut awaited = AwaitedReplicas::new(node, image);
+    awaited.update(wait_for_store(&mut images, node, reason).await?);
     reason.send_replace(awaited.describe());
 
     while !awaited.partitions.is_empty() {
@@ -65,6 +71,43 @@ async fn follow_images(
         }
     }
     Ok(())
+}
+
+/// Waits until this process can use the object store, or until that is not its own fault, and returns the image then.
+///
+/// Only a check from after this node's registration proves that the store is available. The other nodes make one at once,
+/// but it takes long if the store hangs, so their earlier reports count for [`STORE_CONFIRMATION_TIME`].
+async fn wait_for_store(
+    images: &mut watch::Receiver<Arc<MetadataImage>>,
+    node: NodeId,
+    reason: &watch::Sender<Option<String>>,
+) -> Result<Arc<MetadataImage>, watch::error::RecvError> {
+    let deadline = Instant::now() + STORE_CONFIRMATION_TIME;
+    loop {
+        let image = Arc::clone(&images.borrow_and_update());
+        let epoch = image.broker(node).map_or(0, |broker| broker.epoch.get());
+        let is_early = Instant::now() < deadline;
+        let is_available = image
+            .store_last_confirmed_at()
+            .is_some_and(|index| is_early || index.get() >= epoch);
+        if image.store().logs.is_empty()
+            || image.store_confirmed_at(node).is_some()
+            || !is_available
+        {
+            return Ok(image);
+        }
+
+        // `/readyz` needs no login (SEC-12), so it must not quote the store.
+        let why = "it has no access to the object store, although other nodes do; see `quorate cluster status`";
+        reason.send_replace(Some(why.to_owned()));
+        if is_early {
+            timeout_at(deadline, images.changed())
+                .await
+                .unwrap_or(Ok(()))?;
+        } else {
+            images.changed().await?;
+        }
+    }
 }
 
 /// The replicas of a node that have been out of sync ever since it became active.

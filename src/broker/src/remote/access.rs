@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_metadata::{Command, MetadataImage, StoreAccess, StoreChange};
 use quorate_quorum::QuorumHandle;
 use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::Incarnation;
+use quorate_types::{Incarnation, NodeId};
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -62,13 +62,16 @@ async fn find_marker(
 }
 
 /// Checks the store. `last_marker` is the result of the previous check, which an outage of the store does not clear.
+/// Returns the report, and the marker that this process has found.
 async fn check(
     store: &Store,
     quorum: &QuorumHandle,
     image: &MetadataImage,
     last_marker: Option<u64>,
-) -> StoreAccess {
-    let (marker, problem) = match find_marker(store, quorum, image, last_marker).await {
+) -> (StoreAccess, Option<u64>) {
+    let result = find_marker(store, quorum, image, last_marker).await;
+    let is_unreachable = matches!(result, Err(AccessError::Store(StoreError::Failed(_))));
+    let (marker, problem) = match result {
         Ok(marker) => (marker, None),
         Err(AccessError::Ahead) => (None, Some(StoreAccess::STORE_IS_AHEAD.to_owned())),
         Err(AccessError::Store(StoreError::Failed(why))) => (last_marker, Some(why)),
@@ -77,12 +80,40 @@ async fn check(
     let access = StoreAccess {
         location: store.location().to_owned(),
         marker,
+        checked_at: image.applied().index,
         problem,
     };
-    access.truncated()
+
+    let mut access = access.truncated();
+    if is_unreachable {
+        keep_reported_marker(&mut access, image.store().access.get(&quorum.node()));
+    }
+    (access, marker)
 }
 
-/// Whether two reports differ only in the text of their problems.
+/// Keeps the marker of an earlier process in the report of one that cannot reach the same store. Only the report has it,
+/// so this process still changes nothing in the store.
+fn keep_reported_marker(access: &mut StoreAccess, reported: Option<&StoreAccess>) {
+    if let Some(reported) = reported
+        && reported.location == access.location
+    {
+        access.marker = access.marker.or(reported.marker);
+    }
+}
+
+/// The log index as of which a node must have checked the store and reported the result: that of its own registration, or
+/// of any later one while topics use the store. A new process thus learns whether the store or its own setting is at fault.
+fn required_check(image: &MetadataImage, node: NodeId) -> u64 {
+    let is_in_use = !image.store().logs.is_empty();
+    let brokers = image.brokers().iter();
+    let brokers = brokers.filter(|(other, _)| is_in_use || **other == node);
+    brokers
+        .map(|(_, broker)| broker.epoch.get())
+        .max()
+        .unwrap_or(0)
+}
+
+/// Whether two reports differ only in the text of their problems, and in the time of their checks.
 fn is_same_state(one: &StoreAccess, other: &StoreAccess) -> bool {
     one.location == other.location
         && one.marker == other.marker
@@ -114,11 +145,11 @@ pub(crate) async fn watch_access(
         let checked_image = quorum.image();
         let mut access = None;
         if let Some(store) = &store {
-            let result = check(store, &quorum, &checked_image, last_marker).await;
-            if result.marker != last_marker {
-                store.set_marker(result.marker.and(checked_image.marker_path()));
+            let (result, marker) = check(store, &quorum, &checked_image, last_marker).await;
+            if marker != last_marker {
+                store.set_marker(marker.and(checked_image.marker_path()));
             }
-            last_marker = result.marker;
+            last_marker = marker;
             if had_problem && result.problem.is_none() {
                 store.forget_failures();
             }
@@ -130,8 +161,10 @@ pub(crate) async fn watch_access(
         let reported = image.store().access.get(&node);
         checks_since_report += 1;
         let is_reported = match (reported, &access) {
-            (Some(old), Some(new)) if checks_since_report < CHECKS_PER_NEW_TEXT => {
+            (Some(old), Some(new)) => {
                 is_same_state(old, new)
+                    && old.checked_at.get() >= required_check(&image, node)
+                    && (old.problem == new.problem || checks_since_report < CHECKS_PER_NEW_TEXT)
             }
             _ => reported == access.as_ref(),
         };
@@ -143,7 +176,9 @@ pub(crate) async fn watch_access(
             checks_since_report = 0;
             match access.as_ref().and_then(|access| access.problem.as_ref()) {
                 Some(problem) => warn!(problem, "this node cannot use the object store"),
-                None if last_marker.is_some() => info!("this node can use the object store"),
+                None if last_marker.is_some() && image.store_confirmed_at(node).is_none() => {
+                    info!("this node can use the object store")
+                }
                 None => {}
             }
             let command = Command::AlterStore(StoreChange::ReportAccess { node, access });
@@ -153,10 +188,13 @@ pub(crate) async fn watch_access(
 
         let marker = checked_image.store().marker;
         let is_ahead = checked_image.store().is_ahead();
+        let checked_at = checked_image.applied().index.get();
         let change = async {
             images
                 .wait_for(|image| {
-                    image.store().marker != marker || image.store().is_ahead() != is_ahead
+                    image.store().marker != marker
+                        || image.store().is_ahead() != is_ahead
+                        || (store.is_some() && required_check(image, node) > checked_at)
                 })
                 .await
                 .is_ok()

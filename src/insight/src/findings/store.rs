@@ -375,7 +375,7 @@ fn unreadable_finding(
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::{Offset, TopicId, TopicPartition};
+    use quorate_types::{Offset, RaftIndex, TopicId, TopicPartition};
 
     use super::*;
     use crate::reports::Storage;
@@ -392,6 +392,7 @@ mod tests {
             let access = StoreAccess {
                 location: "s3://logs/prod".to_owned(),
                 marker: *marker,
+                checked_at: RaftIndex::ZERO,
                 problem: problem.map(str::to_owned),
             };
             store.access.insert(NodeId::new(number), access);

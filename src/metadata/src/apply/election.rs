@@ -219,7 +219,8 @@ impl PendingImage<'_> {
         let allow_unclean = unclean == Unclean::IfTopicAllows
             && settings.unclean_leader_election
             && self.are_electable_replicas_gone(registration, leaving);
-        let avoids_leading = |node| self.image.avoids_leading(node);
+        let avoids_leading =
+            |node| self.image.avoids_leading(node) || self.image.lacks_store_for(&id, node);
         elect_among(
             registration,
             min_isr,

@@ -282,7 +282,8 @@ impl PendingImage<'_> {
             };
             let can_lead = old.isr.contains(&preferred)
                 && self.image.is_active(preferred)
-                && !self.image.avoids_leading(preferred);
+                && !self.image.avoids_leading(preferred)
+                && !self.image.lacks_store_for(id, preferred);
             if can_lead && old.leader != Some(preferred) {
                 let mut new = Registration::clone(&old);
                 set_leader(&mut new, Some(preferred));

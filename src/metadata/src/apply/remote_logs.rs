@@ -409,6 +409,7 @@ impl StoreAccess {
         Self {
             location: truncated(&self.location).to_string(),
             marker: self.marker,
+            checked_at: self.checked_at,
             problem: self
                 .problem
                 .as_deref()

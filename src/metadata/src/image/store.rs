@@ -6,7 +6,7 @@ pub(crate) mod state;
 use std::sync::Arc;
 
 use quorate_types::words::nodes;
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{NodeId, RaftIndex, TopicPartition};
 
 use crate::image::MetadataImage;
 use crate::image::store::remote_log::RemoteLog;
@@ -31,7 +31,50 @@ impl MetadataImage {
         ))
     }
 
-    /// Checks that all active nodes share one object store.
+    /// If the node's current process is active and can use the store, the log index as of which that was checked.
+    pub fn store_confirmed_at(&self, node: NodeId) -> Option<RaftIndex> {
+        let access = self.store.access.get(&node)?;
+        let is_confirmed = access.problem.is_none()
+            && self.store.is_shared_with(node)
+            && self.is_active(node)
+            && access.checked_at.get() >= self.broker(node)?.epoch.get();
+        is_confirmed.then_some(access.checked_at)
+    }
+
+    /// The log index of the latest check of the store that has succeeded, among the nodes that can still use it. `None` if
+    /// there is no such node, as in an outage.
+    pub fn store_last_confirmed_at(&self) -> Option<RaftIndex> {
+        let nodes = self.store.access.keys();
+        nodes
+            .filter_map(|node| self.store_confirmed_at(*node))
+            .max()
+    }
+
+    /// Whether other replicas are preferred as leaders of a partition, because it has a remote log and `node` cannot use
+    /// the store although others can (TS-2).
+    pub fn lacks_store_for(&self, id: &TopicPartition, node: NodeId) -> bool {
+        self.remote_log(id).is_some()
+            && self.store_confirmed_at(node).is_none()
+            && self.store_last_confirmed_at().is_some()
+    }
+
+    /// Whether a node's failure to find the marker says nothing about its setting, because no node can reach the store,
+    /// and another one has found the marker at the same location.
+    fn is_excused_by_outage(&self, node: NodeId) -> bool {
+        let store = &self.store;
+        let Some(access) = store.access.get(&node) else {
+            return false;
+        };
+        let mut others = store.access.iter();
+        self.store_last_confirmed_at().is_none()
+            && others.any(|(other, report)| {
+                store.is_shared_with(*other)
+                    && report.problem.is_some()
+                    && report.location == access.location
+            })
+    }
+
+    /// Checks that all active nodes share one object store. An outage of the store does not change the result.
     ///
     /// # Errors
     /// A message that names the nodes that do not, and what to do about it.
@@ -41,6 +84,7 @@ impl MetadataImage {
             .brokers
             .keys()
             .filter(|node| self.is_active(**node) && !store.is_shared_with(**node))
+            .filter(|node| !self.is_excused_by_outage(**node))
             .partition(|node| store.access.contains_key(*node));
 
         if !unconfigured.is_empty() {

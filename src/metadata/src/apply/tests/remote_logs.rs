@@ -2,7 +2,8 @@
 
 use quorate_auth::Tenant;
 use quorate_types::{
-    ClusterId, ErrorCode, LeaderEpoch, Offset, Timestamp, TopicId, TopicName, TopicPartition,
+    ClusterId, ErrorCode, LeaderEpoch, Offset, RaftIndex, Timestamp, TopicId, TopicName,
+    TopicPartition,
 };
 
 use crate::test_cluster::{Cluster, P0, TOPIC, code, node, settings};
@@ -18,6 +19,7 @@ pub(crate) fn report_access(id: u32, marker: Option<u64>) -> Command {
     let access = StoreAccess {
         location: "s3://bucket".to_owned(),
         marker,
+        checked_at: RaftIndex::new(1_000_000),
         problem: marker.is_none().then(|| "access denied".to_owned()),
     };
     Command::AlterStore(StoreChange::ReportAccess {
@@ -288,4 +290,46 @@ fn a_deleted_topic_stays_restorable_for_the_grace_and_charged_until_it_is_forgot
     cluster.run(Command::AlterStore(StoreChange::ForgetTopic { deletion }));
     assert_eq!(cluster.image.topic_accounts.bytes.total(), 0);
     assert!(!cluster.image.store().is_in_use());
+}
+
+/// The report of a node that has found this marker at this location, and now cannot reach the store.
+fn report_outage(id: u32, location: &str, marker: Option<u64>) -> Command {
+    let access = Some(StoreAccess {
+        location: location.to_owned(),
+        marker,
+        checked_at: RaftIndex::new(1_000_000),
+        problem: Some("connection refused".to_owned()),
+    });
+    let node = node(id);
+    Command::AlterStore(StoreChange::ReportAccess { node, access })
+}
+
+#[test]
+fn a_new_node_with_the_same_location_is_excused_only_during_an_outage() {
+    let mut cluster = with_marker();
+    cluster.run(report_outage(1, "s3://bucket", Some(1)));
+    cluster.run(report_access(2, Some(1)));
+    cluster.run(report_outage(3, "s3://bucket", None));
+    assert!(cluster.image.check_store().is_err());
+
+    cluster.run(report_outage(2, "s3://bucket", Some(1)));
+    assert_eq!(cluster.image.check_store(), Ok(()));
+
+    cluster.run(report_outage(3, "s3://other", None));
+    assert!(cluster.image.check_store().is_err());
+}
+
+#[test]
+fn a_node_without_access_leads_only_if_no_other_has_access() {
+    let mut cluster = with_objects();
+    let replicas: Vec<_> = cluster.image.partition(&P0).unwrap().nodes().collect();
+    let leader = |cluster: &Cluster| cluster.image.partition(&P0).unwrap().leader;
+    cluster.run(report_outage(replicas[1].get(), "s3://bucket", Some(1)));
+
+    cluster.fence(replicas[0].get());
+    assert_eq!(leader(&cluster), Some(replicas[2]));
+    assert!(cluster.image.lacks_store_for(&P0, replicas[1]));
+
+    cluster.run(report_outage(replicas[2].get(), "s3://bucket", Some(1)));
+    assert!(!cluster.image.lacks_store_for(&P0, replicas[1]));
 }

@@ -18,8 +18,10 @@ use crate::image::topic::Topic;
 pub struct StoreAccess {
     /// The value of the node's `store` setting, for display only.
     pub location: String,
-    /// The marker that the node has found. An outage of the store does not clear it.
+    /// The marker that the node has found at this location. An outage of the store does not clear it, nor does a restart.
     pub marker: Option<u64>,
+    /// The last metadata log entry that the node had applied when it began its check.
+    pub checked_at: RaftIndex,
     /// Why the node's last attempt to read the marker failed, for display only, or else [`Self::STORE_IS_AHEAD`].
     pub problem: Option<String>,
 }
