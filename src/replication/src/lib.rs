@@ -60,7 +60,7 @@ pub use remote::object::{
 pub use remote::reader::{RemoteBlock, RemoteReader, TimedOffset};
 pub use remote::recovery::{LocalLogs, find_remote_log};
 pub use remote::store::{ObjectStore, StoreError};
-pub use remote::uploader::Uploader;
+pub use remote::uploader::{UploadWait, Uploader};
 pub use replica::Replica;
 pub use settlement::Settlement;
 pub use view::{MoveThrottles, PartitionView};

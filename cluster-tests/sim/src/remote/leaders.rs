@@ -74,6 +74,7 @@ impl LeaderLoop {
                     has_store: image.store().is_shared_with(self.host.owner.node),
                     now: snapshot.now,
                     time: snapshot.cluster_time,
+                    has_cluster_time: true,
                     retention_time: snapshot.cluster_time.min(snapshot.wall),
                 });
             }

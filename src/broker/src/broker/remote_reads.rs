@@ -182,8 +182,8 @@ impl Broker {
         let unreadable = progress.unreadable.as_ref().map(|(_, object)| object);
         Some(RemoteStatus {
             upload_lag: progress
-                .waiting_since
-                .map_or(Duration::ZERO, |since| now.saturating_sub(since)),
+                .oldest_wait
+                .map_or(Duration::ZERO, |wait| wait.duration(now)),
             pending_bytes,
             upload_error: progress.upload_error.clone(),
             unreadable: unreadable

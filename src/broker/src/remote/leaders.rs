@@ -172,11 +172,9 @@ impl LeaderHost<'_> {
         let mut uploader = Uploader::new(ObjectSizes::default());
         let mut schedule = self.schedule();
         while let Some(state) = self.state(&mut schedule).await {
-            // The step may hang for a minute, and the lag must show meanwhile.
-            if !state.remote.planned.is_empty() {
-                let mut progress = self.leader.hosted.remote_progress.lock();
-                progress.waiting_since.get_or_insert(state.now);
-            }
+            // The step may take minutes, and the lag must show meanwhile.
+            uploader.observe(&state);
+            self.leader.hosted.remote_progress.lock().oldest_wait = uploader.oldest_wait();
 
             let result = tokio::select! {
                 result = Box::pin(uploader.step(self, &state)) => result,
@@ -184,7 +182,7 @@ impl LeaderHost<'_> {
             };
             {
                 let mut progress = self.leader.hosted.remote_progress.lock();
-                progress.waiting_since = uploader.waiting_since();
+                progress.oldest_wait = uploader.oldest_wait();
                 progress.upload_error = upload_error(result.as_ref().err(), state.has_store);
             }
             self.wait(&mut schedule, result, "upload records").await;
@@ -206,6 +204,11 @@ impl LeaderHost<'_> {
         let mut cleaner = RemoteCleaner::default();
         let mut schedule = self.schedule();
         while let Some(state) = self.state(&mut schedule).await {
+            if !state.has_cluster_time {
+                sleep(STEP_INTERVAL).await;
+                continue;
+            }
+
             let result = Box::pin(cleaner.step(self, &state)).await;
             let oldest = cleaner
                 .oldest()
@@ -240,11 +243,12 @@ impl LeaderHost<'_> {
             let image = parts.quorum.image();
             let now = parts.clock.now();
             if now.saturating_sub(parts.contact.last()) <= parts.session_timeout
-                && let Some(time) = parts.contact.cluster_time(now)
                 && let Some(remote) =
                     RemoteState::remote_log_in(&image, &partition, self.leader.epoch)
                 && let Some(topic) = image.topic(partition.topic_id)
             {
+                let cluster_time = parts.contact.cluster_time(now);
+                let time = cluster_time.unwrap_or_else(Clock::wall);
                 return Some(RemoteState {
                     partition,
                     leader_epoch: self.leader.epoch,
@@ -255,6 +259,7 @@ impl LeaderHost<'_> {
                     has_store: image.store().is_shared_with(parts.quorum.node()),
                     now,
                     time,
+                    has_cluster_time: cluster_time.is_some(),
                     retention_time: time.min(Clock::wall()),
                 });
             }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use quorate_replication::UploadWait;
 use quorate_types::{Offset, Timestamp};
 
 /// An object that a read has found missing or damaged.
@@ -17,7 +18,7 @@ pub struct UnreadableObject {
 /// How a leader's work on its remote log is going.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RemoteStatus {
-    /// How long the oldest record that is ready for its upload has been waiting under this leader. Zero if none is.
+    /// How long the oldest record that is ready for its upload has been waiting. Zero if none is.
     pub upload_lag: Duration,
     /// The size of the local batches that are not in the store yet, in bytes.
     pub pending_bytes: u64,
@@ -33,8 +34,8 @@ pub(crate) struct RemoteProgress {
     /// The number of the replica's current task. If remote storage is switched off and on again within one leader epoch,
     /// only this tells the previous task to end.
     pub(crate) task: u64,
-    /// See [`Uploader::waiting_since`](quorate_replication::Uploader::waiting_since).
-    pub(crate) waiting_since: Option<Duration>,
+    /// See [`Uploader::oldest_wait`](quorate_replication::Uploader::oldest_wait).
+    pub(crate) oldest_wait: Option<UploadWait>,
     pub(crate) upload_error: Option<String>,
     /// The timestamp of the first batch in the oldest object, and the time from which retention measures that object's age.
     pub(crate) oldest: Option<(Timestamp, Timestamp)>,

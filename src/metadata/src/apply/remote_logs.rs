@@ -26,7 +26,14 @@ fn partitions_of(topic: &Topic) -> impl Iterator<Item = TopicPartition> + use<> 
 
 /// Applies a change to a remote log. Returns `false` if the change is based on another state.
 fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) -> bool {
+    let old_start = log.max_local_start();
     match *change {
+        RemoteChange::NoteWait { next, since } => {
+            if next != log.next {
+                return false;
+            }
+            log.waiting_since.get_or_insert(since);
+        }
         RemoteChange::Plan {
             next,
             start,
@@ -82,6 +89,13 @@ fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) 
                 .partition_point(|run| run.first <= first.min(log.first));
             log.runs.drain(..next_index.saturating_sub(1));
         }
+    }
+
+    // The records that have been waiting are stored or deleted.
+    if log.planned.is_empty()
+        && (log.max_local_start() > old_start || matches!(change, RemoteChange::Done { .. }))
+    {
+        log.waiting_since = None;
     }
     true
 }

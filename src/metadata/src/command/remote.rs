@@ -1,7 +1,9 @@
 //! The commands that change remote logs and deleted topics.
 
 use quorate_auth::Tenant;
-use quorate_types::{LeaderEpoch, NodeId, Offset, RaftIndex, TopicId, TopicName, TopicPartition};
+use quorate_types::{
+    LeaderEpoch, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::image::store::remote_log::RemoteTotals;
@@ -26,6 +28,13 @@ pub struct AlterRemoteLog {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum RemoteChange {
+    /// Notes since when records have been waiting for their upload, for later leaders (TS-7).
+    NoteWait {
+        /// The log's `next`, so that a late note does not apply to later records.
+        next: u64,
+        /// The cluster time.
+        since: Timestamp,
+    },
     /// Plans objects (TS-7). Refused while others are planned.
     Plan {
         /// The number of the first object, which must be the log's `next`.

@@ -54,8 +54,10 @@ pub struct RemoteState {
     pub has_store: bool,
     /// Monotonic time.
     pub now: Duration,
-    /// The cluster time (R15).
+    /// The cluster time (R15), or else the node's wall clock.
     pub time: Timestamp,
+    /// Whether `time` is the cluster time. Only the uploader may run otherwise.
+    pub has_cluster_time: bool,
     /// The time against which retention measures ages: the earlier of `time` and the node's wall clock.
     pub retention_time: Timestamp,
 }
@@ -95,6 +97,11 @@ pub enum RemoteError {
     /// The local log could not be read, or has changed during the read.
     #[error("the local log could not be read: {0}")]
     Log(String),
+    /// The next records cannot be dated for retention without the cluster time (TS-21).
+    #[error(
+        "the next records have no plausible timestamp, and the nodes' clocks do not agree on the time"
+    )]
+    UnknownTime,
     /// The quorum refused a change because it was based on an old image, or did not respond.
     #[error("the metadata quorum has not accepted the change")]
     NotApplied,

@@ -10,7 +10,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use quorate_config::TopicSettings;
 use quorate_log::{LogOptions, LogReader, OsDir, PartitionLog, ReadError, RecoveryContext};
-use quorate_metadata::{AlterRemoteLog, ObjectRun, RemoteLog, RemoteTotals, TopicFolder};
+use quorate_metadata::{
+    AlterRemoteLog, ObjectRun, RemoteChange, RemoteLog, RemoteTotals, TopicFolder,
+};
 use quorate_record::{AbortedTransaction, Batch, BatchBuilder, Compression};
 use quorate_types::{
     ClusterId, LeaderEpoch, Offset, PartitionId, ProducerId, RaftIndex, Timestamp, TopicName,
@@ -20,7 +22,8 @@ use tempfile::TempDir;
 use crate::test_cluster::ID;
 use crate::{
     ObjectPlan, ObjectSizes, ObjectStore, OffsetPosition, ProposalResult, ReadView, RemoteBlock,
-    RemoteError, RemoteHost, RemoteReader, RemoteState, StoreError, Uploader, encode_object,
+    RemoteCleaner, RemoteError, RemoteHost, RemoteReader, RemoteState, StoreError, Uploader,
+    encode_object,
 };
 
 /// Each object has four batches with one record each, usually in two blocks.
@@ -116,6 +119,7 @@ impl History {
             deleted_bytes: 0,
             next: objects,
             planned: Vec::new(),
+            waiting_since: None,
             runs: vec![ObjectRun {
                 folder,
                 id: RaftIndex::new(1),
@@ -339,6 +343,76 @@ fn every_flipped_bit_and_every_cut_is_detected() {
 struct LaggingHost {
     store: MemoryStore,
     reader: LogReader<OsDir>,
+    proposals: RefCell<Vec<RemoteChange>>,
+    _root: TempDir,
+}
+
+impl LaggingHost {
+    /// A host whose log ends at offset 10, and has batches with these timestamps at offsets 0 and 9.
+    fn new(times: [i64; 2]) -> Self {
+        let root = TempDir::new().unwrap();
+        let dir = Arc::new(OsDir::new(root.path()));
+        let cx = RecoveryContext {
+            same_boot: true,
+            was_clean: false,
+        };
+        let (mut log, _) = PartitionLog::open(dir, "logs/t-0", LogOptions::default(), cx).unwrap();
+        let batches =
+            [batch(0, times[0]), batch(9, times[1])].map(|bytes| Batch::parse(bytes).unwrap());
+        let range = Offset::ZERO..Offset::new(10);
+        log.append_range(range, &batches, Timestamp::default())
+            .unwrap();
+
+        Self {
+            store: MemoryStore::default(),
+            reader: log.reader(),
+            proposals: RefCell::default(),
+            _root: root,
+        }
+    }
+
+    /// The state of a leader that has written all records itself, and uploads them every ten minutes.
+    fn state(&self, remote: RemoteLog) -> RemoteState {
+        RemoteState {
+            partition: ID,
+            leader_epoch: LeaderEpoch::ZERO,
+            view: ReadView {
+                leading: Some((LeaderEpoch::ZERO, Offset::ZERO)),
+                generation: self.reader.generation(),
+                upload_end: Offset::new(10),
+                ..ReadView::default()
+            },
+            remote: Arc::new(remote),
+            settings: TopicSettings::default(),
+            interval: Duration::from_secs(600),
+            has_store: true,
+            now: Duration::ZERO,
+            time: Timestamp::from_millis(1_000_000),
+            has_cluster_time: true,
+            retention_time: Timestamp::default(),
+        }
+    }
+
+    /// The second at which a new uploader plans its first objects, and its proposals until then.
+    fn first_plan(&self, mut state: RemoteState) -> (u64, Vec<RemoteChange>) {
+        let mut uploader = Uploader::new(ObjectSizes::default());
+        loop {
+            let next_step = finish(uploader.step(self, &state)).unwrap().unwrap();
+            match self.proposals.borrow().last() {
+                Some(RemoteChange::Plan { .. }) => break,
+                Some(RemoteChange::NoteWait { since, .. }) => {
+                    Arc::make_mut(&mut state.remote).waiting_since = Some(*since);
+                }
+                _ => {}
+            }
+
+            assert!(next_step > state.now, "the uploader spins");
+            let pause = next_step - state.now;
+            state.time = Timestamp::from_millis(state.time.millis() + pause.as_millis() as i64);
+            state.now = next_step;
+        }
+        (state.now.as_secs(), self.proposals.take())
+    }
 }
 
 impl RemoteHost for LaggingHost {
@@ -362,50 +436,22 @@ impl RemoteHost for LaggingHost {
 
     async fn reserve(&self, _: usize) -> impl Sized {}
 
-    async fn propose(&self, _: AlterRemoteLog) -> ProposalResult {
+    async fn propose(&self, alter: AlterRemoteLog) -> ProposalResult {
+        self.proposals.borrow_mut().push(alter.change);
         ProposalResult::Applied
     }
 }
 
 #[test]
 fn an_uploader_polls_for_a_plan_whose_records_were_deleted() {
-    let root = TempDir::new().unwrap();
-    let dir = Arc::new(OsDir::new(root.path()));
-    let cx = RecoveryContext {
-        same_boot: true,
-        was_clean: false,
-    };
-    let (mut log, _) = PartitionLog::open(dir, "logs/t-0", LogOptions::default(), cx).unwrap();
-    let batches = [0, 9].map(|offset| Batch::parse(batch(offset, 0)).unwrap());
-    let range = Offset::ZERO..Offset::new(10);
-    log.append_range(range, &batches, Timestamp::default())
-        .unwrap();
-
-    let history = History::new(0, |_| 0);
-    let host = LaggingHost {
-        store: history.store,
-        reader: log.reader(),
-    };
-    let remote = Arc::new(history.log);
+    let host = LaggingHost::new([0, 0]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    state.interval = Duration::from_secs(1);
+    state.view.upload_end = Offset::new(5);
     let mut uploader = Uploader::new(ObjectSizes::default());
     let mut step = |seconds: u64, local_start: u64| {
-        let state = RemoteState {
-            partition: ID,
-            leader_epoch: LeaderEpoch::ZERO,
-            view: ReadView {
-                generation: host.reader.generation(),
-                local_start: Offset::new(local_start),
-                upload_end: Offset::new(5),
-                ..ReadView::default()
-            },
-            remote: Arc::clone(&remote),
-            settings: TopicSettings::default(),
-            interval: Duration::from_secs(1),
-            has_store: true,
-            now: Duration::from_secs(seconds),
-            time: Timestamp::default(),
-            retention_time: Timestamp::default(),
-        };
+        state.now = Duration::from_secs(seconds);
+        state.view.local_start = Offset::new(local_start);
         let next_step = finish(uploader.step(&host, &state)).unwrap();
         next_step.map(|at| at.as_secs())
     };
@@ -416,4 +462,65 @@ fn an_uploader_polls_for_a_plan_whose_records_were_deleted() {
     assert_eq!(step(1, 5), Some(2), "no offset is left");
     assert_eq!(step(2, 1), Some(3));
     assert_eq!(step(3, 1), Some(4), "only offsets without a batch are left");
+}
+
+#[test]
+fn a_new_leader_continues_the_wait_of_its_predecessor() {
+    let host = LaggingHost::new([0, 0]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    let since = state.time;
+    let (second, proposals) = host.first_plan(state.clone());
+    assert_eq!(second, 600);
+    assert_eq!(proposals[0], RemoteChange::NoteWait { next: 0, since });
+
+    state.view.leading = Some((LeaderEpoch::new(1), Offset::new(10)));
+    Arc::make_mut(&mut state.remote).waiting_since = Some(since);
+    state.time = Timestamp::from_millis(since.millis() + 400_000);
+    let mut uploader = Uploader::new(ObjectSizes::default());
+    uploader.observe(&state);
+    let lag = uploader.oldest_wait().unwrap().duration(state.now);
+    assert_eq!(lag, Duration::from_secs(400));
+    assert_eq!(host.first_plan(state.clone()).0, 200);
+
+    state.has_cluster_time = false;
+    assert_eq!(host.first_plan(state.clone()).0, 2, "the time is unknown");
+    state.has_cluster_time = true;
+    state.time = Timestamp::from_millis(since.millis() - 400_000);
+    assert_eq!(host.first_plan(state).0, 2, "the time has gone back");
+}
+
+#[test]
+fn without_the_cluster_time_a_plan_keeps_plausible_timestamps_and_ends_before_others() {
+    for implausible in [-1, 100_000_000] {
+        let host = LaggingHost::new([3_000_000, implausible]);
+        let mut state = host.state(History::new(0, |_| 0).log);
+        state.has_cluster_time = false;
+
+        let (_, proposals) = host.first_plan(state);
+        let [RemoteChange::Plan { objects, .. }] = &proposals[..] else {
+            panic!("{proposals:?}");
+        };
+        assert_eq!(objects[0].end, Offset::new(1));
+        assert_eq!(objects[0].retention_time.millis(), 3_000_000);
+    }
+}
+
+#[test]
+fn a_missing_object_does_not_keep_the_deleted_ones_before_it() {
+    let mut history = History::new(6, |_| 0);
+    history.log.start = Offset::new(3 * RECORDS);
+    let path = history.path(3);
+    history.store.objects.borrow_mut().remove(&path);
+    let host = LaggingHost {
+        store: history.store,
+        ..LaggingHost::new([0, 0])
+    };
+
+    let state = host.state(history.log);
+    finish(RemoteCleaner::default().step(&host, &state)).unwrap();
+    let proposals = host.proposals.take();
+    assert!(
+        matches!(proposals[..], [RemoteChange::DropObjects { first: 3, .. }]),
+        "{proposals:?}"
+    );
 }

@@ -16,14 +16,53 @@ use crate::remote::host::{ObjectSizes, RemoteError, RemoteHost, RemoteState};
 use crate::remote::object::{ObjectPlan, encode_object};
 use crate::remote::store::ObjectStore;
 
+/// How long records wait before the leader notes that in the image. A busy partition has uploaded them by then.
+const NOTE_DELAY: Duration = Duration::from_secs(2);
+/// How long records wait if there is a reason not to wait for `store-interval`.
+const SHORT_WAIT: Duration = Duration::from_secs(2);
+/// How far a timestamp may be ahead of the node's clock while the cluster time is unknown, in milliseconds.
+const MAX_AHEAD_MS: i64 = 3_600_000;
+
+/// The time that records have been waiting for their upload, which may have begun before this process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UploadWait {
+    /// A monotonic time.
+    at: Duration,
+    /// How long the records had been waiting then.
+    earlier: Duration,
+}
+
+impl UploadWait {
+    fn since(at: Duration) -> Self {
+        let earlier = Duration::ZERO;
+        Self { at, earlier }
+    }
+
+    /// How long the records have been waiting at the monotonic time `now`.
+    pub fn duration(self, now: Duration) -> Duration {
+        self.earlier + now.saturating_sub(self.at)
+    }
+
+    /// The monotonic time at which the records have been waiting for `duration`, or else one that has passed.
+    fn reaches(self, duration: Duration) -> Duration {
+        self.at + duration.saturating_sub(self.earlier)
+    }
+
+    fn extend_to(&mut self, duration: Duration, now: Duration) {
+        self.earlier += duration.saturating_sub(self.duration(now));
+    }
+}
+
 /// Uploads the records of one partition during one leader epoch.
 #[derive(Debug, Default)]
 pub struct Uploader {
     sizes: ObjectSizes,
-    /// Since when records have been waiting for the next plan.
-    waiting_since: Option<Duration>,
-    /// Since when the records of the planned objects have been waiting.
-    planned_since: Option<Duration>,
+    /// The wait of the records that are not planned yet.
+    unplanned: Option<UploadWait>,
+    /// The wait of the records of the planned objects.
+    planned: Option<UploadWait>,
+    /// When the last writes began. Records that have arrived during them are seen only afterward.
+    writing_since: Option<Duration>,
     /// The run and the first number of the last plan that was proposed. The image may not show that plan yet.
     last_proposal: Option<(RaftIndex, u64)>,
     /// The objects that the store has confirmed and the image does not show as done, by run and number. Each has the range
@@ -40,9 +79,45 @@ impl Uploader {
         }
     }
 
-    /// Since when the oldest record that is ready for its upload has been waiting, as far as this leader knows.
-    pub fn waiting_since(&self) -> Option<Duration> {
-        self.planned_since.or(self.waiting_since)
+    /// The wait of the oldest record that is ready for its upload, under this leader and earlier ones.
+    pub fn oldest_wait(&self) -> Option<UploadWait> {
+        self.planned.or(self.unplanned)
+    }
+
+    /// Updates [`Self::oldest_wait`]. Each step does that too, but may take long to return.
+    pub fn observe(&mut self, state: &RemoteState) {
+        let remote = &state.remote;
+        if remote.planned.is_empty() {
+            self.planned = None;
+        } else if self.planned.is_none() {
+            self.planned = self.unplanned.or(Some(UploadWait::since(state.now)));
+            // Only a full plan leaves records behind that have been waiting for long.
+            if remote.planned.len() < MAX_PLANNED_OBJECTS {
+                self.unplanned = None;
+            }
+        }
+
+        let arrival = self.writing_since.take().unwrap_or(state.now);
+        let unplanned_start = first_waiting(state).max(remote.planned_end());
+        if unplanned_start < state.view.upload_end {
+            self.unplanned.get_or_insert(UploadWait::since(arrival));
+        } else {
+            self.unplanned = None;
+        }
+
+        if let Some(duration) = noted_wait(state) {
+            let waits = [
+                (&mut self.planned, first_waiting(state)),
+                (&mut self.unplanned, unplanned_start),
+            ];
+            for (wait, start) in waits {
+                if let Some(wait) = wait
+                    && is_inherited(state, start)
+                {
+                    wait.extend_to(duration, state.now);
+                }
+            }
+        }
     }
 
     /// Takes the next step. Returns the monotonic time of the one after it, which may have passed. Call this also
@@ -55,17 +130,46 @@ impl Uploader {
         host: &impl RemoteHost,
         state: &RemoteState,
     ) -> Result<Option<Duration>, RemoteError> {
-        if state.remote.planned.is_empty() {
-            self.planned_since = None;
-            return self.plan(host, state).await;
+        self.observe(state);
+        let note_at = self.note_wait(host, state).await?;
+
+        let step_at = if state.remote.planned.is_empty() {
+            self.plan(host, state).await?
+        } else if state.has_store {
+            self.writing_since = Some(state.now);
+            self.write_planned(host, state).await?;
+            Some(state.now)
+        } else {
+            Some(state.now + state.interval)
+        };
+        Ok(step_at.into_iter().chain(note_at).min())
+    }
+
+    /// Notes in the image since when records have been waiting, so that a change of the leader does not restart their wait.
+    /// Returns when to do that if it is too early.
+    async fn note_wait(
+        &self,
+        host: &impl RemoteHost,
+        state: &RemoteState,
+    ) -> Result<Option<Duration>, RemoteError> {
+        let Some(wait) = self.oldest_wait() else {
+            return Ok(None);
+        };
+        if state.remote.waiting_since.is_some() || !state.has_cluster_time {
+            return Ok(None);
+        }
+        let duration = wait.duration(state.now);
+        if duration < NOTE_DELAY && !is_inherited(state, first_waiting(state)) {
+            return Ok(Some(wait.reaches(NOTE_DELAY)));
         }
 
-        self.planned_since.get_or_insert(state.now);
-        if !state.has_store {
-            return Ok(Some(state.now + state.interval));
-        }
-        self.write_planned(host, state).await?;
-        Ok(Some(state.now))
+        let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+        let change = RemoteChange::NoteWait {
+            next: state.remote.next,
+            since: Timestamp::from_millis(state.time.millis().saturating_sub(duration_ms)),
+        };
+        state.propose(host, change).await?;
+        Ok(None)
     }
 
     async fn plan(
@@ -74,21 +178,19 @@ impl Uploader {
         state: &RemoteState,
     ) -> Result<Option<Duration>, RemoteError> {
         let remote = &state.remote;
-        let range = remote.max_local_start().max(state.view.local_start)..state.view.upload_end;
+        let range = first_waiting(state)..state.view.upload_end;
         let proposal = Some((remote.current_run().id, remote.next));
         // If the records of a plan were deleted before the image showed it, nothing else would cause another step.
         let poll_at = (self.last_proposal == proposal).then(|| state.now + state.interval);
-        if range.is_empty() {
-            self.waiting_since = None;
+        let Some(wait) = self.unplanned else {
             return Ok(poll_at);
-        }
+        };
 
-        let since = *self.waiting_since.get_or_insert(state.now);
-        let due_at = since + state.interval;
         let reader = host.reader().clone();
         let size = reader
             .size_from(range.start)
             .saturating_sub(reader.size_from(range.end));
+        let due_at = wait.reaches(max_wait(state));
         if size < self.sizes.object && state.now < due_at {
             return Ok(Some(due_at));
         }
@@ -97,17 +199,20 @@ impl Uploader {
             previous: remote.stored,
             sizes: self.sizes,
             time: state.time,
+            has_cluster_time: state.has_cluster_time,
             includes_rest: state.now >= due_at,
         };
         let objects = host.read_log(move || planner.plan(&reader, range)).await?;
         check_generation(host, state)?;
+        if objects.is_empty() && !state.has_cluster_time {
+            return Err(RemoteError::UnknownTime);
+        }
         if objects.is_empty() {
             // Compaction has left no batch in the range, so it becomes part of the next object.
-            self.waiting_since = None;
+            self.unplanned = None;
             return Ok(poll_at);
         }
 
-        let has_backlog = objects.len() == MAX_PLANNED_OBJECTS;
         let change = RemoteChange::Plan {
             next: remote.next,
             start: remote.log_start(state.view.local_start),
@@ -115,10 +220,6 @@ impl Uploader {
         };
         self.last_proposal = proposal;
         state.propose(host, change).await?;
-        self.planned_since = self.waiting_since;
-        if !has_backlog {
-            self.waiting_since = None;
-        }
         Ok(Some(state.now))
     }
 
@@ -210,6 +311,42 @@ impl Uploader {
     }
 }
 
+/// The offset of the oldest record that is neither stored nor deleted.
+fn first_waiting(state: &RemoteState) -> Offset {
+    state.remote.max_local_start().max(state.view.local_start)
+}
+
+/// Whether the record at `offset` was written under an earlier leader.
+fn is_inherited(state: &RemoteState, offset: Offset) -> bool {
+    let leading = state.view.leading;
+    leading.is_some_and(|(_, epoch_start)| offset < epoch_start)
+}
+
+/// How long records have been waiting according to the image. `None` if it has no note, or if the time cannot tell.
+fn noted_wait(state: &RemoteState) -> Option<Duration> {
+    let since = state.remote.waiting_since?;
+    let millis = u64::try_from(state.time.millis().saturating_sub(since.millis())).ok()?;
+    state
+        .has_cluster_time
+        .then(|| Duration::from_millis(millis))
+}
+
+/// How long records that do not fill an object wait for more.
+fn max_wait(state: &RemoteState) -> Duration {
+    // Without a usable time, each new leader would start the wait over.
+    let is_time_usable = match state.remote.waiting_since {
+        Some(_) => noted_wait(state).is_some(),
+        None => state.has_cluster_time,
+    };
+    let is_age_unknown = is_inherited(state, first_waiting(state)) && !is_time_usable;
+
+    if is_age_unknown {
+        state.interval.min(SHORT_WAIT)
+    } else {
+        state.interval
+    }
+}
+
 /// Checks that no truncation has changed the log since `state`, which would mean that this node no longer leads.
 fn check_generation(host: &impl RemoteHost, state: &RemoteState) -> Result<(), RemoteError> {
     if host.reader().generation() != state.view.generation {
@@ -276,8 +413,9 @@ struct Planner {
     /// The totals of the last object.
     previous: RemoteTotals,
     sizes: ObjectSizes,
-    /// The cluster time.
+    /// The cluster time, or else the node's wall clock.
     time: Timestamp,
+    has_cluster_time: bool,
     /// Whether to also plan the last records, which do not fill an object. The first object is planned in any case.
     includes_rest: bool,
 }
@@ -292,9 +430,12 @@ impl Planner {
         let mut objects = Vec::new();
         let mut totals = self.previous;
         let mut next = range.start;
-        while next < range.end {
+        'blocks: while next < range.end {
             let slice = reader.read(next, range.end, self.sizes.block)?;
             for header in BatchHeader::read_all(&slice.bytes) {
+                let Some(retention_time) = self.retention_time_of(&header) else {
+                    break 'blocks;
+                };
                 let size = totals.bytes - self.previous.bytes;
                 if size > 0 && size + header.size as u64 > self.sizes.object {
                     objects.push(totals);
@@ -303,7 +444,7 @@ impl Planner {
                         return Ok(objects);
                     }
                 }
-                self.add(&mut totals, &header);
+                add_batch(&mut totals, &header, retention_time);
             }
 
             if slice.to <= next {
@@ -318,18 +459,27 @@ impl Planner {
         Ok(objects)
     }
 
-    fn add(&self, totals: &mut RemoteTotals, header: &BatchHeader) {
+    /// The time from which retention measures a batch's age (TS-21). `None` if only the cluster time could tell: one clock
+    /// that is behind must not make records older, and a timestamp far in the future would keep them forever.
+    fn retention_time_of(&self, header: &BatchHeader) -> Option<Timestamp> {
         let newest = header.newest();
-        let retention_time = if newest.millis() < 0 {
+        if !self.has_cluster_time {
+            let plausible = 0..=self.time.millis().saturating_add(MAX_AHEAD_MS);
+            return plausible.contains(&newest.millis()).then_some(newest);
+        }
+
+        Some(if newest.millis() < 0 {
             self.time
         } else {
             newest.min(self.time)
-        };
-
-        totals.end = header.end_offset();
-        totals.last_epoch = header.leader_epoch;
-        totals.bytes += header.size as u64;
-        totals.max_timestamp = totals.max_timestamp.max(newest);
-        totals.retention_time = totals.retention_time.max(retention_time);
+        })
     }
+}
+
+fn add_batch(totals: &mut RemoteTotals, header: &BatchHeader, retention_time: Timestamp) {
+    totals.end = header.end_offset();
+    totals.last_epoch = header.leader_epoch;
+    totals.bytes += header.size as u64;
+    totals.max_timestamp = totals.max_timestamp.max(header.newest());
+    totals.retention_time = totals.retention_time.max(retention_time);
 }

@@ -333,3 +333,24 @@ fn a_node_without_access_leads_only_if_no_other_has_access() {
     cluster.run(report_outage(replicas[2].get(), "s3://bucket", Some(1)));
     assert!(!cluster.image.lacks_store_for(&P0, replicas[1]));
 }
+
+#[test]
+fn a_noted_wait_lasts_until_its_records_are_stored_or_deleted() {
+    let mut cluster = with_objects();
+    let since = Timestamp::from_millis(5);
+    let delete_before = |offset| RemoteChange::DeleteRecords {
+        start: Offset::new(offset),
+    };
+
+    for (remote_change, expected) in [
+        (RemoteChange::NoteWait { next: 2, since }, Some(since)),
+        (done(2, 1), None),
+        (RemoteChange::NoteWait { next: 2, since }, None),
+        (RemoteChange::NoteWait { next: 3, since }, Some(since)),
+        (delete_before(30), Some(since)),
+        (delete_before(31), None),
+    ] {
+        try_change(&mut cluster, remote_change.clone());
+        assert_eq!(log(&cluster).waiting_since, expected, "{remote_change:?}");
+    }
+}

@@ -143,6 +143,10 @@ pub struct RemoteLog {
     /// The totals of the objects that are being uploaded, which have the numbers from `next` on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub planned: Vec<RemoteTotals>,
+    /// The cluster time since which the oldest record that is not stored has been waiting, if a leader has noted it (TS-7).
+    /// It only hastens uploads and tells their lag.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waiting_since: Option<Timestamp>,
     /// The runs that may still have objects, oldest first. Never empty.
     pub runs: Vec<ObjectRun>,
 }
@@ -158,6 +162,7 @@ impl RemoteLog {
             deleted_bytes: 0,
             next: 0,
             planned: Vec::new(),
+            waiting_since: None,
             runs: vec![ObjectRun {
                 folder,
                 id,
@@ -240,6 +245,7 @@ impl RemoteLog {
     /// Drops the plan, and gives all further objects names that no earlier plan has used.
     pub(crate) fn begin_run(&mut self, folder: TopicFolder, id: RaftIndex) {
         self.planned.clear();
+        self.waiting_since = None;
 
         // A run without objects is needed only to remember its folder.
         let current = self.current_run();

@@ -84,6 +84,8 @@ fn log_before(next: u64) -> RemoteLog {
         stored: totals(next),
         first: 0,
         dropped_bytes: 0,
+        deleted_bytes: 0,
+        waiting_since: None,
         next,
         planned: vec![totals(next + 1)],
         runs: vec![ObjectRun {

@@ -1,6 +1,6 @@
 //! A topic with a remote log, from its creation to its restore and its second deletion.
 
-use quorate_types::{Offset, PartitionId, TopicId, TopicPartition};
+use quorate_types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 
 use super::Life;
 use crate::apply::tests::remote_logs::{change, done, plan, report_access, restore};
@@ -26,6 +26,10 @@ pub(super) fn remote_logs(life: &mut Life) {
 
     let missing = Some((Offset::new(10), Offset::new(12)));
     for remote_change in [
+        RemoteChange::NoteWait {
+            next: 0,
+            since: Timestamp::from_millis(1_000),
+        },
         plan(0, &[10, 20, 30, 40]),
         done(0, 1),
         done(0, 1),
