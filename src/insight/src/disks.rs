@@ -94,6 +94,7 @@ mod tests {
         let report = |(number, disk, logs_per_hour, used_per_hour): &(u32, &str, u64, u64)| {
             let node = NodeId::new(*number);
             let storage = Storage {
+                tiered_logs: 0,
                 logs: GB,
                 free: 77 * GB,
                 size: 100 * GB,

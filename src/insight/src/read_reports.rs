@@ -57,6 +57,7 @@ impl Insight {
             not_ready: broker.ready().err(),
             storage: space.map(|disk| Storage {
                 logs: broker.total_log_size(),
+                tiered_logs: broker.tiered_log_size(),
                 free: disk.free,
                 size: disk.size,
                 reserve: disk.reserve,

@@ -16,6 +16,8 @@ use crate::remote_logs::RemoteProblems;
 pub struct Storage {
     /// The total size of the partition logs.
     pub logs: u64,
+    /// The part of `logs` that belongs to topics with remote storage.
+    pub tiered_logs: u64,
     /// Free space.
     pub free: u64,
     /// Size of the disk.

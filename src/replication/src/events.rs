@@ -313,8 +313,8 @@ pub enum Event {
     /// A client asked to delete the records before `start`. Ignored unless this replica leads in `epoch` and `start` is
     /// at or below the high watermark. The followers then delete the same records.
     DeleteBefore { epoch: LeaderEpoch, start: LogStart },
-    /// The disk is filling up, so the segments before this offset should go. It must be the base offset of a segment.
-    /// Ignored unless the remote log has their records (TS-10).
+    /// The disk is filling up, so the segments before this offset should go. It must be the base offset of a segment, or
+    /// a log end. If the remote log lacks some of their records, the active segment is at most closed (TS-10).
     DeleteUploaded { before: Offset },
     /// The follower's node did not confirm a beat on this stream, so this partition must send its own heartbeat (R5).
     HeartbeatDue { stream: StreamId },

@@ -53,7 +53,9 @@ pub use read::reads::{ReadHistory, ReadView, Readable};
 pub use read::tenure::Tenure;
 pub use remote::cleaner::{LATE_WRITE_WAIT, RemoteCleaner};
 pub use remote::fetch::RemoteData;
-pub use remote::host::{ObjectSizes, RemoteError, RemoteHost, RemoteState, remote_retry_delay};
+pub use remote::host::{
+    ObjectSizes, RemoteError, RemoteHost, RemoteState, SpaceNeed, remote_retry_delay,
+};
 pub use remote::object::{
     BlockEntry, OBJECT_MAGIC, ObjectHead, ObjectIndex, ObjectPlan, encode_object,
 };

@@ -7,7 +7,7 @@ use quorate_log::LogStart;
 use quorate_metadata::{AlterRemoteLog, RemoteChange};
 use quorate_replication::{
     Event, ObjectSizes, ProposalResult, RemoteCleaner, RemoteError, RemoteHost, RemoteState,
-    Uploader, remote_retry_delay,
+    SpaceNeed, Uploader, remote_retry_delay,
 };
 use quorate_types::{LeaderEpoch, Offset};
 
@@ -72,6 +72,7 @@ impl LeaderLoop {
                     settings: topic.settings.clone(),
                     interval: self.interval,
                     has_store: image.store().is_shared_with(self.host.owner.node),
+                    space_need: SpaceNeed::None,
                     now: snapshot.now,
                     time: snapshot.cluster_time,
                     has_cluster_time: true,

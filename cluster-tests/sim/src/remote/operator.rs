@@ -134,12 +134,11 @@ impl World {
             return;
         };
 
-        let segments = hosted.core.log().reader().segments(now);
-        if let Some(segment) = segments
-            .get(1..)
-            .and_then(|later| later.choose(&mut self.rng))
-        {
-            let before = segment.base;
+        let log = hosted.core.log();
+        let segments = log.reader().segments(now);
+        let bases = segments.iter().skip(1).map(|segment| segment.base);
+        let ends: Vec<Offset> = bases.chain([log.log_end()]).collect();
+        if let Some(&before) = ends.choose(&mut self.rng) {
             note!(self, Some(id), "node {node} needs the space up to {before}");
             self.step_replica(node, id, Event::DeleteUploaded { before });
         }

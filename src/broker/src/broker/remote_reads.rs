@@ -164,6 +164,14 @@ impl Broker {
             .is_some_and(|hosted| hosted.state().is_remote(offset))
     }
 
+    /// The size of this node's logs that also have a remote log, in bytes.
+    pub fn tiered_log_size(&self) -> u64 {
+        let image = self.inner.quorum.image();
+        let partitions = image.store().logs.keys();
+        let replicas = partitions.filter_map(|id| self.inner.hosted.get(id));
+        replicas.map(|hosted| hosted.reader.size()).sum()
+    }
+
     /// This node's requests to the object store that keep failing, at most one for each operation.
     pub fn failing_store_requests(&self) -> Vec<FailingRequest> {
         let store = self.inner.store.as_ref();

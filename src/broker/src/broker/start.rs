@@ -234,6 +234,7 @@ impl Broker {
             directory,
             inner.hosted.clone(),
             inner.mailbox.clone(),
+            Arc::clone(&leaders),
         );
         let evict_blocks = Arc::clone(&inner.remote_cache).evict_idle_blocks();
 

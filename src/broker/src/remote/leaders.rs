@@ -4,18 +4,20 @@
 //! nothing. A busy one is checked once per second.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_auth::Tenant;
 use quorate_log::{LogReader, ReadError};
-use quorate_metadata::{AlterRemoteLog, Delta, MetadataImage};
+use quorate_metadata::{AlterRemoteLog, Delta, DiskState, MetadataImage};
 use quorate_net::{SharedLimit, WorkQueue, aligned_interval};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    ObjectSizes, ProposalResult, RemoteCleaner, RemoteError, RemoteHost, RemoteState, Uploader,
-    remote_retry_delay,
+    ObjectSizes, ProposalResult, RemoteCleaner, RemoteError, RemoteHost, RemoteState, SpaceNeed,
+    Uploader, remote_retry_delay,
 };
 use quorate_store::Store;
+use quorate_types::{NodeId, TopicPartition};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -62,7 +64,9 @@ pub(crate) struct RemoteLeaders {
     cleanup_store: NodeStore,
     memory: SharedLimit,
     log_reads: WorkQueue,
-    /// Signals that a cluster setting, or this node's access to the store, may have changed.
+    /// Whether this node is deleting uploaded records to keep its disk from filling up.
+    is_short_of_space: AtomicBool,
+    /// Signals that a cluster setting, the need for disk space, or this node's access to the store may have changed.
     settings_changed: watch::Sender<()>,
 }
 
@@ -73,9 +77,32 @@ impl RemoteLeaders {
             cleanup_store: NodeStore::new(parts.store.clone(), MAX_CLEANUP_REQUESTS),
             memory: SharedLimit::new(parts.upload_bytes),
             log_reads: WorkQueue::new(MAX_LOG_READS),
+            is_short_of_space: AtomicBool::new(false),
             settings_changed: watch::Sender::new(()),
             parts,
         })
+    }
+
+    /// Notes whether this node's disk needs space, for which records are uploaded early (TS-10).
+    pub(crate) fn set_short_of_space(&self, is_short: bool) {
+        let was_short = self.is_short_of_space.swap(is_short, Ordering::Relaxed);
+        if is_short && !was_short {
+            self.settings_changed.send_replace(());
+        }
+    }
+
+    fn space_need(&self, image: &MetadataImage, partition: &TopicPartition) -> SpaceNeed {
+        let registration = image.partition(partition);
+        let mut replicas = registration
+            .iter()
+            .flat_map(|registration| registration.nodes());
+        if replicas.any(|node| has_low_disk(image, node)) {
+            SpaceNeed::Urgent
+        } else if self.is_short_of_space.load(Ordering::Relaxed) {
+            SpaceNeed::Moderate
+        } else {
+            SpaceNeed::None
+        }
     }
 
     /// Owns the tasks of all partitions. Runs until it is dropped.
@@ -110,9 +137,15 @@ impl RemoteLeaders {
     /// Wakes the tasks whose settings may have changed, which their replicas' states do not show.
     fn wake_affected_tasks(&self, old: &MetadataImage, new: &MetadataImage) {
         let node = self.parts.quorum.node();
+        let access_of = |image: &MetadataImage| {
+            let access = image.store().access.get(&node)?;
+            Some((access.marker, access.problem.is_some()))
+        };
+        let has_become_low = |node: &NodeId| has_low_disk(new, *node) && !has_low_disk(old, *node);
         if old.settings() != new.settings()
+            || new.brokers().keys().any(has_become_low)
             || old.store().marker != new.store().marker
-            || old.store().access.get(&node) != new.store().access.get(&node)
+            || access_of(old) != access_of(new)
         {
             self.settings_changed.send_replace(());
         }
@@ -142,6 +175,12 @@ impl RemoteLeaders {
             () = cleanup.clean() => {}
         }
     }
+}
+
+/// Whether a node is active, and its disk is full or almost full (R19).
+fn has_low_disk(image: &MetadataImage, node: NodeId) -> bool {
+    let broker = image.broker(node);
+    image.is_active(node) && broker.is_some_and(|broker| broker.disk != DiskState::HasSpace)
 }
 
 /// One of the two loops of a partition's task. They are separate so that a hanging upload does not stop retention.
@@ -257,6 +296,7 @@ impl LeaderHost<'_> {
                     settings: topic.settings.clone(),
                     interval: image.settings().store_interval,
                     has_store: image.store().is_shared_with(parts.quorum.node()),
+                    space_need: self.shared.space_need(&image, &partition),
                     now,
                     time,
                     has_cluster_time: cluster_time.is_some(),

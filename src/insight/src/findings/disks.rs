@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_metadata::{DiskState, EventKind, MetadataImage};
 use quorate_types::words::{counted, duration, nodes, with_commas};
-use quorate_types::{NodeId, Timestamp};
+use quorate_types::{ByteSize, NodeId, Timestamp};
 
 use super::{Evidence, RECENT_MS, Severity};
 use crate::disks::Disk;
@@ -16,7 +16,41 @@ const FORECAST_WARNING: Duration = Duration::from_secs(24 * 3_600);
 const FREE_SPACE_ADVICE: &str =
     "Delete topics, shorten their retention (retention.ms), or give the node a larger disk.";
 
+/// The sizes of the logs on a disk, in bytes.
+#[derive(Default)]
+struct LogSizes {
+    all: u64,
+    /// The logs of topics with remote storage, which a node shortens by itself (TS-10).
+    tiered: u64,
+}
+
+impl LogSizes {
+    fn advice(&self) -> String {
+        if self.tiered <= self.all / 2 {
+            return FREE_SPACE_ADVICE.to_owned();
+        }
+        format!(
+            "{} of the {} of records on it belong to topics with remote storage, and leave the disk as soon as they are \
+             uploaded. If that takes long, check the object store, its bandwidth and open transactions, or give the node \
+             a larger disk.",
+            ByteSize(self.tiered),
+            ByteSize(self.all)
+        )
+    }
+}
+
 impl Evidence<'_> {
+    fn log_sizes(&self, sharing: &[NodeId]) -> LogSizes {
+        let mut sizes = LogSizes::default();
+        for report in sharing.iter().filter_map(|node| self.reports.get(node)) {
+            if let Some(storage) = &report.storage {
+                sizes.all = sizes.all.saturating_add(storage.logs);
+                sizes.tiered = sizes.tiered.saturating_add(storage.tiered_logs);
+            }
+        }
+        sizes
+    }
+
     /// Adds at most one finding per disk, even if several nodes share it.
     pub(super) fn check_disks(&mut self) {
         let mut disks: Vec<(Vec<NodeId>, Option<Disk>)> = Disk::all(self.reports)
@@ -65,7 +99,7 @@ impl Evidence<'_> {
             what,
             since,
             why.to_owned(),
-            FREE_SPACE_ADVICE,
+            &self.log_sizes(sharing).advice(),
         );
         true
     }
@@ -98,13 +132,24 @@ impl Evidence<'_> {
         };
         let megabytes = |bytes: u64| format!("{} MB", with_commas(bytes.div_ceil(1_000_000)));
 
-        let (what, why, advice) = if let Some(left) = soon(disk.full_in()) {
+        // Topics with remote storage fill a disk only if their uploads fall behind.
+        let sizes = self.log_sizes(&disk.nodes);
+        let are_uploads_behind = self
+            .reports
+            .values()
+            .any(|report| report.remote.backlog.is_some());
+        let is_self_limiting = sizes.tiered > sizes.all - sizes.all / 10 && !are_uploads_behind;
+        let space_advice = sizes.advice();
+
+        let (what, why, advice) = if let Some(left) = soon(disk.full_in())
+            && !is_self_limiting
+        {
             let what = format!("The disk of {names} {}", when(left));
             let rate = megabytes(disk.logs_per_hour);
             (
                 what,
                 format!("The partition logs on it are growing by {rate} per hour."),
-                FREE_SPACE_ADVICE,
+                space_advice.as_str(),
             )
         } else if let Some(left) = soon(disk.filled_by_others_in()) {
             let what = format!(

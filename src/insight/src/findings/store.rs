@@ -405,6 +405,7 @@ mod tests {
     fn disk(node: u32, free: u64, logs_per_hour: u64) -> Disk {
         let storage = Storage {
             logs: 0,
+            tiered_logs: 0,
             free,
             size: free,
             reserve: 0,

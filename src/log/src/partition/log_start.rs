@@ -35,6 +35,18 @@ impl<D: Dir> PartitionLog<D> {
         Ok(())
     }
 
+    /// Closes the active segment if it has records, so that it can be deleted without those that follow. Never syncs.
+    ///
+    /// # Errors
+    /// A disk error; the log then accepts nothing more.
+    pub fn close_active_segment(&mut self) -> Result<(), LogError> {
+        self.check_usable()?;
+        if self.active.size() > 0 {
+            self.roll().map_err(|error| self.fail(error))?;
+        }
+        Ok(())
+    }
+
     fn raise_start(&mut self, start: LogStart) -> Result<(), LogError> {
         if start.offset == self.log_end && self.active.size() > 0 {
             // All records of the active segment are deleted. Close it, so that it can be removed like the others.

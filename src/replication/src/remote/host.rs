@@ -35,6 +35,17 @@ impl Default for ObjectSizes {
     }
 }
 
+/// How urgently a partition's replicas need the space of its records (TS-10).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpaceNeed {
+    /// Their disks have enough space.
+    None,
+    /// The leader is deleting uploaded records to keep its disk from filling up.
+    Moderate,
+    /// The disk of a replica is full or almost full (R19).
+    Urgent,
+}
+
 /// The state of a partition that this node leads, at one moment.
 #[derive(Debug, Clone)]
 pub struct RemoteState {
@@ -52,6 +63,8 @@ pub struct RemoteState {
     pub interval: Duration,
     /// Whether this node has found the cluster's marker in its store (TS-2). Otherwise it must not use the store.
     pub has_store: bool,
+    /// Whether the replicas need disk space.
+    pub space_need: SpaceNeed,
     /// Monotonic time.
     pub now: Duration,
     /// The cluster time (R15), or else the node's wall clock.

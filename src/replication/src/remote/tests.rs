@@ -22,8 +22,8 @@ use tempfile::TempDir;
 use crate::test_cluster::ID;
 use crate::{
     ObjectPlan, ObjectSizes, ObjectStore, OffsetPosition, ProposalResult, ReadView, RemoteBlock,
-    RemoteCleaner, RemoteError, RemoteHost, RemoteReader, RemoteState, StoreError, Uploader,
-    encode_object,
+    RemoteCleaner, RemoteError, RemoteHost, RemoteReader, RemoteState, SpaceNeed, StoreError,
+    Uploader, encode_object,
 };
 
 /// Each object has four batches with one record each, usually in two blocks.
@@ -386,6 +386,7 @@ impl LaggingHost {
             settings: TopicSettings::default(),
             interval: Duration::from_secs(600),
             has_store: true,
+            space_need: SpaceNeed::None,
             now: Duration::ZERO,
             time: Timestamp::from_millis(1_000_000),
             has_cluster_time: true,
@@ -523,4 +524,14 @@ fn a_missing_object_does_not_keep_the_deleted_ones_before_it() {
         matches!(proposals[..], [RemoteChange::DropObjects { first: 3, .. }]),
         "{proposals:?}"
     );
+}
+
+#[test]
+fn a_few_records_are_uploaded_early_only_if_their_space_is_needed_urgently() {
+    let host = LaggingHost::new([0, 0]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    for (need, second) in [(SpaceNeed::Moderate, 600), (SpaceNeed::Urgent, 2)] {
+        state.space_need = need;
+        assert_eq!(host.first_plan(state.clone()).0, second, "{need:?}");
+    }
 }

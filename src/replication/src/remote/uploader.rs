@@ -12,7 +12,7 @@ use quorate_metadata::{MAX_PLANNED_OBJECTS, RemoteChange, RemoteTotals};
 use quorate_record::BatchHeader;
 use quorate_types::{Bug, Offset, RaftIndex, Timestamp, is_injected};
 
-use crate::remote::host::{ObjectSizes, RemoteError, RemoteHost, RemoteState};
+use crate::remote::host::{ObjectSizes, RemoteError, RemoteHost, RemoteState, SpaceNeed};
 use crate::remote::object::{ObjectPlan, encode_object};
 use crate::remote::store::ObjectStore;
 
@@ -20,6 +20,9 @@ use crate::remote::store::ObjectStore;
 const NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long records wait if there is a reason not to wait for `store-interval`.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
+/// The size from which records are uploaded early for a moderate need of space, in bytes. Such a need can last, and must not
+/// turn each record into an object.
+const MIN_EARLY_BYTES: u64 = 1 << 20;
 /// How far a timestamp may be ahead of the node's clock while the cluster time is unknown, in milliseconds.
 const MAX_AHEAD_MS: i64 = 3_600_000;
 
@@ -190,7 +193,7 @@ impl Uploader {
         let size = reader
             .size_from(range.start)
             .saturating_sub(reader.size_from(range.end));
-        let due_at = wait.reaches(max_wait(state));
+        let due_at = wait.reaches(max_wait(state, size));
         if size < self.sizes.object && state.now < due_at {
             return Ok(Some(due_at));
         }
@@ -331,16 +334,21 @@ fn noted_wait(state: &RemoteState) -> Option<Duration> {
         .then(|| Duration::from_millis(millis))
 }
 
-/// How long records that do not fill an object wait for more.
-fn max_wait(state: &RemoteState) -> Duration {
+/// How long records that do not fill an object wait for more. `size` is theirs, in bytes.
+fn max_wait(state: &RemoteState, size: u64) -> Duration {
     // Without a usable time, each new leader would start the wait over.
     let is_time_usable = match state.remote.waiting_since {
         Some(_) => noted_wait(state).is_some(),
         None => state.has_cluster_time,
     };
     let is_age_unknown = is_inherited(state, first_waiting(state)) && !is_time_usable;
+    let needs_space = match state.space_need {
+        SpaceNeed::None => false,
+        SpaceNeed::Moderate => size >= MIN_EARLY_BYTES,
+        SpaceNeed::Urgent => true,
+    };
 
-    if is_age_unknown {
+    if is_age_unknown || needs_space {
         state.interval.min(SHORT_WAIT)
     } else {
         state.interval

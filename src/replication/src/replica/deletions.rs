@@ -140,6 +140,7 @@ impl<D: Dir> Replica<D> {
     }
 
     /// Deletes the segments before `before` to free disk space, if their records are in the object store (TS-10).
+    /// If the active segment is among them and only partly uploaded, closes it, so that it can go after the next upload.
     pub(crate) fn delete_uploaded(
         &mut self,
         cx: &Context<'_>,
@@ -153,9 +154,19 @@ impl<D: Dir> Replica<D> {
             }
             _ => None,
         };
-        if Some(before) <= max_local_start
-            && let Err(error) = self.log.delete_before(LogStart::at_batch(before))
-        {
+        let Some(max_local_start) = max_local_start else {
+            return;
+        };
+
+        let (active_base, _) = self.log.active_segment();
+        let mut result = Ok(());
+        if active_base < before.min(max_local_start) {
+            result = self.log.close_active_segment();
+        }
+        if before <= max_local_start {
+            result = result.and_then(|()| self.log.delete_before(LogStart::at_batch(before)));
+        }
+        if let Err(error) = result {
             self.on_disk_failure(cx, &error.to_string(), out);
         }
     }

@@ -151,6 +151,7 @@ fn disk_state(state: DiskState) -> v1::DiskState {
 fn storage(storage: Storage) -> v1::NodeStorage {
     v1::NodeStorage {
         logs: storage.logs,
+        tiered_logs: storage.tiered_logs,
         free: storage.free,
         size: storage.size,
         reserve: storage.reserve,
@@ -246,6 +247,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
         not_ready: description.not_ready,
         storage: description.storage.map(|storage| Storage {
             logs: storage.logs,
+            tiered_logs: storage.tiered_logs,
             free: storage.free,
             size: storage.size,
             reserve: storage.reserve,
