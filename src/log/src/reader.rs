@@ -186,6 +186,18 @@ impl<D: Dir> LogReader<D> {
             .sum()
     }
 
+    /// The number of bytes by which [`Self::size_from`] is too high for the offset of a record. That does not change as the
+    /// log grows. Reads from disk.
+    ///
+    /// # Errors
+    /// [`ReadError`] with the file and the position.
+    pub fn size_surplus_at(&self, offset: Offset) -> Result<u64, ReadError> {
+        let segment = self.segment_of(offset)?;
+        let start = segment.index.read().position_of(offset);
+        let first = self.find_first(&segment, start..segment.size(), offset)?;
+        Ok(first.map_or(0, |(position, _)| position - start))
+    }
+
     /// Closes the files of a log that is being deleted, and frees its cached batches, for all readers of the log. Later reads
     /// fail with [`ReadError::NotInLog`]. A read in progress keeps its segment open until it ends.
     ///

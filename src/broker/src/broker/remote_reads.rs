@@ -184,8 +184,13 @@ impl Broker {
         let state = hosted.state();
         state.remote_leader_epoch()?;
 
-        let pending_bytes = hosted.unuploaded_size(&state);
+        let mut pending_bytes = hosted.unuploaded_size(&state);
         let progress = hosted.remote_progress.lock();
+        if let Some((end, surplus)) = progress.size_surplus
+            && state.remote_end == Some(end)
+        {
+            pending_bytes = pending_bytes.saturating_sub(surplus);
+        }
         let now = self.inner.clock.now();
         let unreadable = progress.unreadable.as_ref().map(|(_, object)| object);
         Some(RemoteStatus {

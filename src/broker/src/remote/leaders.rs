@@ -214,6 +214,7 @@ impl LeaderHost<'_> {
             // The step may take minutes, and the lag must show meanwhile.
             uploader.observe(&state);
             self.leader.hosted.remote_progress.lock().oldest_wait = uploader.oldest_wait();
+            self.measure_surplus(&state).await;
 
             let result = tokio::select! {
                 result = Box::pin(uploader.step(self, &state)) => result,
@@ -226,6 +227,20 @@ impl LeaderHost<'_> {
             }
             self.wait(&mut schedule, result, "upload records").await;
         }
+    }
+
+    /// Makes the size of the waiting records exact, with one read for each remote end.
+    async fn measure_surplus(&self, state: &RemoteState) {
+        let hosted = &self.leader.hosted;
+        let end = state.remote.end();
+        let measured = hosted.remote_progress.lock().size_surplus;
+        if end >= state.view.log_end || measured.is_some_and(|(offset, _)| offset == end) {
+            return;
+        }
+
+        let reader = hosted.reader.clone();
+        let result = self.read_log(move || reader.size_surplus_at(end)).await;
+        hosted.remote_progress.lock().size_surplus = Some((end, result.unwrap_or(0)));
     }
 
     /// Returns when the controller has not responded for [`MAX_SILENCE`], or for a session if that is longer.
