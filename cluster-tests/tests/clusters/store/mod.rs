@@ -7,6 +7,7 @@
 mod bucket;
 mod damage;
 mod deletion;
+mod health;
 mod moves;
 mod refusals;
 mod setup;
