@@ -148,7 +148,7 @@ pub struct RemoteLogDescription {
     pub local_start: Offset,
     /// The size of the batches that have not been uploaded yet, in bytes.
     pub pending_bytes: u64,
-    /// How long the oldest of them has been waiting under this leader.
+    /// How long the oldest of them has been waiting.
     pub upload_lag: Duration,
 }
 
