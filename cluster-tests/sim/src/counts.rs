@@ -90,11 +90,14 @@ pub struct RemoteCounts {
     pub dropped_plans: u64,
     /// Deleted topics that were restored.
     pub restores: u64,
+    /// Objects that another cluster wrote under the next name.
+    pub foreign_objects: u64,
 }
 
 impl RemoteCounts {
     fn add(&mut self, other: &Self) {
         self.objects += other.objects;
+        self.foreign_objects += other.foreign_objects;
         self.deleted_objects += other.deleted_objects;
         self.late_writes += other.late_writes;
         self.reads += other.reads;

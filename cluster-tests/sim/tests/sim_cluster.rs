@@ -102,6 +102,7 @@ fn seeds_with_remote_logs_hold() {
     assert!(counts.leader_restarts > totals.seeds / 20);
     assert!(counts.dropped_plans > totals.seeds / 20);
     assert!(counts.restores > totals.seeds / 50);
+    assert!(counts.foreign_objects > totals.seeds / 20);
 }
 
 /// Retention deletes the records of a plan before the leader's image shows that plan.

@@ -93,6 +93,7 @@ mutants! {
         a_remote_plan_above_the_high_watermark: PlanUncommitted,
         a_remote_object_whose_writer_chooses_its_range: OwnUploadRange,
         a_remote_object_that_is_done_before_it_is_stored: DoneBeforeStored,
+        a_remote_object_of_another_cluster_that_is_adopted: AdoptForeignObject,
         a_remote_object_that_is_deleted_after_a_lost_proposal: DeleteAfterLostProposal,
         a_remote_change_of_a_replaced_leader: AnyRemoteLeaderEpoch,
         a_remote_name_that_is_reused_after_an_unclean_election: KeepRun,

@@ -4,10 +4,10 @@
 //! through one cache for all partitions. The replica loop takes no part in either, and nothing waits for the store in line.
 
 pub(crate) mod access;
-mod backups;
 mod block_map;
 pub(crate) mod cache;
 pub(crate) mod changes;
+pub(crate) mod claims;
 pub(crate) mod disk_space;
 pub(crate) mod leaders;
 pub(crate) mod node_store;

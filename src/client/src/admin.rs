@@ -6,6 +6,7 @@ mod replicas;
 mod security;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -273,13 +274,41 @@ impl Client {
             ..v1::DeleteRecordsRequest::default()
         };
 
-        let response = self
-            .call(Resend::Allowed, |channel| {
-                let message = request.clone();
-                async move { AdminClient::new(channel).delete_records(message).await }
-            })
-            .await?;
-        Ok(response.log_start_offset)
+        Ok(self.send_deletion(request).await?.log_start_offset)
+    }
+
+    /// Gives up the records of the missing or damaged objects at an offset of a topic with remote storage, so that readers
+    /// can advance past them. All other records stay. Returns the offsets that were given up.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with the reason, also if the records can be read.
+    #[boxed]
+    pub async fn skip_unreadable_records(
+        &self,
+        topic: &str,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Range<i64>, ClientError> {
+        let request = v1::DeleteRecordsRequest {
+            topic: topic.to_owned(),
+            partition: partition.to_signed(),
+            unreadable: Some(offset.to_signed()),
+            ..v1::DeleteRecordsRequest::default()
+        };
+
+        let response = self.send_deletion(request).await?;
+        Ok(response.skipped_from..response.skipped_to)
+    }
+
+    async fn send_deletion(
+        &self,
+        request: v1::DeleteRecordsRequest,
+    ) -> Result<v1::DeleteRecordsResponse, ClientError> {
+        self.call(Resend::Allowed, |channel| {
+            let message = request.clone();
+            async move { AdminClient::new(channel).delete_records(message).await }
+        })
+        .await
     }
 
     /// Writes one record through any node, which forwards it to the partition's leader. This works without a metadata

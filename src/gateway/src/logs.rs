@@ -479,6 +479,26 @@ impl<'a> Logs<'a> {
         self.check_at_leader(partition, deletion.await).await
     }
 
+    /// Makes readers skip the missing or damaged objects at an offset of a remote log, and returns the offsets that are given
+    /// up (TS-32). This node must be the partition's leader.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST` if the records are intact or not in the object store; those of [`Self::list_offset`].
+    #[boxed('a)]
+    pub async fn skip_unreadable_records(
+        self,
+        partition: &PartitionMetadata,
+        offset: Offset,
+        timeout: Duration,
+    ) -> Result<Range<Offset>, RequestError> {
+        self.authorize(Operation::Delete, partition).await?;
+
+        self.check_is_leader(partition)?;
+        let broker = self.gateway.broker();
+        let skip = broker.skip_unreadable_records(partition.id, offset, timeout);
+        self.check_at_leader(partition, skip.await).await
+    }
+
     /// Describes a partition's log on its leader.
     ///
     /// # Errors

@@ -118,7 +118,9 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::TopicCreated(_) => format!("Topic {name} was created"),
         EventKind::TopicAltered(_) => format!("Topic {name} was altered"),
         EventKind::TopicDeleted => format!("Topic {name} was deleted"),
-        EventKind::DataLost(..) => format!("Records of {name} were lost"),
+        EventKind::DataLost(..) | EventKind::RecordsSkipped(..) => {
+            format!("Records of {name} were lost")
+        }
         EventKind::RecordsNotUploaded(..) => {
             format!("Records of {name} expired before they were uploaded")
         }
@@ -169,7 +171,9 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
         (EventKind::DiskStateChanged(_) | EventKind::DiskRepaired, _) => {
             (IncidentKind::Disk, subject)
         }
-        (EventKind::DataLost(..), _) => (IncidentKind::Loss, subject),
+        (EventKind::DataLost(..) | EventKind::RecordsSkipped(..), _) => {
+            (IncidentKind::Loss, subject)
+        }
         (EventKind::RecordsNotUploaded(..), _) => (IncidentKind::NotUploaded, subject),
         (_, Some(BrokerChange::Moved(reason))) => {
             let subject = match reason {

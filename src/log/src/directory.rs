@@ -14,6 +14,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -169,6 +170,16 @@ impl DataDirectory {
     /// The current boot of the machine.
     pub fn boot_id(&self) -> BootId {
         self.directory_state.boot_id()
+    }
+
+    /// Identifies this directory during the current boot of the machine. A copy or a volume snapshot of it has another ID.
+    pub fn host_id(&self) -> u64 {
+        // Without the directory's metadata, it has to count as a copy.
+        let file = fs::metadata(self.root()).map_or((0, self.incarnation.random), |root| {
+            (root.dev(), root.ino())
+        });
+        let identity = format!("{} {file:?}", self.boot_id());
+        crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, identity.as_bytes())
     }
 
     /// The broker epoch of the last run, if that ended with a clean shutdown (R9).

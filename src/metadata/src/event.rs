@@ -138,6 +138,9 @@ event_kinds! { subject;
     /// The records in the range `from..to` expired on the replicas before they could be uploaded (TS-10).
     RecordsNotUploaded(from: Offset, to: Offset) = "records-not-uploaded",
         "{subject}: the object store lacks the records at offsets {from} to {}", to.get().saturating_sub(1);
+    /// An operator has given up the records in the range `from..to`, because the object store had lost them (TS-32).
+    RecordsSkipped(from: Offset, to: Offset) = "records-skipped",
+        "{subject}: readers skip the records at offsets {from} to {}", to.get().saturating_sub(1);
     /// A partition has no leader.
     #[serde(rename = "offline")]
     PartitionOffline(epoch: LeaderEpoch, isr: Box<[NodeId]>) = "partition-offline",

@@ -59,8 +59,13 @@ pub use image::queue::{
 };
 pub use image::shared_address::SharedAddress;
 pub use image::staged_offsets::StagedOffsets;
+pub use image::store::ownership::{
+    CLAIM_INTERVAL, CLAIM_TIMEOUT, Claim, DELETION_HOLD, OwnershipChange, Rival, StoreOwnership,
+    StoredClaim, WriterId, Writers,
+};
 pub use image::store::remote_log::{
-    MAX_PLANNED_OBJECTS, ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder,
+    MAX_PLANNED_OBJECTS, ObjectName, ObjectRun, RemoteLog, RemoteTotals, SkippedObjects,
+    TopicFolder,
 };
 pub use image::store::state::{DeletedTopic, DeletionId, StoreAccess, StoreState, TopicRemains};
 pub use image::topic::Topic;

@@ -51,17 +51,20 @@ pub use messages::{
 pub use read::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
 pub use read::reads::{ReadHistory, ReadView, Readable};
 pub use read::tenure::Tenure;
+pub use remote::claims::{
+    ClaimState, ClaimStep, Claimant, check_claim, find_owner, latest_claim, write_claim,
+};
 pub use remote::cleaner::{LATE_WRITE_WAIT, RemoteCleaner};
 pub use remote::fetch::RemoteData;
 pub use remote::host::{
     ObjectSizes, RemoteError, RemoteHost, RemoteState, SpaceNeed, remote_retry_delay,
 };
 pub use remote::object::{
-    BlockEntry, OBJECT_MAGIC, ObjectHead, ObjectIndex, ObjectPlan, encode_object,
+    BlockEntry, OBJECT_MAGIC, ObjectHead, ObjectIndex, ObjectPlan, encode_object, path_checksum,
 };
 pub use remote::reader::{RemoteBlock, RemoteReader, TimedOffset};
-pub use remote::recovery::{LocalLogs, find_remote_log};
-pub use remote::store::{ObjectStore, StoreError};
+pub use remote::recovery::{FoundLog, LocalLogs, find_remote_log};
+pub use remote::store::{Creation, ObjectStore, StoreError};
 pub use remote::uploader::{UploadWait, Uploader};
 pub use replica::Replica;
 pub use settlement::Settlement;

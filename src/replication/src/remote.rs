@@ -6,8 +6,10 @@
 //! None of this runs on the replica loop. Like a consumer, it works from a [`ReadView`](crate::ReadView) and an image,
 //! both of which may be out of date. That is safe because the quorum validates every change (TS-6).
 
+pub(crate) mod claims;
 pub(crate) mod cleaner;
 pub(crate) mod fetch;
+mod gaps;
 pub(crate) mod host;
 pub(crate) mod object;
 pub(crate) mod reader;

@@ -12,5 +12,5 @@ mod store;
 
 pub use failures::{FailingRequest, STORE_OPERATIONS};
 pub use metrics::describe as describe_metrics;
-pub use quorate_replication::{ObjectStore, StoreError};
+pub use quorate_replication::{Creation, ObjectStore, StoreError, check_claim};
 pub use store::Store;

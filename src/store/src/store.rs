@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -14,9 +15,12 @@ use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, DynObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
+use object_store::{
+    BackoffConfig, DynObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig,
+};
 use parking_lot::Mutex;
-use quorate_replication::{ObjectStore, StoreError};
+use quorate_replication::{Creation, ObjectStore, StoreError};
+use rustix::io::Errno;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -56,6 +60,8 @@ struct StoreInner {
     failures: Mutex<Failures>,
     /// The path of the cluster's marker, once this process has found it (TS-2).
     marker: watch::Sender<Option<String>>,
+    /// Set once the store has refused a conditional write as unsupported.
+    refuses_conditions: AtomicBool,
 }
 
 impl Drop for StoreInner {
@@ -154,6 +160,52 @@ async fn get_range(client: Client, path: Path, range: Range<u64>) -> object_stor
     }
 }
 
+/// Whether a conditional write has failed because the server does not implement it, or the file system has no hard links.
+fn is_unsupported(error: &object_store::Error) -> bool {
+    let mut causes = std::iter::successors(error.source(), |cause| (*cause).source());
+    let has_no_links = causes.any(|cause| {
+        cause.downcast_ref::<io::Error>().is_some_and(|error| {
+            error.kind() == io::ErrorKind::Unsupported
+                || Errno::from_io_error(error) == Some(Errno::PERM)
+        })
+    });
+    let text = error.to_string();
+    has_no_links
+        || matches!(error, object_store::Error::NotImplemented { .. })
+        || element(&text, "Code") == Some("NotImplemented")
+        || text.contains("501 Not Implemented")
+}
+
+/// Writes an object unless it exists. Returns `None` if the store does not support that.
+async fn create(
+    client: Client,
+    path: Path,
+    payload: PutPayload,
+) -> object_store::Result<Option<Creation>> {
+    match client
+        .put_opts(&path, payload, PutMode::Create.into())
+        .await
+    {
+        Ok(_) => Ok(Some(Creation::Created)),
+        Err(object_store::Error::AlreadyExists { .. }) => Ok(Some(Creation::Exists)),
+        Err(error) if is_unsupported(&error) => Ok(None),
+        // A server that refuses a large write may close the connection before its response has been read.
+        Err(error @ object_store::Error::Generic { store: "S3", .. }) => {
+            match client.head(&path).await {
+                Ok(_) => Ok(Some(Creation::Exists)),
+                Err(_) => Err(error),
+            }
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Syncs the folder of a file that exists, whose writer may have died before doing so.
+async fn sync_folder_of(file: PathBuf) -> io::Result<()> {
+    let folder = file.parent().unwrap_or(&file);
+    tokio::fs::File::open(folder).await?.sync_all().await
+}
+
 /// Removes the temporary files of interrupted writes to a directory. They have the object's name and a number, and no
 /// listing shows them.
 async fn remove_partial_files(directory: &std::path::Path, path: &str) {
@@ -196,6 +248,7 @@ impl Store {
             }),
             failures: Mutex::default(),
             marker: watch::Sender::new(None),
+            refuses_conditions: AtomicBool::new(false),
         })))
     }
 
@@ -320,8 +373,12 @@ impl Store {
     }
 }
 
-impl ObjectStore for Store {
-    async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
+impl Store {
+    /// Writes an object from these parts, atomically replacing any object with the same path. It is durable on success.
+    ///
+    /// # Errors
+    /// [`StoreError::Failed`].
+    pub async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
         let payload = PutPayload::from_iter(parts);
         let size = payload.content_length();
         let lane = LaneKind::Put.unless_small(size as u64);
@@ -332,6 +389,42 @@ impl ObjectStore for Store {
 
         record_bytes("put", size);
         Ok(())
+    }
+}
+
+impl ObjectStore for Store {
+    async fn create(&self, path: &str, parts: Vec<Bytes>) -> Result<Creation, StoreError> {
+        if !self.0.refuses_conditions.load(Ordering::Relaxed) {
+            let payload = PutPayload::from_iter(parts.clone());
+            let size = payload.content_length();
+            let file = bucket_of(self.location())
+                .is_none()
+                .then(|| PathBuf::from(self.location()).join(path));
+            let send = |client, path| {
+                async move {
+                    let creation = create(client, path, payload).await?;
+                    if let (Some(Creation::Exists), Some(file)) = (creation, file) {
+                        sync_folder_of(file).await.map_err(|error| {
+                            object_store::Error::Generic {
+                                store: "directory",
+                                source: error.into(),
+                            }
+                        })?;
+                    }
+                    Ok(creation)
+                }
+                .boxed()
+            };
+            let lane = LaneKind::Put.unless_small(size as u64);
+            if let Some(creation) = self.request("put", lane, path, send).await? {
+                record_bytes("put", size);
+                return Ok(creation);
+            }
+            self.0.refuses_conditions.store(true, Ordering::Relaxed);
+        }
+
+        self.put(path, parts).await?;
+        Ok(Creation::Created)
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
@@ -428,6 +521,8 @@ mod tests {
                 .unwrap();
         }
 
+        let creation = store.create("a/1/x", vec!["other".into()]).await;
+        assert_eq!(creation, Ok(Creation::Exists));
         assert_eq!(store.get("a/1/x", 2..100).await.unwrap(), "cdef");
         assert_eq!(store.get("a/1/x", 6..100).await.unwrap(), "");
         assert_eq!(
@@ -484,6 +579,21 @@ mod tests {
 
         store.delete(paths).await.unwrap_err();
         assert_eq!(store.list("", None, 100).await.unwrap(), [""; 0]);
+    }
+
+    #[test]
+    fn only_a_missing_feature_turns_conditional_writes_off() {
+        let is_unsupported = |source: Box<dyn Error + Send + Sync>| {
+            is_unsupported(&object_store::Error::Generic {
+                store: "test",
+                source,
+            })
+        };
+        assert!(is_unsupported("<Code>NotImplemented</Code>".into()));
+        assert!(is_unsupported(io::Error::from(Errno::PERM).into()));
+        assert!(is_unsupported(io::Error::from(Errno::OPNOTSUPP).into()));
+        assert!(!is_unsupported("<Code>SlowDown</Code>".into()));
+        assert!(!is_unsupported(io::Error::from(Errno::ACCESS).into()));
     }
 
     #[test]

@@ -341,6 +341,8 @@ pub enum Bug {
     OnlyAbortsInRange,
     /// An object is noted as done although the store has not confirmed it (violates TS-9).
     DoneBeforeStored,
+    /// An object that exists under a planned name is taken for the planned one (violates TS-8).
+    AdoptForeignObject,
     /// An object is deleted because the proposal that notes it was not answered (violates TS-9).
     DeleteAfterLostProposal,
     /// A remote log accepts the change of a replaced leader (violates TS-6).

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_log::{LogReader, ReadError};
 use quorate_metadata::AlterRemoteLog;
 use quorate_replication::{
-    Event, ObjectStore, ProposalResult, RemoteError, RemoteHost, StoreError,
+    Creation, Event, ObjectStore, ProposalResult, RemoteError, RemoteHost, StoreError,
 };
 
 use crate::environment::disk::NodeDisk;
@@ -46,11 +46,15 @@ impl SimHost {
 }
 
 impl ObjectStore for SimHost {
-    async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
+    async fn create(&self, path: &str, parts: Vec<Bytes>) -> Result<Creation, StoreError> {
         let path = path.to_owned();
         let content = parts.concat().into();
-        self.request(StoreRequest::Put { path, content }).await?;
-        Ok(())
+        let response = self.request(StoreRequest::Put { path, content }).await?;
+        Ok(if response.exists {
+            Creation::Exists
+        } else {
+            Creation::Created
+        })
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {

@@ -73,6 +73,8 @@ impl LeaderLoop {
                     interval: self.interval,
                     has_store: image.store().is_shared_with(self.host.owner.node),
                     space_need: SpaceNeed::None,
+                    holds_deletions: image.holds_deletions(),
+                    writers: image.store().ownership.writers.clone(),
                     now: snapshot.now,
                     time: snapshot.cluster_time,
                     has_cluster_time: true,

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use quorate_metadata::{
-    AlterTopic, Command, MIN_LEVEL, Outcome, RestoreTopic, StoreAccess, StoreChange, Tenant,
+    AlterTopic, Command, MIN_LEVEL, Outcome, RemoteTotals, RestoreTopic, StoreAccess, StoreChange,
+    Tenant, WriterId,
 };
-use quorate_replication::Event;
+use quorate_replication::{Event, ObjectPlan, encode_object, path_checksum};
 use quorate_types::{ClusterId, NodeId, Offset, PartitionId, RaftIndex, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -81,8 +82,42 @@ impl World {
             }
             14..20 if self.remote_run().has_disasters => self.begin_disaster(id),
             14 => self.begin_deposition(id),
+            15 => self.add_foreign_object(id),
             _ => {}
         }
+    }
+
+    /// Lets another cluster with the same ID write an object under the next name that this one will plan (TS-8).
+    fn add_foreign_object(&mut self, id: TopicPartition) {
+        let Some(log) = self.quorum.latest().remote_log(&id).cloned() else {
+            return;
+        };
+        // Nothing protects the objects in such a store from an upload that is under way.
+        if self.remote_run().store.ignores_conditions {
+            return;
+        }
+
+        let number = log.next + log.planned.len() as u64;
+        let path = log.path(id.partition, number);
+        let before = *log.planned.last().unwrap_or(&log.stored);
+        let plan = ObjectPlan {
+            number,
+            before,
+            after: RemoteTotals {
+                end: before.end.plus(1),
+                ..before
+            },
+            log_start: log.start,
+            log_next: log.next,
+            path_checksum: path_checksum(&path),
+            writer: WriterId::default(),
+        };
+        note!(self, Some(id), "another cluster writes {path}");
+        self.counts.remote.foreign_objects += 1;
+        let content = encode_object(plan, Vec::new(), &[]).concat();
+        self.remote_run()
+            .store
+            .add_foreign_object(path, content.into());
     }
 
     fn set_topic(&mut self, id: TopicPartition, name: &str, value: &str) {

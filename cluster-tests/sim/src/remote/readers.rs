@@ -1,8 +1,8 @@
 //! Consumers that read below the local log start, and look up offsets by time. They ask any node that believes to lead.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use quorate_metadata::RemoteLog;
+use quorate_metadata::{RemoteLog, Writers};
 use quorate_record::{AbortedBatches, Batch};
 use quorate_replication::{
     Event, FetchPosition, OffsetPosition, ReadView, Readable, RemoteData, RemoteHost, RemoteReader,
@@ -20,11 +20,15 @@ use crate::remote::host::SimHost;
 use crate::remote::task::{BlockLoad, Lookup, RemoteEvent, TaskOutput, TaskOwner};
 use crate::world::World;
 
+/// A simulated cluster makes no claims, so it writes all objects under the default ID.
+static NO_WRITERS: LazyLock<Writers> = LazyLock::new(Writers::default);
+
 fn reader_of<'a>(host: &'a SimHost, log: &'a RemoteLog) -> RemoteReader<'a, SimHost> {
     RemoteReader {
         store: host,
         partition: host.owner.id.partition,
         log,
+        writers: &NO_WRITERS,
     }
 }
 

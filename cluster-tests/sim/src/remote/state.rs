@@ -94,7 +94,7 @@ impl RemoteRun {
             has_disasters,
             next_disaster: Duration::ZERO,
             skipped_time: Duration::ZERO,
-            store: SimStore::default(),
+            store: SimStore::new(seed.is_multiple_of(2)),
             tasks: BTreeMap::new(),
             last_task: 0,
             leaders: BTreeMap::new(),

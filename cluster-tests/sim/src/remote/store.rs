@@ -42,11 +42,17 @@ impl StoreRequest {
 pub(crate) struct StoreResponse {
     pub(crate) bytes: Bytes,
     pub(crate) paths: Vec<String>,
+    /// A write has found an object with its path, and left it unchanged.
+    pub(crate) exists: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct SimStore {
     objects: BTreeMap<String, Bytes>,
+    /// Writes replace existing objects.
+    pub(crate) ignores_conditions: bool,
+    /// The paths of the objects that another cluster has written.
+    foreign_paths: Vec<String>,
     /// Requests are lost until this time.
     pub(crate) available_at: Duration,
     /// All writes are late until this time.
@@ -56,6 +62,24 @@ pub(crate) struct SimStore {
 }
 
 impl SimStore {
+    pub(crate) fn new(ignores_conditions: bool) -> Self {
+        Self {
+            ignores_conditions,
+            ..Self::default()
+        }
+    }
+
+    /// Adds an object of another cluster under an unused name.
+    pub(crate) fn add_foreign_object(&mut self, path: String, content: Bytes) {
+        self.objects.insert(path.clone(), content);
+        self.foreign_paths.push(path);
+    }
+
+    /// Whether another cluster has written this object.
+    pub(crate) fn is_foreign(&self, path: &String) -> bool {
+        self.foreign_paths.contains(path)
+    }
+
     pub(crate) fn object(&self, path: &str) -> Option<&Bytes> {
         self.objects.get(path)
     }
@@ -71,7 +95,10 @@ impl SimStore {
         let mut response = StoreResponse::default();
         match request {
             StoreRequest::Put { path, content } => {
-                self.objects.insert(path.clone(), content.clone());
+                response.exists = !self.ignores_conditions && self.objects.contains_key(path);
+                if !response.exists {
+                    self.objects.insert(path.clone(), content.clone());
+                }
             }
             StoreRequest::Get { path, range } => {
                 let content = self

@@ -122,7 +122,7 @@ async fn a_deleted_topic_is_restored_within_the_grace_period_and_purged_without_
     );
     eventually("only the marker and the backups to remain", || async {
         match ["/events.", "/old.", "/marker-", "/images/"].map(|text| count_objects(&dev, text)) {
-            [0, 0, 1, 1..=3] => Ok(()),
+            [0, 0, markers, 1..=3] if markers > 0 => Ok(()),
             counts => Err(format!("{counts:?}")),
         }
     })

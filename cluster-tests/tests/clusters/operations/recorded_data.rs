@@ -200,7 +200,8 @@ async fn wait_for_backup(cluster: &TieredCluster) {
     let is_current = |path: &String| {
         let index = path
             .split_once("/images/")
-            .map(|(_, name)| name.parse::<i64>());
+            .and_then(|(_, name)| name.split('-').nth(1))
+            .map(str::parse::<i64>);
         matches!(index, Some(Ok(index)) if index >= description.applied_index)
     };
     eventually("a backup in the store", || async {

@@ -1,6 +1,7 @@
 //! Recovery with real processes: a cluster that has lost most of its voters (OPS-31), a backup of its metadata
 //! (OPS-32), and a partition that has lost its in-sync replicas (OPS-34).
 
+mod clones;
 mod disaster;
 mod from_store;
 mod machines;

@@ -83,7 +83,10 @@ async fn check_damage(cluster: &TieredCluster, topic: &str, damage: ObjectDamage
 
     let store = &cluster.store;
     let path = &store.objects_of(topic).await[1];
-    match damage(store.read(path).await) {
+    let content = store.read(path).await;
+    let lost = ObjectIndex::decode(&content).unwrap().head.plan.range();
+    let lost = lost.start.get()..lost.end.get();
+    match damage(content) {
         Some(content) => store.write(path, content).await,
         None => store.remove(path).await,
     }
@@ -97,18 +100,29 @@ async fn check_damage(cluster: &TieredCluster, topic: &str, damage: ObjectDamage
     check_records(&cluster.client, topic, 0, 2 * ROUND..END).await;
 
     // The finding names the object, and the command that skips it.
-    let command = format!("topic delete-records {topic} --partition 0 --before ");
+    let command = format!("topic delete-records {topic} --partition 0 --unreadable ");
     let status = cluster.wait_for_status(&[path, &command]).await;
     let (_, rest) = status.split_once(&command).unwrap();
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-    let start: u64 = digits.parse().unwrap();
-    assert!((failed_offset + 1..=2 * ROUND).contains(&start), "{status}");
+    assert_eq!(digits, lost.start.to_string(), "{status}");
 
-    cluster
-        .quorate(&format!("{command}{start}"))
+    let refusal = cluster.quorate(&format!("{command}0")).await;
+    assert!(refusal.stderr.contains("is intact"), "{refusal:?}");
+    let report = cluster
+        .quorate(&format!("{command}{digits}"))
         .await
         .success();
-    check_records(&cluster.client, topic, 0, start..END).await;
+    let offsets = format!("offsets {} to {}", lost.start, lost.end - 1);
+    assert!(report.contains(&offsets), "{report}");
+
+    // A consumer gets all other records, including the earlier ones.
+    let consume = format!("consume {topic} --from beginning --exit-at-end --format {{offset}}");
+    let output = cluster.quorate(&consume).await.success();
+    let offsets: Vec<u64> = output.lines().map(|line| line.parse().unwrap()).collect();
+    assert_eq!(
+        offsets,
+        Vec::from_iter((0..lost.start).chain(lost.end..END))
+    );
     eventually("the end of the finding", || async {
         let status = cluster.status().await;
         if status.contains(path) {
@@ -121,7 +135,7 @@ async fn check_damage(cluster: &TieredCluster, topic: &str, damage: ObjectDamage
 }
 
 #[tokio::test]
-async fn an_unreadable_object_stops_readers_until_its_records_are_deleted() {
+async fn an_unreadable_object_stops_readers_until_its_records_are_given_up() {
     let cluster = start_cluster(1).await;
     join_all(DAMAGES.map(|(topic, damage)| check_damage(&cluster, topic, damage))).await;
 }

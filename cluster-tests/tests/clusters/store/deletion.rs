@@ -56,7 +56,7 @@ async fn kill_and_restart(cluster: &mut TieredCluster, topic: &str) {
 }
 
 #[tokio::test]
-async fn after_retention_kills_and_deletion_only_the_marker_and_the_images_remain() {
+async fn after_retention_kills_and_deletion_no_object_with_records_remains() {
     const EXPIRING: &str = "expiring";
     let mut cluster = start_cluster(3).await;
     cluster.set("store-grace", "0").await;
@@ -101,7 +101,11 @@ async fn after_retention_kills_and_deletion_only_the_marker_and_the_images_remai
     cluster.processes.kill(controller).unwrap();
     eventually("an empty store", || async {
         let mut paths = cluster.store.objects().await;
-        paths.retain(|path| !path.contains("/marker-") && !path.contains("/images/"));
+        paths.retain(|path| {
+            !["/marker-", "/claims/", "/images/"]
+                .iter()
+                .any(|part| path.contains(part))
+        });
         paths.is_empty().then_some(()).ok_or(format!("{paths:?}"))
     })
     .await;

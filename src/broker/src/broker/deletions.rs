@@ -1,11 +1,12 @@
-//! Deletes records on request (KIP-107).
+//! Deletes records on request (KIP-107), and gives up those that the object store has lost (TS-32).
 
+use std::ops::Range;
 use std::time::Duration;
 
 use quorate_log::LogStart;
 use quorate_macros::boxed;
 use quorate_metadata::{AlterRemoteLog, RemoteChange};
-use quorate_replication::{ProposalResult, ReadView};
+use quorate_replication::{ProposalResult, ReadView, StoreError};
 use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 use tokio::time::timeout;
 
@@ -87,12 +88,76 @@ impl Broker {
             None => return Err(FetchError::NotDeletedYet),
         };
 
-        let change = AlterRemoteLog {
+        self.change_remote_log(AlterRemoteLog {
             partition,
             leader_epoch,
             run,
             change: RemoteChange::DeleteRecords { start },
+        })
+        .await
+    }
+
+    /// Makes readers skip the missing or damaged objects at `offset`, and returns the offsets that are given up. All other
+    /// records stay. Repeating the call returns the same offsets.
+    ///
+    /// # Errors
+    /// [`FetchError::NotSkipped`] if the records can be read or are not in the object store, [`FetchError::Storage`] if the
+    /// store fails, [`FetchError::NotDeletedYet`] after `max_wait`, and [`FetchError::NotLeader`].
+    #[boxed]
+    pub async fn skip_unreadable_records(
+        &self,
+        partition: TopicPartition,
+        offset: Offset,
+        max_wait: Duration,
+    ) -> Result<Range<Offset>, FetchError> {
+        let hosted = self.hosted_replica(&partition)?;
+        let state = hosted.state();
+        let (leader_epoch, _) = state.check_leading(None)?;
+        let source = self.remote_source(partition, &hosted);
+        let Some(source) =
+            source.filter(|source| (state.log_start..source.log.end()).contains(&offset))
+        else {
+            let why = format!("offset {offset} is not in the object store");
+            return Err(FetchError::NotSkipped(why));
         };
+
+        if offset >= state.local_start {
+            let why = format!("offset {offset} can still be read from the leader's disk");
+            return Err(FetchError::NotSkipped(why));
+        }
+
+        let skip = async {
+            let reader = self.inner.remote_cache.reader(&source);
+            let storage_error = |error: StoreError| FetchError::Storage(error.to_string());
+            let Some(gap) = reader.gap_at(offset).await.map_err(storage_error)? else {
+                let why = format!("the object with offset {offset} is intact");
+                return Err(FetchError::NotSkipped(why));
+            };
+            let offsets = gap.offsets().start.max(state.log_start)..gap.offsets().end;
+            if source.log.skipped.contains(&gap) {
+                return Ok(offsets);
+            }
+            if !source.log.can_skip_more() {
+                let why = "the partition has too many gaps; delete the records before the oldest ones first";
+                return Err(FetchError::NotSkipped(why.to_owned()));
+            }
+
+            // Every object is missing from the wrong bucket, or from a directory that is not mounted.
+            reader.store.check_marker().await.map_err(storage_error)?;
+            let change = AlterRemoteLog {
+                partition,
+                leader_epoch,
+                run: source.log.current_run().id,
+                change: RemoteChange::Skip(gap),
+            };
+            self.change_remote_log(change).await.map(|()| offsets)
+        };
+        timeout(max_wait, skip)
+            .await
+            .unwrap_or(Err(FetchError::NotDeletedYet))
+    }
+
+    async fn change_remote_log(&self, change: AlterRemoteLog) -> Result<(), FetchError> {
         match self.inner.remote_changes.propose(change).await {
             ProposalResult::Applied => Ok(()),
             ProposalResult::Refused(_) => Err(FetchError::NotLeader),

@@ -69,14 +69,16 @@ impl RemoteRead {
 
 impl Broker {
     /// The partition's remote log in the newest image, which is at least as new as the replica's published state.
-    fn remote_source(
+    pub(super) fn remote_source(
         &self,
         partition: TopicPartition,
         hosted: &Arc<HostedReplica>,
     ) -> Option<RemoteSource> {
+        let image = self.inner.quorum.image();
         Some(RemoteSource {
             partition,
-            log: Arc::clone(self.inner.quorum.image().remote_log(&partition)?),
+            log: Arc::clone(image.remote_log(&partition)?),
+            writers: image.store().ownership.writers.clone(),
             hosted: Arc::clone(hosted),
         })
     }
@@ -192,6 +194,14 @@ impl Broker {
             pending_bytes = pending_bytes.saturating_sub(surplus);
         }
         let now = self.inner.clock.now();
+        let image = self.inner.quorum.image();
+        let is_skipped = |offset: &Offset| {
+            let mut skipped = image
+                .remote_log(partition)
+                .into_iter()
+                .flat_map(|log| &log.skipped);
+            skipped.any(|objects| objects.offsets().contains(offset))
+        };
         let unreadable = progress.unreadable.as_ref().map(|(_, object)| object);
         Some(RemoteStatus {
             upload_lag: progress
@@ -200,7 +210,9 @@ impl Broker {
             pending_bytes,
             upload_error: progress.upload_error.clone(),
             unreadable: unreadable
-                .filter(|object| object.offsets.end > state.log_start)
+                .filter(|object| {
+                    object.offsets.end > state.log_start && !is_skipped(&object.offsets.start)
+                })
                 .cloned(),
         })
     }

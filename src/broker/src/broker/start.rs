@@ -32,6 +32,7 @@ use crate::quorum::transaction_changes::TransactionChanges;
 use crate::remote::access::watch_access;
 use crate::remote::cache::RemoteCache;
 use crate::remote::changes::RemoteChanges;
+use crate::remote::claims::renew_claims;
 use crate::remote::disk_space::free_uploaded_space;
 use crate::remote::leaders::{RemoteLeaders, RemoteParts};
 use crate::replicas::hosted::{HostedReplicas, NewLeader};
@@ -236,12 +237,14 @@ impl Broker {
             inner.mailbox.clone(),
             Arc::clone(&leaders),
         );
+        let claims = renew_claims(store.clone(), quorum(), inner.directory.host_id());
         let evict_blocks = Arc::clone(&inner.remote_cache).evict_idle_blocks();
 
         let cancel = || inner.cancel.clone();
         inner.tasks.lock().extend([
             spawn_until_cancelled(cancel(), leaders.run(new_leaders)),
             spawn_until_cancelled(cancel(), watch_access(store, quorum(), inner.incarnation)),
+            spawn_until_cancelled(cancel(), claims),
             spawn_until_cancelled(cancel(), free_space),
             spawn_until_cancelled(cancel(), evict_blocks),
         ]);

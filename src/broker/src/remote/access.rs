@@ -1,4 +1,4 @@
-//! Checks that this node can reach the cluster's object store, and reports the result to the quorum (TS-2, TS-31).
+//! Checks that this node can reach the cluster's object store, and reports the result to the quorum (TS-2).
 
 use std::time::Duration;
 
@@ -8,8 +8,6 @@ use quorate_store::{ObjectStore, Store, StoreError};
 use quorate_types::{Incarnation, NodeId};
 use tokio::time::sleep;
 use tracing::{info, warn};
-
-use crate::remote::backups::is_store_ahead;
 
 /// The interval between checks.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -28,54 +26,20 @@ async fn read_marker(store: &Store, image: &MetadataImage) -> Result<Option<u64>
     }
 }
 
-/// Why this node cannot use the store.
-enum AccessError {
-    Store(StoreError),
-    /// The store is ahead of the metadata (TS-31).
-    Ahead,
-}
-
-/// Like [`read_marker`], but accepts a marker that is new to this process only if the store is not ahead of the metadata.
-async fn find_marker(
-    store: &Store,
-    quorum: &QuorumHandle,
-    image: &MetadataImage,
-    last_marker: Option<u64>,
-) -> Result<Option<u64>, AccessError> {
-    // A process that has registered after the index of the store's backups cannot detect this by itself.
-    if image.store().is_ahead() {
-        return Err(AccessError::Ahead);
-    }
-
-    let marker = read_marker(store, image)
-        .await
-        .map_err(AccessError::Store)?;
-    let is_new = marker.is_some() && marker != last_marker;
-    if is_new
-        && is_store_ahead(store, quorum)
-            .await
-            .map_err(AccessError::Store)?
-    {
-        return Err(AccessError::Ahead);
-    }
-    Ok(marker)
-}
-
 /// Checks the store. `last_marker` is the result of the previous check, which an outage of the store does not clear.
 /// Returns the report, and the marker that this process has found.
 async fn check(
     store: &Store,
-    quorum: &QuorumHandle,
+    node: NodeId,
     image: &MetadataImage,
     last_marker: Option<u64>,
 ) -> (StoreAccess, Option<u64>) {
-    let result = find_marker(store, quorum, image, last_marker).await;
-    let is_unreachable = matches!(result, Err(AccessError::Store(StoreError::Failed(_))));
+    let result = read_marker(store, image).await;
+    let is_unreachable = matches!(result, Err(StoreError::Failed(_)));
     let (marker, problem) = match result {
         Ok(marker) => (marker, None),
-        Err(AccessError::Ahead) => (None, Some(StoreAccess::STORE_IS_AHEAD.to_owned())),
-        Err(AccessError::Store(StoreError::Failed(why))) => (last_marker, Some(why)),
-        Err(AccessError::Store(error)) => (None, Some(error.to_string())),
+        Err(StoreError::Failed(why)) => (last_marker, Some(why)),
+        Err(error) => (None, Some(error.to_string())),
     };
     let access = StoreAccess {
         location: store.location().to_owned(),
@@ -86,7 +50,7 @@ async fn check(
 
     let mut access = access.truncated();
     if is_unreachable {
-        keep_reported_marker(&mut access, image.store().access.get(&quorum.node()));
+        keep_reported_marker(&mut access, image.store().access.get(&node));
     }
     (access, marker)
 }
@@ -118,7 +82,6 @@ fn is_same_state(one: &StoreAccess, other: &StoreAccess) -> bool {
     one.location == other.location
         && one.marker == other.marker
         && one.problem.is_some() == other.problem.is_some()
-        && one.is_ahead() == other.is_ahead()
 }
 
 /// Keeps the image's record of this node's access up to date. Runs until it is dropped.
@@ -145,7 +108,7 @@ pub(crate) async fn watch_access(
         let checked_image = quorum.image();
         let mut access = None;
         if let Some(store) = &store {
-            let (result, marker) = check(store, &quorum, &checked_image, last_marker).await;
+            let (result, marker) = check(store, node, &checked_image, last_marker).await;
             if marker != last_marker {
                 store.set_marker(marker.and(checked_image.marker_path()));
             }
@@ -187,13 +150,11 @@ pub(crate) async fn watch_access(
         }
 
         let marker = checked_image.store().marker;
-        let is_ahead = checked_image.store().is_ahead();
         let checked_at = checked_image.applied().index.get();
         let change = async {
             images
                 .wait_for(|image| {
                     image.store().marker != marker
-                        || image.store().is_ahead() != is_ahead
                         || (store.is_some() && required_check(image, node) > checked_at)
                 })
                 .await

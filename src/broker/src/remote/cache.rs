@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use quorate_auth::Tenant;
-use quorate_metadata::{ObjectName, RemoteLog};
+use quorate_metadata::{RemoteLog, Writers};
 use quorate_net::{SharedLimit, aligned_interval};
 use quorate_replication::{ObjectIndex, RemoteBlock, RemoteReader, StoreError};
 use quorate_store::Store;
@@ -52,6 +52,7 @@ const IDLE_TIME: Duration = Duration::from_secs(15);
 pub(crate) struct RemoteSource {
     pub(crate) partition: TopicPartition,
     pub(crate) log: Arc<RemoteLog>,
+    pub(crate) writers: Writers,
     pub(crate) hosted: Arc<HostedReplica>,
 }
 
@@ -177,6 +178,7 @@ impl RemoteCache {
             store: &self.store,
             partition: source.partition.partition,
             log: &source.log,
+            writers: &source.writers,
         }
     }
 
@@ -282,7 +284,7 @@ impl RemoteCache {
         if matches!(error, StoreError::Unavailable { .. }) {
             return;
         }
-        let Some(ObjectName { number, .. }) = error.path().and_then(ObjectName::from_path) else {
+        let Some(number) = error.object_number() else {
             return;
         };
         let progress = &source.hosted.remote_progress;
@@ -295,9 +297,19 @@ impl RemoteCache {
             return;
         }
 
-        if let Ok(offsets) = self.reader(source).offsets_of(number).await
-            && offsets.end > source.hosted.state().log_start
+        let reader = self.reader(source);
+        let offsets = match reader.head(number).await {
+            Ok(head) => Ok(head.plan.range()),
+            Err(_) => reader
+                .gap_around(number..number + 1)
+                .await
+                .map(|gap| gap.offsets()),
+        };
+        let log_start = source.hosted.state().log_start;
+        if let Ok(offsets) = offsets
+            && offsets.end > log_start
         {
+            let offsets = offsets.start.max(log_start)..offsets.end;
             let error = error.to_string();
             error!(partition = %source.partition, from = %offsets.start, to = %offsets.end, error, "records cannot be read");
             progress.lock().unreadable = Some((offset, UnreadableObject { error, offsets }));
@@ -333,6 +345,10 @@ impl RemoteCache {
         number: u64,
     ) -> Result<Arc<ObjectIndex>, StoreError> {
         let reader = self.reader(source);
+        // The cache may still have the index of the object that was given up.
+        if source.log.skipped_at(number).is_some() {
+            return reader.index(number).await;
+        }
         self.indexes
             .get_or_insert_async(&(source.id(), number), reader.index(number))
             .await

@@ -73,8 +73,10 @@ pub(crate) struct RemoteLeaders {
 impl RemoteLeaders {
     pub(crate) fn new(parts: RemoteParts) -> Arc<Self> {
         Arc::new(Self {
-            upload_store: NodeStore::new(parts.store.clone(), MAX_UPLOADS),
-            cleanup_store: NodeStore::new(parts.store.clone(), MAX_CLEANUP_REQUESTS),
+            upload_store: NodeStore::new(parts.store.clone(), MAX_UPLOADS)
+                .with_claim_check(parts.quorum.clone()),
+            cleanup_store: NodeStore::new(parts.store.clone(), MAX_CLEANUP_REQUESTS)
+                .with_claim_check(parts.quorum.clone()),
             memory: SharedLimit::new(parts.upload_bytes),
             log_reads: WorkQueue::new(MAX_LOG_READS),
             is_short_of_space: AtomicBool::new(false),
@@ -146,6 +148,8 @@ impl RemoteLeaders {
             || new.brokers().keys().any(has_become_low)
             || old.store().marker != new.store().marker
             || access_of(old) != access_of(new)
+            || old.may_write_to_store(node) != new.may_write_to_store(node)
+            || old.holds_deletions() != new.holds_deletions()
         {
             self.settings_changed.send_replace(());
         }
@@ -310,7 +314,9 @@ impl LeaderHost<'_> {
                     remote: Arc::clone(remote),
                     settings: topic.settings.clone(),
                     interval: image.settings().store_interval,
-                    has_store: image.store().is_shared_with(parts.quorum.node()),
+                    has_store: image.may_write_to_store(parts.quorum.node()),
+                    holds_deletions: image.holds_deletions(),
+                    writers: image.store().ownership.writers.clone(),
                     space_need: self.shared.space_need(&image, &partition),
                     now,
                     time,

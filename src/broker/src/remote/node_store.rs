@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quick_cache::sync::Cache;
-use quorate_replication::{ObjectHead, ObjectStore, StoreError};
+use quorate_quorum::QuorumHandle;
+use quorate_replication::{Creation, ObjectHead, ObjectStore, StoreError, check_claim};
 use quorate_store::Store;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -26,6 +27,8 @@ pub(crate) struct NodeStore {
     turns: Semaphore,
     /// The intact heads that were read last, by path. Searches read the same ones again and again.
     heads: Option<Cache<String, Bytes>>,
+    /// Set if requests that can destroy an object first check the cluster's claim (TS-31).
+    quorum: Option<QuorumHandle>,
 }
 
 impl NodeStore {
@@ -34,12 +37,24 @@ impl NodeStore {
             store,
             turns: Semaphore::new(max_requests),
             heads: None,
+            quorum: None,
         }
     }
 
     pub(crate) fn with_head_cache(self) -> Self {
         let heads = self.store.is_some().then(|| Cache::new(CACHED_HEADS));
         Self { heads, ..self }
+    }
+
+    pub(crate) fn with_claim_check(self, quorum: QuorumHandle) -> Self {
+        let quorum = Some(quorum);
+        Self { quorum, ..self }
+    }
+
+    /// See [`Store::check_marker`].
+    pub(crate) async fn check_marker(&self) -> Result<(), StoreError> {
+        let (store, _turn) = self.turn().await?;
+        store.check_marker().await
     }
 
     async fn turn(&self) -> Result<(&Store, SemaphorePermit<'_>), StoreError> {
@@ -58,11 +73,18 @@ impl NodeStore {
 }
 
 impl ObjectStore for NodeStore {
-    async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
+    async fn create(&self, path: &str, parts: Vec<Bytes>) -> Result<Creation, StoreError> {
         let (store, _turn) = self.turn().await?;
         store.check_marker().await?;
-        store.put(path, parts).await?;
-        store.check_marker().await
+        if let Some(quorum) = &self.quorum
+            && quorum.image().store().ownership.lacks_conditional_writes
+        {
+            check_claim(store, path, || quorum.image()).await?;
+        }
+
+        let creation = store.create(path, parts).await?;
+        store.check_marker().await?;
+        Ok(creation)
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
@@ -107,7 +129,17 @@ impl ObjectStore for NodeStore {
 
     async fn delete(&self, paths: Vec<String>) -> Result<(), StoreError> {
         let (store, _turn) = self.turn().await?;
+        // All paths of a deletion are in one folder.
+        if let (Some(quorum), Some(path)) = (&self.quorum, paths.first()) {
+            check_claim(store, path, || quorum.image()).await?;
+        }
         store.delete(paths).await
+    }
+
+    fn forget(&self, path: &str) {
+        if let Some(heads) = &self.heads {
+            heads.remove(path);
+        }
     }
 }
 
@@ -124,13 +156,13 @@ mod tests {
         store.put("marker", vec!["x".into()]).await.unwrap();
 
         // This process has not looked for the marker yet.
-        assert!(uploads.put("early", vec!["x".into()]).await.is_err());
+        assert!(uploads.create("early", vec!["x".into()]).await.is_err());
         store.set_marker(Some("marker".to_owned()));
-        uploads.put("object", vec!["x".into()]).await.unwrap();
+        uploads.create("object", vec!["x".into()]).await.unwrap();
 
         // An empty mount point has no marker either.
         store.delete(vec!["marker".to_owned()]).await.unwrap();
-        assert!(uploads.put("late", vec!["x".into()]).await.is_err());
+        assert!(uploads.create("late", vec!["x".into()]).await.is_err());
         assert_eq!(store.list("", None, 10).await.unwrap(), ["object"]);
     }
 

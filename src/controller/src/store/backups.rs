@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::MetadataImage;
+use quorate_metadata::{MetadataImage, WriterId};
 use quorate_quorum::Backup;
 use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::{ClusterId, RaftIndex, Timestamp};
+use quorate_types::{ClusterId, Timestamp};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -30,11 +30,14 @@ struct WrittenBackup {
     is_pruned: bool,
 }
 
-/// Whether topics, users, ACLs or settings differ, which are backed up without waiting for `store-interval`.
+/// Whether topics, users, ACLs, settings or writer IDs differ, which are backed up without waiting for `store-interval`.
 fn has_urgent_change(old: &MetadataImage, new: &MetadataImage) -> bool {
     // `ptr_eq` is a shortcut that skips the comparison of an unchanged map.
     let have_topics_changed = !old.topics().ptr_eq(new.topics()) && old.topics() != new.topics();
-    have_topics_changed || old.security() != new.security() || old.config() != new.config()
+    have_topics_changed
+        || old.security() != new.security()
+        || old.config() != new.config()
+        || old.store().ownership.writers != new.store().ownership.writers
 }
 
 /// Whether `new` should be backed up, given that `old` was backed up `age` ago.
@@ -62,11 +65,20 @@ async fn prune(
     context: DutyContext<'_>,
     last: &mut Option<WrittenBackup>,
 ) -> Result<(), DutyError> {
+    let image = context.quorum.image();
     if let Some(last) = last
         && !last.is_pruned
-        && context.has_shared_store(&context.quorum.image())
+        && context.may_change_store(&image)
     {
-        delete_old_backups(context.store, context.cluster_id).await?;
+        // The backups of earlier writers may be those of an original that is about to return (TS-31).
+        let writers = &image.store().ownership.writers;
+        let is_own = |writer| {
+            writer == writers.current() || (!image.holds_deletions() && writers.contains(writer))
+        };
+        context
+            .check_claim(Backup::folder(context.cluster_id))
+            .await?;
+        delete_old_backups(context.store, context.cluster_id, is_own).await?;
         last.is_pruned = true;
     }
     Ok(())
@@ -80,7 +92,7 @@ async fn back_up_if_due(
     let is_needed = last
         .as_ref()
         .is_none_or(|last| is_due(&last.image, &image, last.started_at.elapsed()));
-    if !is_needed || !context.has_shared_store(&image) {
+    if !is_needed || !context.may_change_store(&image) {
         return Ok(());
     }
 
@@ -93,8 +105,13 @@ async fn back_up_if_due(
 
     // A backup has the users' password hashes, so it must not end up in an empty mount point.
     context.store.check_marker().await?;
+    context
+        .check_claim(Backup::folder(context.cluster_id))
+        .await?;
     let index = image.applied().index;
-    write_backup(context.store, context.cluster_id, index, file).await?;
+    let writers = image.store().ownership.writers.clone();
+    let path = Backup::path(context.cluster_id, writers.current(), index);
+    context.store.put(&path, vec![file.into()]).await?;
     debug!(%index, "backed up the metadata to the object store");
     *last = Some(WrittenBackup {
         image,
@@ -104,31 +121,16 @@ async fn back_up_if_due(
     Ok(())
 }
 
-/// Writes a backup under a name that sorts by its log index.
-pub(super) async fn write_backup(
-    store: &Store,
-    cluster_id: ClusterId,
-    index: RaftIndex,
-    file: Vec<u8>,
-) -> Result<(), StoreError> {
-    let path = format!("{}/{:020}", Backup::folder(cluster_id), index.get());
-    store.put(&path, vec![file.into()]).await
-}
-
+/// Deletes all but the newest backups of the writers for which `is_own` holds.
 pub(super) async fn delete_old_backups(
     store: &Store,
     cluster_id: ClusterId,
+    is_own: impl Fn(WriterId) -> bool,
 ) -> Result<(), StoreError> {
-    let is_backup = |path: &String| {
-        path.rsplit('/')
-            .next()
-            .is_some_and(|name| name.parse::<u64>().is_ok())
-    };
-
     let mut paths = store
         .list(&Backup::folder(cluster_id), None, MAX_LISTED)
         .await?;
-    paths.retain(is_backup);
+    paths.retain(|path| Backup::writer_of(path).is_some_and(&is_own));
     paths.truncate(paths.len().saturating_sub(KEPT_BACKUPS));
     if paths.is_empty() {
         return Ok(());

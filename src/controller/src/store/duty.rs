@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_metadata::{Command, MetadataImage, Outcome, StoreChange};
 use quorate_quorum::QuorumHandle;
-use quorate_store::{Store, StoreError};
+use quorate_store::{Store, StoreError, check_claim};
 use quorate_types::{ClusterId, Term};
 use tokio::time::sleep;
 use tracing::{debug, warn};
@@ -35,9 +35,14 @@ pub(super) struct DutyContext<'a> {
 }
 
 impl DutyContext<'_> {
-    /// Whether this node's store is the cluster's. If not, the node must neither write backups nor delete objects.
-    pub(super) fn has_shared_store(self, image: &MetadataImage) -> bool {
-        self.store.has_marker() && image.store().is_shared_with(self.quorum.node())
+    /// Whether this node may write backups and delete objects (TS-2, TS-31).
+    pub(super) fn may_change_store(self, image: &MetadataImage) -> bool {
+        self.store.has_marker() && image.may_write_to_store(self.quorum.node())
+    }
+
+    /// Checks that no other cluster has taken the object or folder at `path` from this one (TS-31).
+    pub(super) async fn check_claim(self, path: String) -> Result<(), StoreError> {
+        check_claim(self.store, &path, || self.quorum.image()).await
     }
 
     pub(super) async fn propose(self, change: StoreChange) -> Result<(), DutyError> {

@@ -42,7 +42,7 @@ async fn purge_all(
     let Some(marker_path) = image.marker_path() else {
         return Ok(());
     };
-    if !context.has_shared_store(&image) {
+    if !context.may_change_store(&image) || image.holds_deletions() {
         return Ok(());
     }
 
@@ -59,7 +59,11 @@ async fn purge_all(
         let step = match first_passes.get(&deletion) {
             Some(ended_at) if ended_at.elapsed() < SECOND_PASS_DELAY => Ok(()),
             Some(_) => finish(context, &marker_path, deletion, &deleted).await,
-            None => match empty_folders(context.store, deleted.owned_folders()).await {
+            None => match empty_folders(context.store, deleted.owned_folders(), |folder| {
+                context.check_claim(folder)
+            })
+            .await
+            {
                 Ok(count) => {
                     info!(topic = %deleted.topic.name, count, "deleted the objects of a deleted topic");
                     first_passes.insert(deletion, Instant::now());
@@ -80,30 +84,41 @@ async fn finish(
     deletion: DeletionId,
     deleted: &DeletedTopic,
 ) -> Result<(), DutyError> {
-    empty_folders(context.store, deleted.owned_folders()).await?;
+    empty_folders(context.store, deleted.owned_folders(), |folder| {
+        context.check_claim(folder)
+    })
+    .await?;
     // The folders would also look empty if the store's directory had just been unmounted.
     context.store.get(marker_path, 0..1).await?;
     context.propose(StoreChange::ForgetTopic { deletion }).await
 }
 
 /// Deletes all objects in these folders, and returns their number. An object or a folder that fails spares no other.
-pub(super) async fn empty_folders(
+/// `check` gets the folder before each deletion, and stops it if it fails.
+pub(super) async fn empty_folders<F: Future<Output = Result<(), StoreError>>>(
     store: &Store,
     folders: BTreeSet<String>,
+    check: impl Fn(String) -> F,
 ) -> Result<usize, StoreError> {
     let mut count = 0;
     let mut result = Ok(());
     for folder in folders {
-        result = result.and(empty_folder(store, &folder, &mut count).await);
+        result = result.and(empty_folder(store, &folder, &check, &mut count).await);
     }
     result.map(|()| count)
 }
 
-async fn empty_folder(store: &Store, folder: &str, count: &mut usize) -> Result<(), StoreError> {
+async fn empty_folder<F: Future<Output = Result<(), StoreError>>>(
+    store: &Store,
+    folder: &str,
+    check: impl Fn(String) -> F,
+    count: &mut usize,
+) -> Result<(), StoreError> {
     loop {
         let paths = store.list(folder, None, MAX_LISTED).await?;
         let mut result = Ok(());
         for chunk in paths.chunks(MAX_DELETED) {
+            check(folder.to_owned()).await?;
             result = result.and(store.delete(chunk.to_vec()).await);
         }
 

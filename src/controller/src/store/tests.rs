@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_metadata::{
-    Command, CreateTopic, Envelope, LogId, MetadataImage, Origin, RegisterBroker, Tenant,
+    Command, CreateTopic, Envelope, LogId, MetadataImage, Origin, RegisterBroker, Tenant, Writers,
 };
+use quorate_quorum::Backup;
 use quorate_store::{ObjectStore, Store};
 use quorate_types::{
     ClusterId, DirectoryId, Incarnation, NodeId, RaftIndex, Term, Timestamp, TopicId, TopicName,
 };
 use tempfile::TempDir;
 
-use crate::store::{backups, marker, purge};
+use crate::store::{backups, purge};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 const ORIGIN: Origin = Origin {
@@ -59,32 +60,40 @@ fn after(image: &MetadataImage, command: Command) -> MetadataImage {
 }
 
 #[tokio::test]
-async fn a_controller_deletes_only_the_markers_before_its_own() {
+async fn the_three_newest_backups_are_kept_and_those_of_another_cluster_stay() {
     let (_directory, store) = new_store();
-    for number in [9, 10, 11] {
-        marker::write_marker(&store, CLUSTER, number).await.unwrap();
-    }
+    let earlier = Writers::default().with_new(1);
+    let own = earlier.with_new(2);
+    let other = earlier.with_new(3);
+    let path =
+        |writers: &Writers, index| Backup::path(CLUSTER, writers.current(), RaftIndex::new(index));
 
-    marker::delete_earlier_markers(&store, CLUSTER, 10)
-        .await
-        .unwrap();
-    assert_eq!(objects(&store).await, ["marker-10", "marker-11"]);
-}
-
-#[tokio::test]
-async fn the_backups_with_the_three_highest_indexes_are_kept() {
-    let (_directory, store) = new_store();
     // The last one comes from a controller that has been replaced.
-    for index in [8, 9, 10, 100, 7] {
-        let index = RaftIndex::new(index);
-        backups::write_backup(&store, CLUSTER, index, vec![1])
+    let backups = [
+        (&earlier, 500),
+        (&other, 1),
+        (&own, 9),
+        (&own, 10),
+        (&own, 100),
+        (&own, 7),
+    ];
+    for (writers, index) in backups {
+        store
+            .put(&path(writers, index), vec!["x".into()])
             .await
             .unwrap();
-        backups::delete_old_backups(&store, CLUSTER).await.unwrap();
+        backups::delete_old_backups(&store, CLUSTER, |writer| own.contains(writer))
+            .await
+            .unwrap();
     }
 
-    let expected = [9, 10, 100].map(|index| format!("images/{index:020}"));
-    assert_eq!(objects(&store).await, expected);
+    let expected = [
+        path(&other, 1),
+        path(&own, 9),
+        path(&own, 10),
+        path(&own, 100),
+    ];
+    assert_eq!(store.list("", None, 100).await.unwrap(), expected);
 }
 
 #[test]
@@ -132,7 +141,8 @@ async fn emptying_a_folder_spares_those_whose_names_start_alike() {
     }
 
     let folders = BTreeSet::from(["orders.5", "empty.1"].map(|name| format!("{CLUSTER}/{name}")));
-    assert_eq!(purge::empty_folders(&store, folders).await.unwrap(), 2);
+    let count = purge::empty_folders(&store, folders, |_| async { Ok(()) });
+    assert_eq!(count.await.unwrap(), 2);
     assert_eq!(objects(&store).await, ["orders.5.6/0/c", "orders.51/0/d"]);
 }
 
@@ -145,6 +155,7 @@ async fn a_folder_that_cannot_be_listed_spares_no_other() {
     std::os::unix::fs::symlink(".", directory.path().join("a/loop")).unwrap();
 
     let folders = BTreeSet::from(["a", "b"].map(str::to_owned));
-    purge::empty_folders(&store, folders).await.unwrap_err();
+    let result = purge::empty_folders(&store, folders, |_| async { Ok(()) });
+    result.await.unwrap_err();
     assert!(!directory.path().join("b/x").exists());
 }

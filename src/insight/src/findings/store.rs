@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_broker::{FailingRequest, UnreadableObject};
-use quorate_metadata::{EventKind, MetadataImage, StoreAccess, StoreState};
+use quorate_metadata::{EventKind, MetadataImage, Rival, StoreAccess, StoreState};
 use quorate_types::words::{counted, duration, nodes, sentence};
 use quorate_types::{ByteSize, NodeId, PartitionId, Timestamp, TopicName};
 
@@ -56,6 +56,12 @@ impl Insight {
         let undeleted = store.undeleted_size();
         if undeleted > 0 {
             summary += &format!("; up to {} to be deleted", ByteSize(undeleted));
+        }
+        if let Some(original) = store.ownership.copy_of {
+            summary += &format!("; this cluster is a copy of {original}");
+        }
+        if image.holds_deletions() {
+            summary += "; no objects are deleted in the first hour after all nodes have rebooted, moved or been recovered";
         }
 
         let access = self.store_access(image).into_iter();
@@ -169,8 +175,8 @@ fn access_findings(store: &StoreState, access: &[(NodeId, &StoreAccess)]) -> Vec
     };
 
     // No node uses the store then, so their other problems do not matter.
-    if store.is_ahead() {
-        return vec![ahead_finding(severity)];
+    if let Some(rival) = store.ownership.rival {
+        return vec![rival_finding(severity, rival)];
     }
 
     let failing = access.iter().filter(|(_, access)| access.problem.is_some());
@@ -201,24 +207,63 @@ fn access_findings(store: &StoreState, access: &[(NodeId, &StoreAccess)]) -> Vec
         "Make sure that the `store` setting of all nodes names the same bucket, or a directory that they all \
          share, that it exists, and that their credentials allow reading and writing it.",
     );
-    unreachable.into_iter().chain(unmarked).collect()
+    let unprotected = store
+        .ownership
+        .lacks_conditional_writes
+        .then(unconditional_writes_finding);
+    unreachable
+        .into_iter()
+        .chain(unmarked)
+        .chain(unprotected)
+        .collect()
 }
 
-/// The finding for a cluster that was started from an older copy of its data directories (TS-31).
-fn ahead_finding(severity: Severity) -> Finding {
-    let why = "The store has a backup of metadata that this cluster has never committed, so the nodes were probably \
-               started from an older copy of their data directories, such as a cold backup. To protect the newer \
-               objects, the cluster uploads no records, writes no backups and deletes no objects. Writes continue.";
-    let advice = "Export the records that were written since that start, if you need them. Then stop all nodes, \
-                  restore the copy of their data directories once more, and recover the cluster with \
-                  `quorate recover --new-quorum` before you start any of them. See \"Backup and restore\" in \
-                  deploy/operations.md.";
+/// The finding for a cluster that another one has overtaken in the store (TS-31).
+fn rival_finding(severity: Severity, rival: Rival) -> Finding {
+    let (what, cause, advice) = match rival {
+        Rival::SameId => (
+            "Another cluster with the same ID has used the object store".to_owned(),
+            "One of the two was started from a copy of the other's data directories, such as volume snapshots or a \
+             cold backup.",
+            "If this is a copy, stop all nodes and run `quorate recover --new-quorum`, which gives it an ID of its \
+             own. If this is the original, or replaces it, see \"A second cluster with the same ID\" in \
+             deploy/object-store.md.",
+        ),
+        Rival::Successor(successor) => (
+            format!("Cluster {successor} has taken over this cluster's objects in the store"),
+            "It was recovered from this cluster with `quorate recover`.",
+            "Export the records that you need, and stop this cluster. To return to it instead, see \"A second cluster \
+             with the same ID\" in deploy/object-store.md.",
+        ),
+    };
     Finding {
         severity,
         subject: Subject::Cluster,
         other_nodes: Vec::new(),
         transaction: None,
-        what: "The object store is ahead of the cluster's metadata".to_owned(),
+        what,
+        since: None,
+        why: format!(
+            "{cause} To protect the other one, this cluster uploads no records, writes no backups and deletes no \
+             objects. Writes continue until the disks are full, and the other cluster may delete old records that \
+             both have."
+        ),
+        advice: advice.to_owned(),
+    }
+}
+
+fn unconditional_writes_finding() -> Finding {
+    let why = "A write that must not replace an existing object has replaced one. A second cluster with this ID, such \
+               as a clone from volume snapshots, is still detected, but an upload that is under way at that moment can \
+               overwrite an object.";
+    let advice = "Use an S3 server that supports `If-None-Match` in PutObject, or a file system with hard links, and \
+                  then restart the nodes.";
+    Finding {
+        severity: Severity::Warning,
+        subject: Subject::Cluster,
+        other_nodes: Vec::new(),
+        transaction: None,
+        what: "The object store does not support conditional writes".to_owned(),
         since: None,
         why: why.to_owned(),
         advice: advice.to_owned(),
@@ -351,8 +396,7 @@ fn unreadable_finding(
     object: &UnreadableObject,
 ) -> Finding {
     let from = object.offsets.start;
-    let end = object.offsets.end;
-    let last = end.get().saturating_sub(1);
+    let last = object.offsets.end.get().saturating_sub(1);
 
     Finding {
         severity: Severity::Critical,
@@ -367,8 +411,8 @@ fn unreadable_finding(
         ),
         advice: format!(
             "Restore the object from a backup or an earlier version, and check that no lifecycle rule deletes \
-             objects. Otherwise, skip it with `quorate topic delete-records {topic} --partition {partition} \
-             --before {end}`, which also deletes all earlier records of the partition."
+             objects. Otherwise, give up these records with `quorate topic delete-records {topic} --partition \
+             {partition} --unreadable {from}`, which keeps all others."
         ),
     }
 }
@@ -457,14 +501,19 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_is_ahead_is_one_finding_with_the_remedy() {
-        let ahead = (None, Some(StoreAccess::STORE_IS_AHEAD));
-        let findings = findings_for(MARKER, &[ahead, ahead, (MARKER, None)]);
-
-        let [finding] = &findings[..] else {
-            panic!("{findings:?}");
+    fn a_rival_replaces_the_other_findings_about_the_store() {
+        let mut store = StoreState::default();
+        store.ownership.lacks_conditional_writes = true;
+        let [finding] = &access_findings(&store, &[])[..] else {
+            panic!("one finding is expected");
         };
-        assert!(finding.what.contains("is ahead"), "{}", finding.what);
+        assert!(finding.what.contains("conditional writes"), "{finding:?}");
+
+        store.ownership.rival = Some(Rival::SameId);
+        let [finding] = &access_findings(&store, &[])[..] else {
+            panic!("one finding is expected");
+        };
+        assert!(finding.what.contains("the same ID"), "{finding:?}");
         assert!(finding.advice.contains("quorate recover --new-quorum"));
     }
 
@@ -530,7 +579,7 @@ mod tests {
             "{}",
             finding.why
         );
-        let command = "`quorate topic delete-records orders --partition 2 --before 4000`";
+        let command = "`quorate topic delete-records orders --partition 2 --unreadable 3000`";
         assert!(finding.advice.contains(command), "{}", finding.advice);
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_config::Retention;
 use quorate_types::{
-    Bug, ByteSize, ErrorCode, LeaderEpoch, PartitionId, TopicPartition, is_injected,
+    Bug, ByteSize, ErrorCode, LeaderEpoch, PartitionId, RaftIndex, TopicPartition, is_injected,
 };
 
 use crate::apply::PendingImage;
@@ -24,8 +24,13 @@ fn partitions_of(topic: &Topic) -> impl Iterator<Item = TopicPartition> + use<> 
     (0..topic.partitions).map(move |number| TopicPartition::new(topic_id, PartitionId::new(number)))
 }
 
-/// Applies a change to a remote log. Returns `false` if the change is based on another state.
-fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) -> bool {
+/// Applies the change of the log entry `index` to a remote log. Returns `false` if the change is based on another state.
+fn change_log(
+    log: &mut RemoteLog,
+    change: &RemoteChange,
+    retention: Retention,
+    index: RaftIndex,
+) -> bool {
     let old_start = log.max_local_start();
     match *change {
         RemoteChange::NoteWait { next, since } => {
@@ -61,6 +66,13 @@ fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) 
             log.planned.drain(..count);
             log.next += count as u64;
         }
+        RemoteChange::BeginRun { next } => {
+            if next != log.next || log.planned.is_empty() {
+                return false;
+            }
+            log.begin_run(log.current_run().folder.clone(), index);
+        }
+        RemoteChange::Skip(ref objects) => return log.skip(objects),
         RemoteChange::DeleteRecords { start } => log.start = log.start.max(start),
         RemoteChange::Expire {
             start,
@@ -81,6 +93,7 @@ fn change_log(log: &mut RemoteLog, change: &RemoteChange, retention: Retention) 
             }
             log.first = first;
             log.dropped_bytes = dropped_bytes;
+            log.skipped.retain(|skipped| skipped.numbers.end > first);
         }
         RemoteChange::NoteDeleted { bytes } => log.deleted_bytes = log.deleted_bytes.max(bytes),
         RemoteChange::ForgetRuns { first } => {
@@ -129,7 +142,8 @@ impl PendingImage<'_> {
         }
 
         let mut log = RemoteLog::clone(log);
-        if !change_log(&mut log, &alter.change, self.settings(id).retention()) {
+        let retention = self.settings(id).retention();
+        if !change_log(&mut log, &alter.change, retention, self.at.index) {
             return Err(ErrorCode::InvalidUpdateVersion);
         }
         self.image.store.logs.insert(id, Arc::new(log));
@@ -145,6 +159,11 @@ impl PendingImage<'_> {
                 EventKind::RecordsNotUploaded(from, to),
                 cause,
             );
+        }
+        if let RemoteChange::Skip(objects) = &alter.change {
+            let kind = EventKind::RecordsSkipped(objects.before.end, objects.after.end);
+            let cause = "their objects were missing or damaged, and an operator gave them up";
+            self.emit(self.subject(id), kind, cause);
         }
         Ok(())
     }
@@ -383,6 +402,17 @@ impl PendingImage<'_> {
             } => {
                 store.access.insert(*node, access.truncated());
             }
+            StoreChange::AlterOwnership { version, change } => {
+                let ownership = &mut store.ownership;
+                if *version != ownership.version
+                    || !ownership.apply(*change, self.at.index, self.image.cluster_uptime)
+                {
+                    return Outcome::refused(
+                        ErrorCode::InvalidUpdateVersion,
+                        "another node has changed the claim to the store",
+                    );
+                }
+            }
             StoreChange::ForgetTopic { deletion } => {
                 if store
                     .deleted
@@ -404,6 +434,7 @@ impl PendingImage<'_> {
     pub(crate) fn recover_remote_logs(&mut self) {
         self.image.store.marker = None;
         self.image.store.access.clear();
+        self.image.store.ownership = self.image.store.ownership.recovered();
 
         for (id, log) in self.image.store.logs.clone() {
             let topic = self.image.topic(id.topic_id);

@@ -25,6 +25,7 @@ use crate::image::group_configs::{GroupConfigs, StoredGroupConfig};
 use crate::image::origins::OriginWindow;
 use crate::image::partition::{Registration, is_epoch_zero};
 use crate::image::producers::StoredProducerEpochs;
+use crate::image::store::ownership::StoreOwnership;
 use crate::image::store::remote_log::RemoteLog;
 use crate::image::store::state::{DeletedTopic, StoreAccess, StoreState, TopicRemains};
 use crate::image::topic::Topic;
@@ -77,6 +78,8 @@ pub(crate) struct StoredImage {
     store_marker: Option<u64>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     store_access: Vec<(NodeId, StoreAccess)>,
+    #[serde(default, skip_serializing_if = "StoreOwnership::is_unset")]
+    store_ownership: StoreOwnership,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     remote_logs: Vec<(TopicPartition, Arc<RemoteLog>)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -176,6 +179,7 @@ impl MetadataImage {
             config: BTreeMap::clone(&self.config),
             store_marker: self.store.marker,
             store_access: self.store.access.clone().into_iter().collect(),
+            store_ownership: self.store.ownership.clone(),
             remote_logs: self.store.logs.clone().into_iter().collect(),
             deleted_topics: self
                 .store
@@ -213,6 +217,7 @@ impl MetadataImage {
         let store = StoreState {
             marker: stored.store_marker,
             access: stored.store_access.into_iter().collect(),
+            ownership: stored.store_ownership,
             logs: stored.remote_logs.into_iter().collect(),
             deleted: deleted.collect(),
         };

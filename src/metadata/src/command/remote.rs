@@ -6,7 +6,8 @@ use quorate_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::image::store::remote_log::RemoteTotals;
+use crate::image::store::ownership::OwnershipChange;
+use crate::image::store::remote_log::{RemoteTotals, SkippedObjects};
 use crate::image::store::state::{DeletionId, StoreAccess};
 use crate::limits::ledger::is_privileged;
 
@@ -54,6 +55,13 @@ pub enum RemoteChange {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         missing: Option<(Offset, Offset)>,
     },
+    /// Drops the plan and begins a new run, because the store has a foreign object under the next name (TS-8).
+    BeginRun {
+        /// The number of that object, which must be the log's `next`.
+        next: u64,
+    },
+    /// Gives up the records of stored objects that cannot be read, at an operator's request (TS-32).
+    Skip(SkippedObjects),
     /// Deletes records at a client's request (TS-22).
     DeleteRecords {
         /// The new log start offset.
@@ -120,6 +128,13 @@ pub enum StoreChange {
         node: NodeId,
         /// `None` if the node no longer has a store.
         access: Option<StoreAccess>,
+    },
+    /// Changes the cluster's claim to the store (TS-31).
+    AlterOwnership {
+        /// The version of the ownership before the node read the store. The change is refused if there is a newer one.
+        version: u64,
+        /// The change.
+        change: OwnershipChange,
     },
     /// Forgets a deleted topic whose objects are gone. Refused while it can be restored.
     ForgetTopic {

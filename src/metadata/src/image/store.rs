@@ -1,5 +1,6 @@
 //! The image's accessors for the cluster's use of its object store.
 
+pub(crate) mod ownership;
 pub(crate) mod remote_log;
 pub(crate) mod state;
 
@@ -9,6 +10,7 @@ use quorate_types::words::nodes;
 use quorate_types::{NodeId, RaftIndex, TopicPartition};
 
 use crate::image::MetadataImage;
+use crate::image::store::ownership::DELETION_HOLD;
 use crate::image::store::remote_log::RemoteLog;
 use crate::image::store::state::StoreState;
 
@@ -29,6 +31,29 @@ impl MetadataImage {
             "{}/marker-{}",
             self.cluster_id?, self.store.marker?
         ))
+    }
+
+    /// Whether the cluster has confirmed a claim that it made after the node's current process had registered. Only that
+    /// shows that the process does not belong to a copy of the cluster (TS-31).
+    pub fn has_claim_for(&self, node: NodeId) -> bool {
+        let (Some(claim), Some(broker)) = (self.store.ownership.confirmed, self.broker(node))
+        else {
+            return false;
+        };
+        claim.index.get() > broker.epoch.get()
+    }
+
+    /// Whether a node may write to the store (TS-2, TS-31).
+    pub fn may_write_to_store(&self, node: NodeId) -> bool {
+        self.store.is_shared_with(node)
+            && self.store.ownership.rival.is_none()
+            && self.has_claim_for(node)
+    }
+
+    /// Whether the cluster must not delete objects yet, because it may be a copy whose original is only stopped (TS-31).
+    pub fn holds_deletions(&self) -> bool {
+        let moved_at = self.store.ownership.moved_at;
+        moved_at.is_some_and(|moved_at| self.cluster_uptime.since(moved_at) < DELETION_HOLD)
     }
 
     /// If the node's current process is active and can use the store, the log index as of which that was checked.

@@ -1,6 +1,7 @@
 //! `quorate recover`: rebuilds the metadata quorum on stopped nodes (OPS-31, OPS-32), or from the object store (TS-28).
 
 pub(crate) mod args;
+mod ownership;
 mod report;
 mod restore;
 mod store;
@@ -10,7 +11,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate_quorum::{
-    Backup, RecoverError, RecoveredNode, RecoveryConfig, StoppedNode, describe_entry,
+    Backup, QuorumPlan, RecoverError, RecoveredNode, RecoveryConfig, StoppedNode, describe_entry,
 };
 use quorate_replication::LocalLogs;
 use quorate_types::words::{node_list, nodes};
@@ -19,6 +20,7 @@ use serde_json::json;
 
 use crate::commands::log::silence_sled_panics;
 use crate::commands::recover::args::RecoverArgs;
+use crate::commands::recover::ownership::Owner;
 use crate::commands::recover::report::{as_json, cluster_of, describe_age, failure};
 use crate::commands::recover::store::RecoveryStore;
 use crate::failure::Outcome;
@@ -98,6 +100,69 @@ fn read_backup(path: &Path) -> Result<Backup, RecoverError> {
     Backup::decode(&content)
 }
 
+/// Brings the plan's remote logs up to date (TS-27), and takes over their objects unless another cluster needs them (TS-29).
+async fn continue_remote_logs(
+    store: &RecoveryStore,
+    plan: &mut QuorumPlan,
+    args: &RecoverArgs,
+) -> Outcome {
+    let old_id = store.check_belongs_to(&plan.old_image).await?;
+    let mut local_logs = LocalLogs::Kept;
+    if plan.old_image.store().ownership.rival.is_some() {
+        output::notice(
+            "This cluster has run after another one had overtaken it in the object store. The recovery keeps the records \
+             on these disks, and leaves out those that the other cluster has uploaded. If these data directories are a \
+             cold backup and you want the newer records, restore them once more and recover without starting the nodes.",
+        );
+        confirm_change("Recover from these data directories anyway?", args.yes)?;
+        local_logs = LocalLogs::Diverged;
+    }
+
+    let owner = Owner::of(store, old_id).await?;
+    let is_replaced = owner.cluster != old_id && owner.has_run();
+    if is_replaced {
+        output::notice(format!(
+            "Cluster {old_id} has already been recovered as cluster {}.",
+            owner.cluster
+        ));
+    }
+
+    let mut takes_over = args.take_over || (local_logs == LocalLogs::Kept && !is_replaced);
+    if takes_over && owner.is_running(store).await? {
+        if args.take_over {
+            return Err(owner.refusal());
+        }
+        output::notice(format!("Cluster {} is still running.", owner.cluster));
+        takes_over = false;
+
+        // A clone that has run without access to the store could not learn of its rival.
+        let image = &plan.old_image;
+        if image
+            .brokers()
+            .keys()
+            .any(|node| !image.has_claim_for(*node))
+        {
+            local_logs = LocalLogs::Diverged;
+        }
+    }
+
+    // The store may be ahead of the metadata, and the disks have deleted what it has.
+    plan.old_image = store
+        .update_remote_logs(&plan.old_image, local_logs)
+        .await?;
+    if takes_over {
+        // These disks may be old snapshots of a cluster that is only stopped.
+        plan.holds_deletions = !args.take_over && !owner.ends_with(&plan.old_image);
+        return owner.replace(store, plan.cluster_id()).await;
+    }
+
+    output::notice(format!(
+        "The new cluster is a copy of cluster {old_id}: it reads that cluster's objects, but never deletes them."
+    ));
+    plan.old_image = plan.old_image.as_copy();
+    Ok(())
+}
+
 async fn form_quorum(
     global: &Global,
     config: &RecoveryConfig,
@@ -120,20 +185,7 @@ async fn form_quorum(
     let plan = stopped.plan_recovery(lost.clone(), backup).await;
     let mut plan = plan.map_err(|error| failure(me, &error))?;
     if plan.old_image.store().is_in_use() {
-        if plan.old_image.store().is_ahead() {
-            output::notice(
-                "This cluster has run while the object store was ahead of its metadata. If topics with remote storage \
-                 were written to since then, the disks and the store have different records at the same offsets, and \
-                 a recovery keeps both. To avoid that, first restore the older copy of the data directories once more.",
-            );
-            confirm_change("Recover from these data directories anyway?", args.yes)?;
-        }
-
-        // The store may be ahead of the metadata, and the disks have deleted what it has (TS-27).
-        let store = RecoveryStore::open(store)?;
-        plan.old_image = store
-            .update_remote_logs(&plan.old_image, LocalLogs::Kept)
-            .await?;
+        continue_remote_logs(&RecoveryStore::open(store)?, &mut plan, args).await?;
     } else if let Ok(store) = RecoveryStore::open(store)
         && store.report_later_folders(&plan.old_image).await.is_err()
     {

@@ -105,7 +105,41 @@ async fn create(global: &Global, args: CreateArgs) -> Outcome {
     ))
 }
 
+async fn skip_unreadable_records(
+    global: &Global,
+    args: &DeleteRecordsArgs,
+    offset: u64,
+) -> Outcome {
+    let name = &args.name;
+    let [number] = args.partition[..] else {
+        let why = "--unreadable needs exactly one --partition";
+        return Err(Failure::usage("no records were skipped", why));
+    };
+    let client = client(global)?;
+    let question =
+        format!("Give up the unreadable records at offset {offset} of {name}-{number} for good?");
+    confirm(&question, args.yes)?;
+
+    let skip = client.skip_unreadable_records(name, PartitionId::new(number), Offset::new(offset));
+    let what = format!("no records of {name}-{number} were skipped");
+    let skipped = skip.await.map_err(|error| client_failure(what, &error))?;
+    match global.output {
+        OutputFormat::Json => output::json(
+            &json!({ "partition": number, "skipped_from": skipped.start, "skipped_to": skipped.end }),
+        ),
+        OutputFormat::Text => output::line(format!(
+            "consumers of {name}-{number} now skip offsets {} to {}",
+            skipped.start,
+            skipped.end - 1
+        )),
+    }
+}
+
 async fn delete_records(global: &Global, args: DeleteRecordsArgs) -> Outcome {
+    if let Some(offset) = args.unreadable {
+        return skip_unreadable_records(global, &args, offset).await;
+    }
+
     let client = client(global)?;
     let name = &args.name;
     let records = match args.before {

@@ -1,7 +1,7 @@
 //! The backup file of `quorate cluster backup` (OPS-32). It has the format of [`image_file`].
 
-use quorate_metadata::MetadataImage;
-use quorate_types::{ClusterId, Timestamp};
+use quorate_metadata::{MetadataImage, WriterId};
+use quorate_types::{ClusterId, RaftIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::recovery::error::RecoverError;
@@ -29,9 +29,25 @@ impl Backup {
     /// The first bytes of a backup file of any version.
     pub const PREFIX: &[u8] = MAGIC.split_at(MAGIC.len() - 1).0;
 
-    /// The folder of a cluster's backups in the object store. Each is named after its log index (TS-26).
+    /// The folder of a cluster's backups in the object store.
     pub fn folder(cluster: ClusterId) -> String {
         format!("{cluster}/images")
+    }
+
+    /// The path of the backup of the image at `index`. The backups of one cluster are sorted by age (TS-26).
+    pub fn path(cluster: ClusterId, writer: WriterId, index: RaftIndex) -> String {
+        let WriterId { number, token } = writer;
+        let folder = Self::folder(cluster);
+        format!("{folder}/{number:010}-{:020}-{token:016x}", index.get())
+    }
+
+    /// The writer of the backup with this path. `None` if that is not the path of a backup.
+    pub fn writer_of(path: &str) -> Option<WriterId> {
+        let mut parts = path.rsplit('/').next()?.split('-');
+        Some(WriterId {
+            number: parts.next()?.parse().ok()?,
+            token: u64::from_str_radix(parts.nth(1)?, 16).ok()?,
+        })
     }
 
     /// Returns the content of a backup file. It omits the cluster's secret key, with which a reader of the file could

@@ -42,18 +42,29 @@ pub struct RecoveryConfig {
 pub struct QuorumPlan {
     /// The metadata of the old cluster. Its remote logs must be brought up to date before the quorum is formed (TS-27).
     pub old_image: MetadataImage,
+    /// Whether the new cluster deletes no objects at first, in case the old one is only stopped (TS-29).
+    pub holds_deletions: bool,
     recovery: Recovery,
     /// Set if only the object store is left.
     restore: Option<Restore>,
 }
 
 impl QuorumPlan {
+    /// The ID that the new cluster will have.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.recovery.cluster_id
+    }
+
     fn new_image(&self) -> Result<MetadataImage, RecoverError> {
         let result = match &self.restore {
             Some(restore) => self.old_image.restore(&self.recovery, restore),
             None => self.old_image.recover(&self.recovery),
         };
-        result.map_err(|error| RecoverError::Invalid(error.to_string()))
+        let mut image = result.map_err(|error| RecoverError::Invalid(error.to_string()))?;
+        if self.holds_deletions {
+            image.hold_deletions();
+        }
+        Ok(image)
     }
 }
 
@@ -127,6 +138,7 @@ impl StoppedNode {
             None => self.metadata()?.image.clone(),
         };
         let plan = QuorumPlan {
+            holds_deletions: false,
             old_image,
             recovery: self.recovery(lost),
             restore: None,
@@ -171,6 +183,7 @@ impl StoppedNode {
         remote.check_unused(controllers).await?;
 
         Ok(QuorumPlan {
+            holds_deletions: false,
             old_image: backup.image,
             recovery: self.recovery(BTreeSet::new()),
             restore: Some(restore),

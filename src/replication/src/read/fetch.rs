@@ -107,6 +107,9 @@ pub enum FetchError {
     /// Some in-sync replicas have not confirmed the deletion of records in time.
     #[error("not every in-sync replica has deleted the records yet; try again")]
     NotDeletedYet,
+    /// Records were not skipped, for this reason (TS-32).
+    #[error("{0}")]
+    NotSkipped(String),
     /// The memory for responses is used up by responses that slow clients have not read yet.
     #[error("not enough memory for the response; try again later, or raise `memory`")]
     Throttled,
@@ -138,6 +141,7 @@ impl FetchError {
             Self::ControllerSilent => ErrorCode::BrokerNotAvailable,
             Self::OffsetNotAvailable => ErrorCode::OffsetNotAvailable,
             Self::NotDeletedYet => ErrorCode::RequestTimedOut,
+            Self::NotSkipped(_) => ErrorCode::InvalidRequest,
             Self::Throttled => ErrorCode::ThrottlingQuotaExceeded,
             Self::Storage(_) => ErrorCode::KafkaStorageError,
         }

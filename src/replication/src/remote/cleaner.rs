@@ -41,14 +41,6 @@ pub struct RemoteCleaner {
     sweep: Option<Sweep>,
 }
 
-fn reader_of<'a, H: RemoteHost>(host: &'a H, state: &'a RemoteState) -> RemoteReader<'a, H::Store> {
-    RemoteReader {
-        store: host.store(),
-        partition: state.partition.partition,
-        log: &state.remote,
-    }
-}
-
 /// When the records up to an object expire by age.
 fn expiry_of(totals: &RemoteTotals, retention: Retention) -> Option<Timestamp> {
     let retention_ms = i64::try_from(retention.ms?).unwrap_or(i64::MAX);
@@ -164,7 +156,7 @@ impl RemoteCleaner {
         match self.read_oldest(host, state).await {
             Ok(head) if is_past(&head.plan.after) => Ok(head),
             Err(error @ StoreError::Failed(_)) => Err(error),
-            _ => search_or_stop_at_unreadable(reader_of(host, state), is_past).await,
+            _ => search_or_stop_at_unreadable(state.reader(host), is_past).await,
         }
     }
 
@@ -184,7 +176,7 @@ impl RemoteCleaner {
         }
 
         self.oldest = None;
-        let head = reader_of(host, state).head(remote.first).await?;
+        let head = state.reader(host).head(remote.first).await?;
         self.oldest = Some((path, head, state.now));
         Ok(head)
     }
@@ -243,7 +235,7 @@ impl RemoteCleaner {
         let run = remote.current_run();
         let is_untouched =
             remote.first == 0 && remote.runs.len() == 1 && run.id == run.folder.index;
-        if is_untouched || !state.has_store {
+        if is_untouched || !state.has_store || state.holds_deletions {
             return Ok(None);
         }
 
@@ -307,12 +299,12 @@ async fn search_or_stop_at_unreadable<S: ObjectStore>(
         Err(error) => error,
     };
 
-    if let Some(name) = error.path().and_then(ObjectName::from_path)
-        && name.number > reader.log.first
-        && let Ok(mut head) = reader.head(name.number - 1).await
+    if let Some(number) = error.object_number()
+        && number > reader.log.first
+        && let Ok(mut head) = reader.head(number - 1).await
         && !is_past(&head.plan.after)
     {
-        head.plan.number = name.number;
+        head.plan.number = number;
         head.plan.before = head.plan.after;
         return Ok(head);
     }
@@ -380,7 +372,7 @@ async fn follow_original(host: &impl RemoteHost, state: &RemoteState) -> Result<
         .fold(remote.next, u64::min);
 
     let start = if first < remote.next {
-        reader_of(host, state).head(first).await?.plan.before.end
+        state.reader(host).head(first).await?.plan.before.end
     } else {
         remote.end()
     };

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, LogReader, ReadError};
-use quorate_metadata::{AlterRemoteLog, MetadataImage, RemoteChange, RemoteLog};
+use quorate_metadata::{AlterRemoteLog, MetadataImage, RemoteChange, RemoteLog, Writers};
 use quorate_types::{LeaderEpoch, Timestamp, TopicPartition};
 
 use crate::events::ProposalResult;
 use crate::read::reads::ReadView;
+use crate::remote::reader::RemoteReader;
 use crate::remote::store::{ObjectStore, StoreError};
 
 /// The delay before the first retry. It doubles with each failure.
@@ -61,8 +62,12 @@ pub struct RemoteState {
     pub settings: TopicSettings,
     /// The cluster's `store-interval`.
     pub interval: Duration,
-    /// Whether this node has found the cluster's marker in its store (TS-2). Otherwise it must not use the store.
+    /// Whether this node may write to the store (TS-2, TS-31). Otherwise it must not use the store.
     pub has_store: bool,
+    /// Whether the cluster must not delete objects yet (TS-31).
+    pub holds_deletions: bool,
+    /// The IDs under which the cluster has written its objects.
+    pub writers: Writers,
     /// Whether the replicas need disk space.
     pub space_need: SpaceNeed,
     /// Monotonic time.
@@ -115,6 +120,9 @@ pub enum RemoteError {
         "the next records have no plausible timestamp, and the nodes' clocks do not agree on the time"
     )]
     UnknownTime,
+    /// The store has another object under the name that was planned for the object with this number.
+    #[error("the store has a foreign object under the name of object {0}")]
+    NameTaken(u64),
     /// The quorum refused a change because it was based on an old image, or did not respond.
     #[error("the metadata quorum has not accepted the change")]
     NotApplied,
@@ -132,6 +140,16 @@ impl RemoteState {
             return None;
         }
         image.remote_log(partition)
+    }
+
+    /// A reader of the remote log in this state.
+    pub(crate) fn reader<'a, H: RemoteHost>(&'a self, host: &'a H) -> RemoteReader<'a, H::Store> {
+        RemoteReader {
+            store: host.store(),
+            partition: self.partition.partition,
+            log: &self.remote,
+            writers: &self.writers,
+        }
     }
 
     /// Proposes a change that is based on this state.

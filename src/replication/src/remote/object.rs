@@ -8,12 +8,12 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
-use quorate_metadata::RemoteTotals;
+use quorate_metadata::{RemoteTotals, WriterId};
 use quorate_record::{AbortedTransaction, BatchHeader};
 use quorate_types::{LeaderEpoch, Offset, ProducerId, Timestamp};
 
 /// The first bytes of an object. The digit is the version of the format.
-pub const OBJECT_MAGIC: &[u8; 8] = b"quorobj1";
+pub const OBJECT_MAGIC: &[u8; 8] = b"quorobj2";
 
 const CRC_LEN: usize = 4;
 const TOTALS_LEN: usize = 36;
@@ -22,6 +22,11 @@ const ABORTED_ENTRY_LEN: usize = 24;
 
 fn crc(bytes: &[u8]) -> u32 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, bytes) as u32
+}
+
+/// The checksum of an object's path, which ties the object to its cluster, topic, partition, number and run.
+pub fn path_checksum(path: &str) -> u64 {
+    crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, path.as_bytes())
 }
 
 /// Takes `len` bytes that end with their CRC from the start of `bytes`, and returns them without it.
@@ -67,6 +72,10 @@ pub struct ObjectPlan {
     pub log_start: Offset,
     /// The remote log's `next` as the writer knew it. All objects with lower numbers were stored by then (TS-27).
     pub log_next: u64,
+    /// The [`path_checksum`] of the path to which the object was written.
+    pub path_checksum: u64,
+    /// The cluster that has written it (TS-31).
+    pub writer: WriterId,
 }
 
 impl ObjectPlan {
@@ -91,7 +100,7 @@ pub struct ObjectHead {
 
 impl ObjectHead {
     /// The size of a head in bytes.
-    pub const LEN: usize = OBJECT_MAGIC.len() + 2 * TOTALS_LEN + 48 + CRC_LEN;
+    pub const LEN: usize = OBJECT_MAGIC.len() + 2 * TOTALS_LEN + 68 + CRC_LEN;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_slice(OBJECT_MAGIC);
@@ -100,6 +109,9 @@ impl ObjectHead {
         put_totals(out, &self.plan.after);
         out.put_u64(self.plan.log_start.get());
         out.put_u64(self.plan.log_next);
+        out.put_u64(self.plan.path_checksum);
+        out.put_u32(self.plan.writer.number);
+        out.put_u64(self.plan.writer.token);
         out.put_i64(self.first_timestamp.millis());
         out.put_i64(self.max_timestamp.millis());
         out.put_u32(self.block_count);
@@ -123,6 +135,11 @@ impl ObjectHead {
             after: get_totals(&mut body),
             log_start: Offset::new(body.get_u64()),
             log_next: body.get_u64(),
+            path_checksum: body.get_u64(),
+            writer: WriterId {
+                number: body.get_u32(),
+                token: body.get_u64(),
+            },
         };
         Ok(Self {
             plan,

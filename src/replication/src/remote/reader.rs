@@ -1,7 +1,7 @@
 //! Finds and reads the records of a remote log (TS-13, TS-14).
 //!
-//! Everything that comes from the store is checked before it is used. A missing or damaged object is an error for the reads
-//! that need it, and for no others. It is never skipped.
+//! Everything that comes from the store is checked before it is used. A missing, damaged or foreign object is an error for
+//! the reads that need it, and for no others. Only an operator can have it skipped (TS-32).
 
 use std::cmp::{Ordering, Reverse};
 use std::ops::Range;
@@ -10,12 +10,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_log::{LogSlice, first_record_at_or_after};
-use quorate_metadata::{RemoteLog, RemoteTotals};
+use quorate_metadata::{RemoteLog, RemoteTotals, SkippedObjects, Writers};
 use quorate_record::{AbortedTransaction, Batch, BatchHeader};
 use quorate_types::{Bug, Offset, PartitionId, Timestamp, is_injected};
 
 use crate::read::fetch::OffsetPosition;
-use crate::remote::object::{BlockEntry, ObjectHead, ObjectIndex, ObjectPlan};
+use crate::remote::object::{
+    BlockEntry, ObjectHead, ObjectIndex, ObjectPlan, encode_object, path_checksum,
+};
 use crate::remote::store::{ObjectStore, StoreError};
 
 /// The number of bytes that are read in the hope that they contain an object's whole index.
@@ -23,7 +25,7 @@ const INDEX_GUESS: u64 = 8 << 10;
 /// The number of missing or damaged heads after which a search gives up.
 const MAX_UNREADABLE_HEADS: usize = 64;
 /// The maximum number of heads that a walk through the objects reads at a time.
-const MAX_CONCURRENT_HEADS: usize = 16;
+pub(crate) const MAX_CONCURRENT_HEADS: usize = 16;
 
 /// The offset and timestamp of a record.
 pub type TimedOffset = (Offset, Timestamp);
@@ -90,6 +92,8 @@ pub struct RemoteReader<'a, S> {
     pub partition: PartitionId,
     /// The remote log.
     pub log: &'a RemoteLog,
+    /// The IDs under which the cluster has written its objects.
+    pub writers: &'a Writers,
 }
 
 impl<S: ObjectStore> RemoteReader<'_, S> {
@@ -102,20 +106,44 @@ impl<S: ObjectStore> RemoteReader<'_, S> {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
+        if let Some(skipped) = self.log.skipped_at(number) {
+            let object = self.empty_object(number, skipped);
+            let end = object.len().min(range.end as usize);
+            return Ok(object.slice(end.min(range.start as usize)..end));
+        }
         self.store
             .get(&self.log.path(self.partition, number), range)
             .await
     }
 
+    /// The object without records that stands in for a skipped one.
+    fn empty_object(&self, number: u64, skipped: &SkippedObjects) -> Bytes {
+        let plan = ObjectPlan {
+            number,
+            before: skipped.totals_before(number),
+            after: skipped.totals_before(number + 1),
+            log_start: Offset::ZERO,
+            log_next: number,
+            path_checksum: path_checksum(&self.log.path(self.partition, number)),
+            writer: self.writers.current(),
+        };
+        encode_object(plan, Vec::new(), &[]).concat().into()
+    }
+
     fn decode_head(&self, number: u64, bytes: &[u8]) -> Result<ObjectHead, StoreError> {
-        match ObjectHead::decode(bytes) {
-            Ok(head) if head.plan.number == number => Ok(head),
-            Ok(head) => Err(self.damaged(
-                number,
-                format!("it has the content of object {}", head.plan.number),
-            )),
-            Err(reason) => Err(self.damaged(number, reason)),
-        }
+        let path = self.log.path(self.partition, number);
+        let reason = match ObjectHead::decode(bytes) {
+            Ok(head) if head.plan.path_checksum != path_checksum(&path) => {
+                "it was written under another path".to_owned()
+            }
+            Ok(head) if !self.writers.contains(head.plan.writer) => {
+                "another cluster has written it".to_owned()
+            }
+            Ok(head) => return Ok(head),
+            Err(reason) => reason,
+        };
+        self.store.forget(&path);
+        Err(StoreError::Damaged { path, reason })
     }
 
     /// Reads the head of an object, with one request.
@@ -254,34 +282,6 @@ impl<S: ObjectStore> RemoteReader<'_, S> {
     /// [`StoreError`].
     pub async fn find(&self, offset: Offset) -> Result<ObjectHead, StoreError> {
         self.search(|totals| totals.end > offset).await
-    }
-
-    /// The offsets that cannot be read if an object is missing or damaged. If its neighbors are unreadable too, the range
-    /// includes theirs, or extends to the log's start or end.
-    ///
-    /// # Errors
-    /// [`StoreError::Failed`].
-    pub async fn offsets_of(&self, number: u64) -> Result<Range<Offset>, StoreError> {
-        let earlier = self.first_readable((self.log.first..number).rev()).await?;
-        let later = self.first_readable(number + 1..self.log.next).await?;
-
-        let start = earlier.map_or(self.log.start, |head| head.plan.after.end);
-        let end = later.map_or(self.log.end(), |head| head.plan.before.end);
-        Ok(start.max(self.log.start)..end)
-    }
-
-    async fn first_readable(
-        &self,
-        numbers: impl Iterator<Item = u64>,
-    ) -> Result<Option<ObjectHead>, StoreError> {
-        for number in numbers.take(MAX_UNREADABLE_HEADS) {
-            match self.head(number).await {
-                Ok(head) => return Ok(Some(head)),
-                Err(error @ StoreError::Failed(_)) => return Err(error),
-                Err(_) => {}
-            }
-        }
-        Ok(None)
     }
 
     /// Completes a lookup by time, or of the highest timestamp. `local` is its result in the local log from the partition's

@@ -1,7 +1,8 @@
 //! Finds out from the store what became of a remote log after an image was taken (TS-27).
 //!
 //! Lost metadata may have added objects, begun runs and deleted old objects. The store may also hold objects that are no
-//! part of the log: late writes from before its beginning, dropped plans, and planned objects behind a hole.
+//! part of the log: late writes from before its beginning, dropped plans, planned objects behind a hole, and the objects of
+//! another cluster with the same ID.
 //!
 //! This module only reads.
 
@@ -9,8 +10,9 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-use quorate_metadata::{ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder};
+use quorate_metadata::{ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder, Writers};
 use quorate_types::PartitionId;
 
 use crate::remote::object::{ObjectHead, ObjectPlan};
@@ -24,9 +26,23 @@ pub enum LocalLogs {
     Kept,
     /// Only the store is left (TS-28).
     Lost,
+    /// They have continued beside another cluster with the same ID, to which all newer objects belong (TS-31).
+    Diverged,
 }
 
-/// Returns the remote log as the store has it now. `old_log` is the log in the image from which the cluster is recovered.
+/// What the store has of a partition.
+#[derive(Debug, Clone)]
+pub struct FoundLog {
+    /// The remote log.
+    pub log: RemoteLog,
+    /// The numbers of the objects in that log which the store lacks.
+    pub missing: Vec<Range<u64>>,
+    /// The number of objects that were left out, because the object after the end of the log is missing.
+    pub objects_after_end: usize,
+}
+
+/// Returns the remote log as the store has it now. `old_log` is the log in the image from which the cluster is recovered,
+/// and `writers` are the IDs under which that cluster has written.
 ///
 /// # Errors
 /// [`StoreError`] if the store fails, or if an object at an end of the log or of a run is unreadable. A cluster that is
@@ -35,19 +51,22 @@ pub async fn find_remote_log(
     store: &impl ObjectStore,
     partition: PartitionId,
     old_log: &RemoteLog,
+    writers: &Writers,
     local_logs: LocalLogs,
-) -> Result<RemoteLog, StoreError> {
+) -> Result<FoundLog, StoreError> {
     let mut search = LogSearch {
         store,
         partition,
+        writers,
         log: old_log.clone(),
         present: BTreeSet::new(),
     };
     search.log.planned.clear();
-    search.list_objects().await?;
+    search.list_objects(local_logs).await?;
+    let listed = search.present.clone();
     match search.find_end(local_logs).await? {
         // The disks may have the only copy of those records, so the log start stays, and the objects are reported missing.
-        Some(doubtful) if local_logs == LocalLogs::Kept => {
+        Some(doubtful) if local_logs != LocalLogs::Lost => {
             search.log.first = doubtful;
             search.log.dropped_bytes = old_log.stored.bytes;
         }
@@ -58,12 +77,30 @@ pub async fn find_remote_log(
     let old_run = old_log.current_run().id;
     log.runs
         .retain(|run| run.id <= old_run || run.first < log.next);
-    Ok(log)
+    Ok(FoundLog {
+        missing: missing_numbers(log.numbers(), &listed),
+        objects_after_end: listed.range(log.next..).count(),
+        log,
+    })
+}
+
+/// The parts of `numbers` that are not in `present`.
+fn missing_numbers(numbers: Range<u64>, present: &BTreeSet<u64>) -> Vec<Range<u64>> {
+    let mut missing = Vec::new();
+    let mut next = numbers.start;
+    for &number in present.range(numbers.clone()).chain([&numbers.end]) {
+        if next < number {
+            missing.push(next..number);
+        }
+        next = number + 1;
+    }
+    missing
 }
 
 struct LogSearch<'a, S> {
     store: &'a S,
     partition: PartitionId,
+    writers: &'a Writers,
     /// The log as far as it has been found.
     log: RemoteLog,
     /// The numbers of the objects that are in the store under the names that `log` gives them.
@@ -77,14 +114,23 @@ impl<S: ObjectStore> LogSearch<'_, S> {
             store: self.store,
             partition: self.partition,
             log: &self.log,
+            writers: self.writers,
         };
         let plan = reader.head(number).await?.plan;
         self.log.start = self.log.start.max(plan.log_start);
         Ok(plan)
     }
 
+    /// Reads the head of the object with this path. `None` if another cluster has written it.
+    async fn own_head(&self, path: String) -> Result<Option<ObjectHead>, StoreError> {
+        let bytes = self.store.get(&path, 0..ObjectHead::LEN as u64).await?;
+        let head =
+            ObjectHead::decode(&bytes).map_err(|reason| StoreError::Damaged { path, reason })?;
+        Ok(self.writers.contains(head.plan.writer).then_some(head))
+    }
+
     /// Lists the partition's folders, and adds the runs that began after the image.
-    async fn list_objects(&mut self) -> Result<(), StoreError> {
+    async fn list_objects(&mut self, local_logs: LocalLogs) -> Result<(), StoreError> {
         let mut folders: Vec<TopicFolder> =
             self.log.runs.iter().map(|run| run.folder.clone()).collect();
         folders.dedup();
@@ -99,7 +145,7 @@ impl<S: ObjectStore> LogSearch<'_, S> {
                 .filter_map(|path| ObjectName::from_path(path))
                 .collect();
             // Later runs in an earlier folder belong to the cluster from which this one was copied.
-            if folder == self.log.current_run().folder {
+            if folder == self.log.current_run().folder && local_logs != LocalLogs::Diverged {
                 self.add_later_runs(&names).await?;
             }
 
@@ -109,6 +155,27 @@ impl<S: ObjectStore> LogSearch<'_, S> {
             };
             self.present
                 .extend(names.iter().filter(is_in_log).map(|name| name.number));
+        }
+
+        let old_next = self.log.next;
+        if local_logs == LocalLogs::Diverged {
+            self.present.retain(|number| *number < old_next);
+        }
+        while let Some(&last) = self.present.range(old_next..).next_back()
+            && self
+                .own_head(self.log.path(self.partition, last))
+                .await?
+                .is_none()
+        {
+            self.present.remove(&last);
+        }
+
+        // A skipped object is needed only as long as the store has an earlier one, or the log begins with it.
+        for skipped in &self.log.skipped {
+            let Range { start, end } = skipped.numbers;
+            if start <= self.log.first || self.present.range(..start).next().is_some() {
+                self.present.extend(start.max(self.log.first)..end);
+            }
         }
         Ok(())
     }
@@ -124,9 +191,9 @@ impl<S: ObjectStore> LogSearch<'_, S> {
         for (id, name) in oldest_of_runs {
             // The run's first object may never have been written. The writers of its other objects knew its number.
             let path = name.path_in(&current.folder, self.partition);
-            let bytes = self.store.get(&path, 0..ObjectHead::LEN as u64).await?;
-            let head = ObjectHead::decode(&bytes)
-                .map_err(|reason| StoreError::Damaged { path, reason })?;
+            let Some(head) = self.own_head(path).await? else {
+                continue;
+            };
 
             let first = head.plan.log_next.max(self.log.next);
             self.log

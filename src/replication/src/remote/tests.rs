@@ -11,7 +11,7 @@ use futures::FutureExt;
 use quorate_config::TopicSettings;
 use quorate_log::{LogOptions, LogReader, OsDir, PartitionLog, ReadError, RecoveryContext};
 use quorate_metadata::{
-    AlterRemoteLog, ObjectRun, RemoteChange, RemoteLog, RemoteTotals, TopicFolder,
+    AlterRemoteLog, ObjectRun, RemoteChange, RemoteLog, RemoteTotals, TopicFolder, Writers,
 };
 use quorate_record::{AbortedTransaction, Batch, BatchBuilder, Compression};
 use quorate_types::{
@@ -21,9 +21,9 @@ use tempfile::TempDir;
 
 use crate::test_cluster::ID;
 use crate::{
-    ObjectPlan, ObjectSizes, ObjectStore, OffsetPosition, ProposalResult, ReadView, RemoteBlock,
-    RemoteCleaner, RemoteError, RemoteHost, RemoteReader, RemoteState, SpaceNeed, StoreError,
-    Uploader, encode_object,
+    Creation, ObjectPlan, ObjectSizes, ObjectStore, OffsetPosition, ProposalResult, ReadView,
+    RemoteBlock, RemoteCleaner, RemoteError, RemoteHost, RemoteReader, RemoteState, SpaceNeed,
+    StoreError, Uploader, encode_object, path_checksum,
 };
 
 /// Each object has four batches with one record each, usually in two blocks.
@@ -32,19 +32,22 @@ const RECORDS: u64 = 4;
 type Objects = BTreeMap<String, Vec<u8>>;
 
 #[derive(Default)]
-struct MemoryStore {
-    objects: RefCell<Objects>,
+pub(super) struct MemoryStore {
+    pub(super) ignores_conditions: Cell<bool>,
+    pub(super) objects: RefCell<Objects>,
     requests: Cell<usize>,
     /// Objects that replace all others after this number of requests.
     late_write: RefCell<Option<(usize, Objects)>>,
 }
 
 impl ObjectStore for MemoryStore {
-    async fn put(&self, path: &str, parts: Vec<Bytes>) -> Result<(), StoreError> {
-        self.objects
-            .borrow_mut()
-            .insert(path.to_owned(), parts.concat());
-        Ok(())
+    async fn create(&self, path: &str, parts: Vec<Bytes>) -> Result<Creation, StoreError> {
+        let mut objects = self.objects.borrow_mut();
+        if objects.contains_key(path) && !self.ignores_conditions.get() {
+            return Ok(Creation::Exists);
+        }
+        objects.insert(path.to_owned(), parts.concat());
+        Ok(Creation::Created)
     }
 
     async fn get(&self, path: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
@@ -65,21 +68,38 @@ impl ObjectStore for MemoryStore {
         Ok(bytes.copied().collect())
     }
 
-    async fn list(&self, _: &str, _: Option<&str>, _: usize) -> Result<Vec<String>, StoreError> {
-        panic!("a reader must not list objects");
+    async fn list(
+        &self,
+        folder: &str,
+        _: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<String>, StoreError> {
+        assert!(
+            folder.ends_with("/claims"),
+            "a reader must not list objects"
+        );
+        Ok(self.objects.borrow().keys().take(limit).cloned().collect())
     }
 
-    async fn delete(&self, _: Vec<String>) -> Result<(), StoreError> {
-        panic!("a reader must not delete objects");
+    async fn delete(&self, paths: Vec<String>) -> Result<(), StoreError> {
+        for path in paths {
+            assert!(
+                path.contains("/claims/"),
+                "a reader must not delete objects"
+            );
+            self.objects.borrow_mut().remove(&path);
+        }
+        Ok(())
     }
 }
 
 struct History {
     store: MemoryStore,
     log: RemoteLog,
+    writers: Writers,
 }
 
-fn finish<T>(future: impl Future<Output = T>) -> T {
+pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
     future.now_or_never().expect("the store never waits")
 }
 
@@ -125,7 +145,9 @@ impl History {
                 id: RaftIndex::new(1),
                 first: 0,
             }],
+            skipped: Vec::new(),
         };
+        let writers = Writers::default().with_new(1);
 
         let store = MemoryStore::default();
         for number in 0..objects {
@@ -147,6 +169,8 @@ impl History {
                 after: log.stored,
                 log_start: Offset::ZERO,
                 log_next: number,
+                path_checksum: path_checksum(&log.path(PartitionId::ZERO, number)),
+                writer: writers.current(),
             };
             let aborted = AbortedTransaction {
                 producer: ProducerId::new(1),
@@ -158,9 +182,13 @@ impl History {
                 offsets.chunks(batches).map(block).collect(),
                 &[aborted],
             );
-            finish(store.put(&log.path(PartitionId::ZERO, number), parts)).unwrap();
+            finish(store.create(&log.path(PartitionId::ZERO, number), parts)).unwrap();
         }
-        Self { store, log }
+        Self {
+            store,
+            log,
+            writers,
+        }
     }
 
     fn reader(&self) -> RemoteReader<'_, MemoryStore> {
@@ -168,6 +196,7 @@ impl History {
             store: &self.store,
             partition: PartitionId::ZERO,
             log: &self.log,
+            writers: &self.writers,
         }
     }
 
@@ -309,10 +338,57 @@ fn missing_objects_fail_only_the_reads_of_their_own_records() {
             ),
         }
     }
-    assert_eq!(
-        finish(history.reader().offsets_of(9)),
-        Ok(Offset::new(36)..Offset::new(48))
-    );
+}
+
+#[test]
+fn skipping_a_gap_gives_up_only_its_own_records() {
+    let mut history = History::new(200, |offset| offset as i64);
+    let gaps = [0..2, 9..12, 20..21, 30..130, 199..200];
+    for number in gaps.iter().cloned().flatten() {
+        let path = history.path(number);
+        let mut objects = history.store.objects.borrow_mut();
+        match number {
+            20 => drop(objects.get_mut(&path).unwrap().pop()),
+            _ => drop(objects.remove(&path)),
+        }
+    }
+
+    let gap_at = |history: &History, offset| finish(history.reader().gap_at(Offset::new(offset)));
+    assert_eq!(gap_at(&history, 8), Ok(None));
+    for numbers in gaps.clone() {
+        let offsets = Offset::new(numbers.start * RECORDS)..Offset::new(numbers.end * RECORDS);
+        let gap = gap_at(&history, offsets.start.get()).unwrap().unwrap();
+        assert_eq!((&gap.numbers, gap.offsets()), (&numbers, offsets));
+        history.log.skipped.push(gap);
+    }
+
+    for offset in 0..200 * RECORDS {
+        let is_skipped = gaps.iter().any(|gap| gap.contains(&(offset / RECORDS)));
+        let range = Offset::new(offset)..Offset::new(u64::MAX);
+        let slice = history.block(offset).unwrap().read(range, 1);
+        assert_eq!(slice.bytes.is_empty(), is_skipped, "{offset}");
+        assert!(slice.to.get() > offset, "{offset}");
+    }
+    assert_eq!(history.look_up(at(40)), Some(48));
+}
+
+#[test]
+fn an_object_of_another_cluster_or_partition_is_never_served() {
+    let mut history = History::new(1, |_| 0);
+    let is_refused = |result| matches!(result, Err(StoreError::Damaged { .. }));
+
+    let path = history.log.path(PartitionId::new(1), 0);
+    let object = history.store.objects.borrow()[&history.path(0)].clone();
+    history.store.objects.borrow_mut().insert(path, object);
+    let reader = RemoteReader {
+        partition: PartitionId::new(1),
+        ..history.reader()
+    };
+    assert!(is_refused(finish(reader.index(0)).map(drop)));
+
+    assert!(history.block(0).is_ok());
+    history.writers = Writers::default().with_new(2);
+    assert!(is_refused(history.block(0).map(drop)));
 }
 
 #[test]
@@ -386,6 +462,8 @@ impl LaggingHost {
             settings: TopicSettings::default(),
             interval: Duration::from_secs(600),
             has_store: true,
+            holds_deletions: false,
+            writers: Writers::default().with_new(1),
             space_need: SpaceNeed::None,
             now: Duration::ZERO,
             time: Timestamp::from_millis(1_000_000),

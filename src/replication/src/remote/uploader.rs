@@ -11,10 +11,11 @@ use quorate_log::{Dir, LogReader, ReadError};
 use quorate_metadata::{MAX_PLANNED_OBJECTS, RemoteChange, RemoteTotals};
 use quorate_record::BatchHeader;
 use quorate_types::{Bug, Offset, RaftIndex, Timestamp, is_injected};
+use tracing::warn;
 
 use crate::remote::host::{ObjectSizes, RemoteError, RemoteHost, RemoteState, SpaceNeed};
-use crate::remote::object::{ObjectPlan, encode_object};
-use crate::remote::store::ObjectStore;
+use crate::remote::object::{ObjectPlan, encode_object, path_checksum};
+use crate::remote::store::{Creation, ObjectStore, StoreError};
 
 /// How long records wait before the leader notes that in the image. A busy partition has uploaded them by then.
 const NOTE_DELAY: Duration = Duration::from_secs(2);
@@ -247,6 +248,8 @@ impl Uploader {
                     after: *after,
                     log_start: remote.start,
                     log_next: remote.next,
+                    path_checksum: path_checksum(&remote.path(state.partition.partition, number)),
+                    writer: state.writers.current(),
                 });
             }
             before = *after;
@@ -260,6 +263,11 @@ impl Uploader {
         for (plan, outcome) in plans.iter().zip(join_all(writes).await) {
             match outcome {
                 Ok(missing) => self.written.push((run, plan.number, missing)),
+                Err(RemoteError::NameTaken(_)) if plan.number == remote.next => {
+                    let next = remote.next;
+                    warn!(partition = %state.partition, object = next, "the store has a foreign object under a planned name, so the upload continues under other names");
+                    return state.propose(host, RemoteChange::BeginRun { next }).await;
+                }
                 Err(error) => result = result.and(Err(error)),
             }
         }
@@ -410,9 +418,26 @@ async fn write_object(
     check_generation(host, state)?;
 
     let path = state.remote.path(state.partition.partition, plan.number);
-    match host.store().put(&path, parts).await {
-        Err(error) if !is_injected(Bug::DoneBeforeStored) => Err(error.into()),
-        _ => Ok(wanted_start..start.min(end)),
+    match host.store().create(&path, parts).await {
+        Err(error) if !is_injected(Bug::DoneBeforeStored) => return Err(error.into()),
+        Ok(Creation::Exists) if !is_injected(Bug::AdoptForeignObject) => {
+            check_existing(host, state, plan).await?;
+        }
+        _ => {}
+    }
+    Ok(wanted_start..start.min(end))
+}
+
+/// Checks that the existing object under a planned name comes from an earlier attempt to write this plan, by any leader.
+async fn check_existing(
+    host: &impl RemoteHost,
+    state: &RemoteState,
+    plan: ObjectPlan,
+) -> Result<(), RemoteError> {
+    match state.reader(host).head(plan.number).await {
+        Ok(head) if head.plan.before == plan.before && head.plan.after == plan.after => Ok(()),
+        Ok(_) | Err(StoreError::Damaged { .. }) => Err(RemoteError::NameTaken(plan.number)),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -463,7 +463,9 @@ pub(crate) fn event(event: &ClusterEvent) -> v1::ClusterEvent {
             set_leadership(epoch, None, &[]);
             message.lost_from = Some(from.to_signed());
         }
-        EventKind::TransactionAborted(_, from, to) | EventKind::RecordsNotUploaded(from, to) => {
+        EventKind::TransactionAborted(_, from, to)
+        | EventKind::RecordsNotUploaded(from, to)
+        | EventKind::RecordsSkipped(from, to) => {
             message.lost_from = Some(from.to_signed());
             message.lost_to = Some(to.to_signed());
         }

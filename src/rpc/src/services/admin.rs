@@ -65,6 +65,13 @@ impl GrpcServices {
             .await?;
         let before = request.before.map(Offset::from_signed);
         let before = before.transpose().map_err(invalid_request)?;
+        let unreadable = request.unreadable.map(Offset::from_signed);
+        let unreadable = unreadable.transpose().map_err(invalid_request)?;
+        if before.is_some() && unreadable.is_some() {
+            return Err(invalid_request(
+                "set either `before` or `unreadable`, not both",
+            ));
+        }
         let timeout = self.gateway().request_timeout(request.timeout_ms);
 
         let logs = caller.logs();
@@ -76,9 +83,20 @@ impl GrpcServices {
                 .await;
         }
 
+        if let Some(offset) = unreadable {
+            let skip = logs.skip_unreadable_records(&partition, offset, timeout);
+            let skipped = skip.await?;
+            return Ok(v1::DeleteRecordsResponse {
+                skipped_from: skipped.start.to_signed(),
+                skipped_to: skipped.end.to_signed(),
+                ..v1::DeleteRecordsResponse::default()
+            });
+        }
+
         let deletion = logs.delete_records(&partition, before, timeout);
         Ok(v1::DeleteRecordsResponse {
             log_start_offset: deletion.await?.to_signed(),
+            ..v1::DeleteRecordsResponse::default()
         })
     }
 

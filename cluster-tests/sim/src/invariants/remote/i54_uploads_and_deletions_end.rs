@@ -109,7 +109,8 @@ pub(crate) fn leftover_objects(world: &World) -> Option<Violation> {
         let folders = &run.logs.get(&id)?.folders;
         let path = folders
             .iter()
-            .find_map(|folder| run.store.paths_in(folder).next())?;
+            .flat_map(|folder| run.store.paths_in(folder))
+            .find(|path| !run.store.is_foreign(path))?;
         Some((
             Some(id),
             format!("{NAME}: the store still has {path}: {remote:?}"),

@@ -17,7 +17,7 @@ use super::machines::{Machines, files_in};
 use super::{create_topic, read_numbers, wait_for_isr, write_numbers};
 
 /// Creates the topic `orders` with remote storage and two partitions, and makes the cluster upload every second.
-async fn create_orders(machines: &Machines, replicas: u32) {
+pub(super) async fn create_orders(machines: &Machines, replicas: u32) {
     machines
         .quorate(1, "cluster set store-interval=1s store-grace=0s")
         .await
@@ -39,7 +39,7 @@ async fn create_orders(machines: &Machines, replicas: u32) {
 }
 
 /// Waits until the store has `count` records of `orders`. Returns the end of each partition.
-async fn wait_for_uploads(client: &Client, partitions: u32, count: i64) -> Vec<i64> {
+pub(super) async fn wait_for_uploads(client: &Client, partitions: u32, count: i64) -> Vec<i64> {
     eventually("the uploads", || async {
         let mut ends = Vec::new();
         for partition in (0..partitions).map(PartitionId::new) {
@@ -61,7 +61,7 @@ async fn wait_for_uploads(client: &Client, partitions: u32, count: i64) -> Vec<i
 }
 
 /// Waits until the store has a backup of the metadata with this number of topics.
-async fn wait_for_backup(machines: &Machines, store: &TestStore, topics: u64) {
+pub(super) async fn wait_for_backup(machines: &Machines, store: &TestStore, topics: u64) {
     let list = format!("--from-store --store {} --output json", store.location());
     eventually("the backup in the store", || async {
         let text = machines.recover(1, &list).await.text;
@@ -75,11 +75,14 @@ async fn wait_for_backup(machines: &Machines, store: &TestStore, topics: u64) {
     .await;
 }
 
-/// The content of a cluster's objects, other than the backups that it keeps replacing.
-async fn objects_of_cluster(store: &TestStore, cluster: &str) -> BTreeMap<String, Vec<u8>> {
+/// The content of a cluster's objects, other than the backups and claims that it keeps replacing.
+pub(super) async fn objects_of_cluster(
+    store: &TestStore,
+    cluster: &str,
+) -> BTreeMap<String, Vec<u8>> {
     let mut objects = BTreeMap::new();
     for path in store.objects().await {
-        if path.starts_with(cluster) && !path.contains("/images/") {
+        if path.starts_with(cluster) && !path.contains("/images/") && !path.contains("/claims/") {
             let content = store.read(&path).await;
             objects.insert(path, content);
         }
@@ -106,7 +109,7 @@ async fn wait_until_offline(client: &Client) {
     .await;
 }
 
-async fn wait_until_orders_are_purged(store: &TestStore, cluster: &str) {
+pub(super) async fn wait_until_orders_are_purged(store: &TestStore, cluster: &str) {
     eventually("the objects of the deleted topic to go", || async {
         let mut paths = store.objects_of("orders").await;
         paths.retain(|path| path.starts_with(cluster));
@@ -397,7 +400,7 @@ async fn the_store_fills_in_for_lost_replicas_and_for_outdated_metadata() {
 }
 
 /// Replaces the directory `to`, if it exists, with a copy of `from`.
-fn copy_directory(from: &Path, to: &Path) {
+pub(super) fn copy_directory(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).unwrap();
     }
@@ -405,11 +408,11 @@ fn copy_directory(from: &Path, to: &Path) {
     assert!(status.unwrap().success());
 }
 
-async fn wait_until_store_is_ahead(machines: &Machines) {
-    eventually("the status to say that the store is ahead", || async {
+pub(super) async fn wait_for_status(machines: &Machines, text: &str) {
+    eventually(&format!("{text:?} in the status"), || async {
         let status = machines.quorate(1, "cluster status").await.text;
         let words: Vec<&str> = status.split_whitespace().collect();
-        let is_reported = words.join(" ").contains("The object store is ahead");
+        let is_reported = words.join(" ").contains(text);
         is_reported.then_some(()).ok_or(status)
     })
     .await;
@@ -460,16 +463,12 @@ async fn a_cluster_that_is_started_from_a_cold_backup_leaves_the_store_alone_unt
     machines.start_nodes(&[1]).await;
     let client = machines.client(&[1]);
     write_numbers(&client, "orders", 11..=30).await;
-    wait_until_store_is_ahead(&machines).await;
+    wait_for_status(&machines, "Another cluster with the same ID").await;
 
-    // The next process registers at a higher index than that of any backup, so it depends on the earlier report.
-    for partitions in 3..20 {
-        client.add_partitions("orders", partitions).await.unwrap();
-    }
     machines.kill(1).await;
     machines.start_nodes(&[1]).await;
     wait_for_overdue_upload(&machines.client(&[1])).await;
-    wait_until_store_is_ahead(&machines).await;
+    wait_for_status(&machines, "Another cluster with the same ID").await;
     machines.kill(1).await;
     assert_eq!(store.objects().await, paths);
     assert!(

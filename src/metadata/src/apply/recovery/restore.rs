@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_types::{
-    BootId, BrokerEpoch, ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, Offset,
-    PartitionId, RaftIndex, Timestamp, TopicId, TopicPartition,
+    BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, Offset, PartitionId,
+    RaftIndex, Timestamp, TopicId, TopicPartition,
 };
 
 use crate::apply::PendingImage;
@@ -18,6 +18,7 @@ use crate::image::committed_position::CommittedPosition;
 use crate::image::election_by_report::ElectionByReport;
 use crate::image::group::CommittedOffset;
 use crate::image::partition::Registration;
+use crate::image::store::ownership::Writers;
 use crate::image::store::remote_log::RemoteLog;
 use crate::image::topic::Topic;
 use crate::limits::group_accounts::GroupAccounts;
@@ -35,14 +36,17 @@ impl MetadataImage {
     /// This image with the remote logs that were found in the store, as the basis of a recovery (TS-27).
     ///
     /// `logs` has the logs of all partitions of a topic, which may be one that can be restored (TS-24). If a topic has
-    /// more logs than partitions, lost entries have added the others, and they are added again.
+    /// more logs than partitions, lost entries have added the others, and they are added again. `writers` are the IDs
+    /// under which their objects were written.
     #[must_use]
     pub fn with_remote_logs(
         &self,
         logs: BTreeMap<TopicId, Vec<RemoteLog>>,
+        writers: Writers,
         time: Timestamp,
     ) -> Self {
         let mut image = self.clone();
+        image.store.ownership.writers = writers;
         let mut pending = PendingImage::new(&mut image, self.applied, time);
         for (topic_id, logs) in logs {
             match self.topic(topic_id) {
@@ -60,13 +64,15 @@ impl MetadataImage {
     /// # Errors
     /// [`RecoveryError`].
     pub fn restore(&self, recovery: &Recovery, restore: &Restore) -> Result<Self, RecoveryError> {
-        let mut image = self.recover(recovery)?;
-        image.lower_offsets();
-        if !restore.takes_over {
+        let mut image = if restore.takes_over {
+            self.recover(recovery)?
+        } else {
+            let mut copy = self.as_copy().recover(recovery)?;
             // A node stops when it meets a cluster that was recovered from its own (OPS-31).
-            image.former_clusters = Arc::clone(&self.former_clusters);
-            image.disown_folders(recovery.cluster_id);
-        }
+            copy.former_clusters = Arc::clone(&self.former_clusters);
+            copy
+        };
+        image.lower_offsets();
 
         let mut nodes = restore.nodes.clone();
         nodes.insert(recovery.survivor);
@@ -90,17 +96,26 @@ impl MetadataImage {
         self.group_accounts = GroupAccounts::of(&self.groups, &self.offsets);
     }
 
-    /// Gives up the right to delete the objects of all clusters but `own_id`.
-    fn disown_folders(&mut self, own_id: ClusterId) {
+    /// Makes the first image of a recovered cluster [hold its deletions](Self::holds_deletions).
+    pub fn hold_deletions(&mut self) {
+        self.store.ownership.moved_at = Some(self.cluster_uptime);
+    }
+
+    /// This image without the right to delete any existing object, as the basis of a recovery whose result may run beside
+    /// the original (TS-29).
+    #[must_use]
+    pub fn as_copy(&self) -> Self {
         let disown = |log: &mut Arc<RemoteLog>| {
             for run in &mut Arc::make_mut(log).runs {
-                run.folder.is_owned = run.folder.cluster_id == own_id;
+                run.folder.is_owned = false;
             }
         };
 
+        let mut image = self.clone();
+        image.store.ownership.copy_of = self.cluster_id;
         for (id, mut log) in self.store.logs.clone() {
             disown(&mut log);
-            self.store.logs.insert(id, log);
+            image.store.logs.insert(id, log);
         }
         for (id, mut deleted) in self.store.deleted.clone() {
             Arc::make_mut(&mut deleted)
@@ -108,8 +123,9 @@ impl MetadataImage {
                 .logs
                 .iter_mut()
                 .for_each(disown);
-            self.store.deleted.insert(id, deleted);
+            image.store.deleted.insert(id, deleted);
         }
+        image
     }
 }
 

@@ -119,7 +119,10 @@ fn partitions_that_only_the_store_knows_are_added_with_epochs_above_their_record
     let mut found = RemoteLog::clone(cluster.image.remote_log(&P0).unwrap());
     found.stored.last_epoch = LeaderEpoch::new(5_000_000);
     let logs = BTreeMap::from([(TOPIC, vec![found.clone(); 5])]);
-    cluster.image = cluster.image.with_remote_logs(logs, Timestamp::default());
+    cluster.image =
+        cluster
+            .image
+            .with_remote_logs(logs, crate::Writers::default(), Timestamp::default());
     restore(&mut cluster, &[1, 2], true);
 
     let added = TopicPartition::new(TOPIC, PartitionId::new(4));

@@ -12,6 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// The maximum number of objects of one partition that are planned and not yet stored.
 pub const MAX_PLANNED_OBJECTS: usize = 4;
 
+/// The maximum number of ranges of skipped objects in one partition.
+const MAX_SKIPPED_RANGES: usize = 256;
+
 /// A longer topic name is cut and followed by its hash, because a directory's name can have at most 255 bytes.
 const MAX_NAME_IN_PATH: usize = 200;
 
@@ -124,6 +127,37 @@ impl RemoteTotals {
     }
 }
 
+/// Consecutive objects that were missing or damaged, and that readers treat as empty (TS-32).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SkippedObjects {
+    /// Their numbers.
+    pub numbers: Range<u64>,
+    /// The totals before the first of them.
+    pub before: RemoteTotals,
+    /// The totals after the last of them.
+    pub after: RemoteTotals,
+}
+
+impl SkippedObjects {
+    /// The offsets of the records that were given up.
+    pub fn offsets(&self) -> Range<Offset> {
+        self.before.end..self.after.end
+    }
+
+    /// The totals before the object `number`, or after the last one. The real boundaries between the objects are unknown,
+    /// so each of them gets one offset, and the last gets the rest.
+    pub fn totals_before(&self, number: u64) -> RemoteTotals {
+        if number >= self.numbers.end {
+            return self.after;
+        }
+        RemoteTotals {
+            end: self.before.end.plus(number - self.numbers.start),
+            ..self.before
+        }
+    }
+}
+
 /// The objects of one partition. Its size does not depend on their number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -149,6 +183,9 @@ pub struct RemoteLog {
     pub waiting_since: Option<Timestamp>,
     /// The runs that may still have objects, oldest first. Never empty.
     pub runs: Vec<ObjectRun>,
+    /// The objects that an operator has given up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<SkippedObjects>,
 }
 
 impl RemoteLog {
@@ -168,6 +205,7 @@ impl RemoteLog {
                 id,
                 first: 0,
             }],
+            skipped: Vec::new(),
         }
     }
 
@@ -240,6 +278,36 @@ impl RemoteLog {
     /// Whether an object is not part of this log and never will be (TS-23). This holds for every later image too.
     pub fn is_obsolete(&self, name: ObjectName) -> bool {
         name.number < self.first || name.run < self.run_of(name.number).id
+    }
+
+    /// The skipped objects that include the one with this number.
+    pub fn skipped_at(&self, number: u64) -> Option<&SkippedObjects> {
+        let mut ranges = self.skipped.iter();
+        ranges.find(|skipped| skipped.numbers.contains(&number))
+    }
+
+    /// Whether the log has room for another range of skipped objects.
+    pub fn can_skip_more(&self) -> bool {
+        self.skipped.len() < MAX_SKIPPED_RANGES
+    }
+
+    /// Notes objects as skipped. Returns `false` unless all of them are stored and not skipped yet.
+    pub(crate) fn skip(&mut self, objects: &SkippedObjects) -> bool {
+        let Range { start, end } = objects.numbers;
+        let overlaps =
+            |other: &SkippedObjects| other.numbers.start < end && start < other.numbers.end;
+        let is_valid = self.first <= start
+            && start < end
+            && end <= self.next
+            && objects.after.follow(&objects.before)
+            && objects.after.end.since(objects.before.end) >= end - start
+            && objects.after.end <= self.end()
+            && !self.skipped.iter().any(overlaps)
+            && self.can_skip_more();
+        if is_valid {
+            self.skipped.push(objects.clone());
+        }
+        is_valid
     }
 
     /// Drops the plan, and gives all further objects names that no earlier plan has used.

@@ -9,6 +9,7 @@ use quorate_types::{LeaderEpoch, NodeId, RaftIndex, Timestamp, TopicId, TopicPar
 use serde::{Deserialize, Serialize};
 
 use crate::image::cluster_uptime::ClusterUptime;
+use crate::image::store::ownership::StoreOwnership;
 use crate::image::store::remote_log::RemoteLog;
 use crate::image::topic::Topic;
 
@@ -22,19 +23,8 @@ pub struct StoreAccess {
     pub marker: Option<u64>,
     /// The last metadata log entry that the node had applied when it began its check.
     pub checked_at: RaftIndex,
-    /// Why the node's last attempt to read the marker failed, for display only, or else [`Self::STORE_IS_AHEAD`].
+    /// Why the node's last attempt to read the marker failed, for display only.
     pub problem: Option<String>,
-}
-
-impl StoreAccess {
-    /// The problem of a node that knows that the store is ahead of the metadata (TS-31). Nodes recognize this text in the
-    /// stored reports, so it must never change.
-    pub const STORE_IS_AHEAD: &str = "the store is ahead of the cluster's metadata";
-
-    /// Whether the problem is [`Self::STORE_IS_AHEAD`].
-    pub fn is_ahead(&self) -> bool {
-        self.problem.as_deref() == Some(Self::STORE_IS_AHEAD)
-    }
 }
 
 /// Identifies a [`DeletedTopic`] by the log entry that deleted it, and its topic ID.
@@ -84,6 +74,8 @@ pub struct StoreState {
     pub marker: Option<u64>,
     /// The last report of each node that has a store.
     pub access: OrdMap<NodeId, StoreAccess>,
+    /// Whether this cluster, and not a copy of it, may change the store (TS-31).
+    pub ownership: StoreOwnership,
     /// The remote logs of all partitions whose topics have `remote.storage.enable`.
     pub logs: OrdMap<TopicPartition, Arc<RemoteLog>>,
     /// The deleted topics, oldest first.
@@ -91,15 +83,10 @@ pub struct StoreState {
 }
 
 impl StoreState {
-    /// Whether a node has found the current marker, and may therefore upload.
+    /// Whether a node has found the current marker.
     pub fn is_shared_with(&self, node: NodeId) -> bool {
         let marker = self.access.get(&node).and_then(|access| access.marker);
         marker.is_some() && marker == self.marker
-    }
-
-    /// Whether any node has reported that the store is ahead of the metadata (TS-31).
-    pub fn is_ahead(&self) -> bool {
-        self.access.values().any(StoreAccess::is_ahead)
     }
 
     /// An upper bound on the size of the records that wait for their deletion from the store, in bytes. Topics that can

@@ -101,7 +101,7 @@ impl ObjectFile {
 
 #[cfg(test)]
 mod tests {
-    use quorate_metadata::RemoteTotals;
+    use quorate_metadata::{RemoteTotals, WriterId};
     use quorate_record::{BatchBuilder, Compression};
     use quorate_replication::{ObjectPlan, encode_object};
     use quorate_types::{LeaderEpoch, Timestamp};
@@ -127,6 +127,8 @@ mod tests {
             },
             log_start: Offset::ZERO,
             log_next: 0,
+            path_checksum: 0,
+            writer: WriterId::default(),
         };
         encode_object(plan, vec![block(0), block(1)], &[]).concat()
     }

@@ -44,8 +44,8 @@ pub struct RecoverArgs {
     /// With --new-quorum, restore this cluster from the object store into an empty data directory; without an ID, list the clusters there
     #[arg(long, value_name = "CLUSTER_ID", conflicts_with_all = ["image", "lost"])]
     pub from_store: Option<Option<String>>,
-    /// Replace the restored cluster, and delete its objects when they expire; otherwise the result is a copy
-    #[arg(long, requires = "from_store")]
+    /// Replace the old cluster in the object store, and delete its objects when they expire; without this, a restore from the store is a copy
+    #[arg(long, requires = "form")]
     pub take_over: bool,
     /// The nodes of the restored cluster; by default the old ones, or the controllers if those have new IDs
     #[arg(

@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::commands::recover::args::RecoverArgs;
+use crate::commands::recover::ownership::Owner;
 use crate::commands::recover::report::{as_json, cluster_of, describe_age, failure};
 use crate::commands::recover::store::{RecoveryStore, logs_of};
 use crate::failure::{Failure, Outcome};
@@ -29,6 +30,8 @@ struct StoredImageRow {
     nodes: Vec<NodeId>,
     /// The cluster from which this one was recovered.
     replaces: Option<String>,
+    /// The cluster whose objects this one reads without owning them.
+    copy_of: Option<String>,
 }
 
 /// The records of one partition that are in the store.
@@ -92,25 +95,29 @@ async fn print_clusters(global: &Global, store: &RecoveryStore) -> Result<bool, 
             taken_at, image, ..
         } in store.backups(cluster, usize::MAX).await?
         {
+            let copy_of = image.store().ownership.copy_of;
+            let former = image.former_clusters().last();
+            let replaces = former
+                .map(|former| former.cluster_id)
+                .filter(|id| Some(*id) != copy_of);
             rows.push(StoredImageRow {
                 cluster_id: cluster.to_string(),
                 taken_at: rfc3339(taken_at),
                 topics: image.topics().len(),
                 nodes: image.brokers().keys().copied().collect(),
-                replaces: image
-                    .former_clusters()
-                    .last()
-                    .map(|former| former.cluster_id.to_string()),
+                replaces: replaces.map(|id| id.to_string()),
+                copy_of: copy_of.map(|id| id.to_string()),
             });
         }
     }
 
-    let columns: [Column<StoredImageRow>; 5] = [
+    let columns: [Column<StoredImageRow>; 6] = [
         Column::words("CLUSTER", |row| row.cluster_id.clone()),
         Column::words("METADATA FROM", |row| row.taken_at.clone()),
         Column::number("TOPICS", |row| row.topics.to_string()),
         Column::words("NODES", |row| node_list(&row.nodes)),
         Column::name("REPLACES", |row| output::or_dash(row.replaces.as_ref())),
+        Column::name("COPY OF", |row| output::or_dash(row.copy_of.as_ref())),
     ];
     match global.output {
         OutputFormat::Json => output::json(&rows)?,
@@ -145,30 +152,19 @@ fn choose_nodes(
     }
 }
 
-/// Refuses to give a cluster's objects a second owner, which would delete what the first one still needs.
-async fn check_not_taken_over(store: &RecoveryStore, cluster: ClusterId) -> Outcome {
-    for other in store
-        .clusters()
-        .await?
-        .into_iter()
-        .filter(|other| *other != cluster)
-    {
-        let backups = store.backups(other, 1).await?;
-        if backups
-            .iter()
-            .any(|backup| backup.image.former_cluster(cluster).is_some())
-        {
-            let what = format!("cannot take over cluster {cluster}; nothing was changed");
-            let failure = Failure::new(
-                what,
-                format!("it has already been recovered as cluster {other}"),
-            );
-            return Err(
-                failure.hint("restore that cluster instead, or omit --take-over to make a copy")
-            );
-        }
+/// Finds the owner of a cluster's objects. Refuses to replace one that still needs them.
+async fn stopped_owner(store: &RecoveryStore, cluster: ClusterId) -> Result<Owner, Failure> {
+    let owner = Owner::of(store, cluster).await?;
+    if owner.cluster != cluster && owner.has_run() {
+        let what = format!("cannot take over cluster {cluster}; nothing was changed");
+        let why = format!("it has already been recovered as cluster {}", owner.cluster);
+        let hint = "restore that cluster instead, or omit --take-over to make a copy";
+        return Err(Failure::new(what, why).hint(hint));
     }
-    Ok(())
+    if owner.is_running(store).await? {
+        return Err(owner.refusal());
+    }
+    Ok(owner)
 }
 
 async fn restore(
@@ -190,9 +186,6 @@ async fn restore(
     let stopped = StoppedNode::open(config.clone()).map_err(|error| failure(me, &error))?;
     let plan = stopped.plan_restore(backup, restore).await;
     let mut plan = plan.map_err(|error| failure(me, &error))?;
-    if args.take_over {
-        check_not_taken_over(store, old_id).await?;
-    }
 
     output::notice(age);
     let factors = plan
@@ -208,15 +201,20 @@ async fn restore(
             nodes(new_nodes.iter().copied(), "and")
         ));
     }
+    let mut owner = None;
     if args.take_over {
         let question =
             format!("Take over the objects of cluster {old_id}? It must never run again.");
         confirm_change(&question, args.yes)?;
+        owner = Some(stopped_owner(store, old_id).await?);
     }
 
     plan.old_image = store
         .update_remote_logs(&plan.old_image, LocalLogs::Lost)
         .await?;
+    if let Some(owner) = owner {
+        owner.replace(store, plan.cluster_id()).await?;
+    }
     let recovered = stopped
         .form_quorum(&plan)
         .map_err(|error| failure(me, &error))?;

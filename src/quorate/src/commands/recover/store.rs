@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_metadata::{MAX_SNAPSHOT_BYTES, MetadataImage, RemoteLog, Topic};
+use quorate_metadata::{MAX_SNAPSHOT_BYTES, MetadataImage, RemoteLog, StoredClaim, Topic, Writers};
 use quorate_quorum::Backup;
-use quorate_replication::{LocalLogs, RemoteReader, find_remote_log};
+use quorate_replication::{FoundLog, LocalLogs, RemoteReader, find_remote_log, latest_claim};
 use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::{ClusterId, PartitionId, Timestamp, TopicPartition};
+use quorate_types::{ClusterId, Offset, PartitionId, Timestamp, TopicPartition};
 
 use crate::failure::Failure;
 use crate::output;
@@ -39,6 +39,30 @@ fn added_log(sibling: &RemoteLog) -> RemoteLog {
     RemoteLog::new(folder, id)
 }
 
+/// Puts the missing oldest objects of `old` back into a log, which then begins at `start`, and tells the operator.
+fn keep_oldest_objects(
+    topic: &Topic,
+    partition: u32,
+    old: &RemoteLog,
+    mut log: RemoteLog,
+    start: Offset,
+) -> RemoteLog {
+    output::notice(format!(
+        "{name}-{partition}: the store lacks the oldest objects, which have not expired. Consumers stop there until you \
+         put them back, or give up their records with `quorate topic delete-records {name} --partition {partition} \
+         --unreadable {start}` once the cluster is up.",
+        name = topic.name,
+    ));
+
+    if log.end() < old.end() {
+        log.stored = old.stored;
+    }
+    log.first = old.first;
+    log.dropped_bytes = old.dropped_bytes;
+    log.start = start;
+    log
+}
+
 impl RecoveryStore {
     /// Opens the store at `location`, which is the node's `store` setting.
     pub(super) fn open(location: Option<&str>) -> Result<Self, Failure> {
@@ -55,7 +79,19 @@ impl RecoveryStore {
         self.0.location()
     }
 
-    fn failure(&self, error: &StoreError) -> Failure {
+    pub(super) fn client(&self) -> &Store {
+        &self.0
+    }
+
+    pub(super) async fn latest_claim(
+        &self,
+        cluster: ClusterId,
+    ) -> Result<Option<StoredClaim>, Failure> {
+        let result = latest_claim(&self.0, cluster).await;
+        result.map_err(|error| self.failure(&error))
+    }
+
+    pub(super) fn failure(&self, error: &StoreError) -> Failure {
         let hint = match error.path() {
             Some(_) => {
                 "put an intact copy of the object in its place, or else remove it, and run this command again"
@@ -83,7 +119,8 @@ impl RecoveryStore {
             .collect())
     }
 
-    /// Up to `limit` readable backups of a cluster, newest first.
+    /// Up to `limit` readable backups of a cluster, newest first. Those of a copy that has lost the store to its original
+    /// are left out (TS-31).
     pub(super) async fn backups(
         &self,
         cluster: ClusterId,
@@ -94,6 +131,19 @@ impl RecoveryStore {
             .list(&Backup::folder(cluster), None, usize::MAX)
             .await;
         let mut paths = listing.map_err(|error| self.failure(&error))?;
+
+        if let Some(claim) = self.latest_claim(cluster).await?
+            && claim.writers != Writers::default()
+        {
+            let is_foreign = |path: &mut String| {
+                Backup::writer_of(path).is_some_and(|writer| !claim.writers.contains(writer))
+            };
+            for path in paths.extract_if(.., is_foreign) {
+                output::notice(format!(
+                    "Skipping {path}: another cluster with the same ID has written it"
+                ));
+            }
+        }
 
         let mut backups = Vec::new();
         while backups.len() < limit
@@ -123,8 +173,18 @@ impl RecoveryStore {
         image: &MetadataImage,
         local_logs: LocalLogs,
     ) -> Result<MetadataImage, Failure> {
-        self.check_belongs_to(image).await?;
-        self.report_later_folders(image).await?;
+        let cluster = self.check_belongs_to(image).await?;
+        let ownership = &image.store().ownership;
+        let claim = self.latest_claim(cluster).await?;
+        let mut writers = ownership.writers.clone();
+        if local_logs != LocalLogs::Diverged {
+            self.report_later_folders(image).await?;
+            if let Some(claim) = &claim {
+                writers = writers.union(&claim.writers);
+            }
+        }
+        // Then the cluster has not run for long after this image, which therefore knows what was deleted on purpose.
+        let is_image_current = claim.is_some_and(|claim| ownership.has_made(&claim));
 
         let mut topics = Vec::new();
         for topic in image
@@ -149,18 +209,33 @@ impl RecoveryStore {
 
         let mut updated = BTreeMap::new();
         for (topic, old_logs) in topics {
-            let searches = (0..)
-                .zip(&old_logs)
-                .map(|(number, log)| self.find_log(PartitionId::new(number), log, local_logs));
-            let mut logs: Vec<RemoteLog> = stream::iter(searches)
+            let searches = (0..).zip(&old_logs).map(|(number, log)| {
+                self.find_log(PartitionId::new(number), log, &writers, local_logs)
+            });
+            let results: Vec<FoundLog> = stream::iter(searches)
                 .buffered(CONCURRENCY)
                 .try_collect()
                 .await?;
-            if local_logs == LocalLogs::Lost {
-                for ((number, old), new) in (0..).zip(&old_logs).zip(&mut logs) {
-                    self.keep_unexpired_objects(topic, PartitionId::new(number), old, new)
-                        .await?;
+
+            let mut logs = Vec::new();
+            for ((number, old), result) in (0..).zip(&old_logs).zip(results) {
+                let reader = RemoteReader {
+                    store: &self.0,
+                    partition: PartitionId::new(number),
+                    log: &result.log,
+                    writers: &writers,
+                };
+                self.report_gaps(topic, &reader, &result).await?;
+
+                let mut start = self.start_of_unexpired_objects(topic, &reader, old).await?;
+                if local_logs != LocalLogs::Lost && is_image_current && result.log.first > old.first
+                {
+                    start = start.or(Some(old.start));
                 }
+                logs.push(match start {
+                    Some(start) => keep_oldest_objects(topic, number, old, result.log, start),
+                    None => result.log,
+                });
             }
 
             for ((number, old), new) in (0..)
@@ -183,40 +258,82 @@ impl RecoveryStore {
             }
             updated.insert(topic.id, logs);
         }
-        Ok(image.with_remote_logs(updated, Timestamp::now()))
+        Ok(image.with_remote_logs(updated, writers, Timestamp::now()))
     }
 
-    /// Keeps the oldest objects in the log if they are gone although nothing shows that they were deleted on purpose. The
-    /// store may be an incomplete copy, and the cluster would otherwise delete them as soon as they are put back.
-    async fn keep_unexpired_objects(
+    /// Names the objects that are missing from the middle or the end of a log.
+    async fn report_gaps(
         &self,
         topic: &Topic,
-        partition: PartitionId,
-        old: &RemoteLog,
-        new: &mut RemoteLog,
+        reader: &RemoteReader<'_, Store>,
+        result: &FoundLog,
     ) -> Result<(), Failure> {
-        if new.first <= old.first {
-            return Ok(());
+        let name = &topic.name;
+        let partition = reader.partition;
+        for numbers in &result.missing {
+            let gap = reader.gap_around(numbers.clone()).await;
+            let offsets = gap.map_err(|error| self.failure(&error))?.offsets();
+            let from = offsets.start.max(reader.log.start);
+            if from >= offsets.end {
+                continue;
+            }
+
+            let mut objects = reader.log.path(partition, numbers.start);
+            if numbers.end - numbers.start > 1 {
+                objects += &format!(" to {}", reader.log.path(partition, numbers.end - 1));
+            }
+            output::notice(format!(
+                "{name}-{partition}: offsets {from} to {} are missing, because the store lacks {objects}. Consumers stop \
+                 there until you put that back, or give up these records with `quorate topic delete-records {name} \
+                 --partition {partition} --unreadable {from}` once the cluster is up.",
+                offsets.end.get() - 1
+            ));
+        }
+
+        if result.objects_after_end > 0 {
+            output::notice(format!(
+                "{name}-{partition} ends at offset {}, because the store lacks the next object. That leaves out {}.",
+                reader.log.end(),
+                output::counted(
+                    result.objects_after_end as u64,
+                    "later object",
+                    "later objects"
+                )
+            ));
+        }
+        Ok(())
+    }
+
+    /// The log start that keeps the oldest objects in the log, if they are gone although nothing shows that they were deleted
+    /// on purpose. The store may be an incomplete copy, and the cluster would otherwise delete their records from its disks,
+    /// and the objects as soon as they are put back.
+    async fn start_of_unexpired_objects(
+        &self,
+        topic: &Topic,
+        reader: &RemoteReader<'_, Store>,
+        old: &RemoteLog,
+    ) -> Result<Option<Offset>, Failure> {
+        let new = reader.log;
+        // A log that has become shorter is uploaded again from the disks.
+        if new.first <= old.first || new.end() < old.end() {
+            return Ok(None);
         }
 
         let mut last_gone = new.stored;
         let mut start = old.start;
         if !new.numbers().is_empty() {
-            let reader = RemoteReader {
-                store: &self.0,
-                partition,
-                log: new,
-            };
             let failure = |error| self.failure(&error);
-            last_gone = reader.head(new.first).await.map_err(failure)?.plan.before;
-            start = start.max(
-                reader
-                    .head(new.next - 1)
-                    .await
-                    .map_err(failure)?
-                    .plan
-                    .log_start,
-            );
+            last_gone = match reader.head(new.first).await {
+                Ok(head) => head.plan.before,
+                // The log already begins with a gap.
+                Err(StoreError::Missing(_)) => return Ok(None),
+                Err(error) => return Err(failure(error)),
+            };
+            match reader.head(new.next - 1).await {
+                Ok(head) => start = start.max(head.plan.log_start),
+                Err(StoreError::Missing(_)) => {}
+                Err(error) => return Err(failure(error)),
+            }
         }
 
         let retention = topic.settings.retention();
@@ -227,23 +344,18 @@ impl RecoveryStore {
             .ms
             .is_some_and(|limit| u64::try_from(age).is_ok_and(|age| age > limit));
         if last_gone.end <= start || is_old || retention.bytes.is_some() {
-            return Ok(());
+            return Ok(None);
         }
 
-        output::notice(format!(
-            "{name}-{partition}: the store lacks the objects before offset {end}, which have not expired. Put them back, or \
-             else run `quorate topic delete-records {name} --partition {partition} --before {end}` once the cluster is up.",
-            name = topic.name,
-            end = last_gone.end
-        ));
-        new.first = old.first;
-        new.dropped_bytes = old.dropped_bytes;
-        new.start = start;
-        Ok(())
+        Ok(Some(start))
     }
 
-    /// Refuses a store that the cluster has never used, in which all of its objects would seem to be deleted.
-    async fn check_belongs_to(&self, image: &MetadataImage) -> Result<(), Failure> {
+    /// Refuses a store that the cluster has never used, in which all of its objects would seem to be deleted. Returns the
+    /// cluster's ID.
+    pub(super) async fn check_belongs_to(
+        &self,
+        image: &MetadataImage,
+    ) -> Result<ClusterId, Failure> {
         let clusters = self.clusters().await?;
         let mut own_ids: Vec<ClusterId> = image.cluster_id().into_iter().collect();
         if image.store().marker.is_none() {
@@ -257,8 +369,10 @@ impl RecoveryStore {
                     .map(|former| former.cluster_id),
             );
         }
-        if own_ids.iter().any(|id| clusters.contains(id)) {
-            return Ok(());
+        if let Some(cluster) = image.cluster_id()
+            && own_ids.iter().any(|id| clusters.contains(id))
+        {
+            return Ok(cluster);
         }
 
         let why = format!(
@@ -309,11 +423,12 @@ impl RecoveryStore {
         &self,
         partition: PartitionId,
         old_log: &RemoteLog,
+        writers: &Writers,
         local_logs: LocalLogs,
-    ) -> Result<RemoteLog, Failure> {
+    ) -> Result<FoundLog, Failure> {
         let mut attempt = 1;
         loop {
-            match find_remote_log(&self.0, partition, old_log, local_logs).await {
+            match find_remote_log(&self.0, partition, old_log, writers, local_logs).await {
                 Err(StoreError::Missing(_)) if attempt < ATTEMPTS => attempt += 1,
                 result => return result.map_err(|error| self.failure(&error)),
             }

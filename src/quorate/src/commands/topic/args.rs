@@ -166,10 +166,11 @@ pub struct AlterArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     quorate topic delete-records orders --partition 3 --before 1000\n  \
-    quorate topic delete-records orders --all\n\n\
+    quorate topic delete-records orders --all\n  \
+    quorate topic delete-records orders --partition 3 --unreadable 5000\n\n\
     Consumers then start at the first remaining offset. Deleted records do not reappear after a \
     leader change.")]
-#[group(id = "which", required = true, multiple = false, args = ["before", "all"])]
+#[group(id = "which", required = true, multiple = false, args = ["before", "all", "unreadable"])]
 pub struct DeleteRecordsArgs {
     /// Name of the topic
     #[arg(add = topics())]
@@ -185,6 +186,10 @@ pub struct DeleteRecordsArgs {
     /// Delete the partition's records before this offset
     #[arg(long, value_name = "OFFSET", requires = "partition", value_parser = clap::value_parser!(u64).range(..=i64::MAX as u64))]
     pub before: Option<u64>,
+
+    /// Give up only the records of the missing or damaged objects at this offset of the object store, so that consumers skip them
+    #[arg(long, value_name = "OFFSET", requires = "partition", value_parser = clap::value_parser!(u64).range(..=i64::MAX as u64))]
+    pub unreadable: Option<u64>,
 
     /// Delete all records that are currently committed
     #[arg(long)]

@@ -6,12 +6,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use quorate_metadata::{ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder};
+use quorate_metadata::{
+    ObjectName, ObjectRun, RemoteLog, RemoteTotals, TopicFolder, WriterId, Writers,
+};
 use quorate_types::{ClusterId, LeaderEpoch, Offset, PartitionId, RaftIndex, TopicName};
 
-use crate::remote::object::{ObjectPlan, encode_object};
-use crate::remote::recovery::{LocalLogs, find_remote_log};
-use crate::remote::store::{ObjectStore, StoreError};
+use crate::remote::object::{ObjectPlan, encode_object, path_checksum};
+use crate::remote::recovery::{FoundLog, LocalLogs, find_remote_log};
+use crate::remote::store::{Creation, ObjectStore, StoreError};
 
 const RUN: u64 = 10;
 const LATER_RUN: u64 = 20;
@@ -20,7 +22,7 @@ const LATER_RUN: u64 = 20;
 struct ReadOnlyStore(RefCell<BTreeMap<String, Bytes>>);
 
 impl ObjectStore for ReadOnlyStore {
-    async fn put(&self, path: &str, _: Vec<Bytes>) -> Result<(), StoreError> {
+    async fn create(&self, path: &str, _: Vec<Bytes>) -> Result<Creation, StoreError> {
         panic!("a recovery has written {path}");
     }
 
@@ -74,6 +76,8 @@ fn plan(number: u64) -> ObjectPlan {
         after: totals(number + 1),
         log_start: Offset::ZERO,
         log_next: number,
+        path_checksum: 0,
+        writer: WriterId::default(),
     }
 }
 
@@ -93,6 +97,7 @@ fn log_before(next: u64) -> RemoteLog {
             id: RaftIndex::new(RUN),
             first: 0,
         }],
+        skipped: Vec::new(),
     }
 }
 
@@ -110,15 +115,27 @@ impl ReadOnlyStore {
             number: plan.number,
             run: RaftIndex::new(run),
         };
-        let object = encode_object(plan, Vec::new(), &[]).concat();
-        self.0
-            .borrow_mut()
-            .insert(name.path_in(&folder(1), PartitionId::ZERO), object.into());
+        let path = name.path_in(&folder(1), PartitionId::ZERO);
+        let path_checksum = path_checksum(&path);
+        let object = encode_object(
+            ObjectPlan {
+                path_checksum,
+                ..plan
+            },
+            Vec::new(),
+            &[],
+        );
+        self.0.borrow_mut().insert(path, object.concat().into());
+    }
+
+    fn search(&self, old_log: &RemoteLog, local_logs: LocalLogs) -> FoundLog {
+        let writers = Writers::default();
+        let search = find_remote_log(self, PartitionId::ZERO, old_log, &writers, local_logs);
+        search.now_or_never().unwrap().unwrap()
     }
 
     fn find(&self, old_log: &RemoteLog, local_logs: LocalLogs) -> RemoteLog {
-        let search = find_remote_log(self, PartitionId::ZERO, old_log, local_logs);
-        search.now_or_never().unwrap().unwrap()
+        self.search(old_log, local_logs).log
     }
 
     /// The object numbers and the offsets of the log that is found.
@@ -296,4 +313,43 @@ fn without_any_object_the_offsets_continue_and_local_records_stay() {
         (3..3, 30..30)
     );
     assert_eq!(store.extent(&log_before(3), LocalLogs::Kept), (3..3, 0..0));
+}
+
+#[test]
+fn missing_objects_are_named() {
+    let store = ReadOnlyStore::with([0, 1, 4]);
+    let result = store.search(&log_before(6), LocalLogs::Lost);
+    assert_eq!(
+        (result.log.numbers(), result.missing),
+        (0..6, vec![2..4, 5..6])
+    );
+
+    store.add(
+        RUN,
+        ObjectPlan {
+            log_next: 6,
+            ..plan(7)
+        },
+    );
+    assert_eq!(
+        store
+            .search(&log_before(6), LocalLogs::Lost)
+            .objects_after_end,
+        1
+    );
+}
+
+#[test]
+fn the_objects_of_another_cluster_with_the_same_id_are_left_out() {
+    let store = ReadOnlyStore::with(0..4);
+    let writer = Writers::default().with_new(1).current();
+    store.add(RUN, ObjectPlan { writer, ..plan(4) });
+    store.add(LATER_RUN, ObjectPlan { writer, ..plan(3) });
+    assert_eq!(store.extent(&log_before(2), LocalLogs::Lost), (0..4, 0..40));
+
+    // The original writes under an ID that its copy knows too.
+    assert_eq!(
+        store.extent(&log_before(2), LocalLogs::Diverged),
+        (0..2, 0..20)
+    );
 }

@@ -5,13 +5,32 @@ use quorate_types::{Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use super::Life;
 use crate::apply::tests::remote_logs::{change, done, plan, report_access, restore};
 use crate::test_cluster::create;
-use crate::{Command, RemoteChange, StoreChange};
+use crate::{
+    Command, OwnershipChange, RemoteChange, RemoteTotals, Rival, SkippedObjects, StoreChange,
+};
 
 pub(super) fn remote_logs(life: &mut Life) {
     life.run(Command::AlterStore(StoreChange::NoteMarker { marker: 1 }));
     for node in life.image.brokers().clone().keys() {
         life.unfence(node.get());
         life.run(report_access(node.get(), Some(1)));
+    }
+
+    let propose = OwnershipChange::Propose {
+        token: 7,
+        host: 8,
+        has_moved: true,
+    };
+    let confirm = OwnershipChange::Confirm {
+        lacks_conditional_writes: true,
+    };
+    let rival = OwnershipChange::NoteRival(Rival::SameId);
+    // The second one is refused, because it is based on an earlier version.
+    for (version, change) in [(0, propose), (0, rival), (1, confirm), (2, rival)] {
+        life.run(Command::AlterStore(StoreChange::AlterOwnership {
+            version,
+            change,
+        }));
     }
 
     let topic_id = TopicId::from_bytes([0x37; 16]);
@@ -24,6 +43,10 @@ pub(super) fn remote_logs(life: &mut Life) {
     }
     life.run(creation);
 
+    let totals = |end| RemoteTotals {
+        end: Offset::new(end),
+        ..RemoteTotals::EMPTY
+    };
     let missing = Some((Offset::new(10), Offset::new(12)));
     for remote_change in [
         RemoteChange::NoteWait {
@@ -52,6 +75,12 @@ pub(super) fn remote_logs(life: &mut Life) {
         },
         RemoteChange::NoteDeleted { bytes: 1_000 },
         RemoteChange::ForgetRuns { first: 1 },
+        RemoteChange::BeginRun { next: 3 },
+        RemoteChange::Skip(SkippedObjects {
+            numbers: 1..2,
+            before: totals(10),
+            after: totals(20),
+        }),
     ] {
         life.run(change(&life.image, partition, remote_change));
     }
