@@ -427,11 +427,11 @@ impl<D: Dir> PartitionLog<D> {
             _ => options.segment_ms,
         };
 
+        // A clock that is set back must not keep the segment open, and so from retention and compaction, until it catches up.
         let age = self
             .active_since
-            .map_or(0, |since| now.millis() - since.millis());
-        size + batch.size() as u64 > options.segment_bytes
-            || u64::try_from(age).is_ok_and(|millis| millis >= max_age)
+            .map_or(0, |since| now.millis().abs_diff(since.millis()));
+        size + batch.size() as u64 > options.segment_bytes || age >= max_age
     }
 
     pub(crate) fn mark_dirty(&mut self, file: &Arc<D::File>) {
