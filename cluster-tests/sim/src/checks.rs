@@ -39,9 +39,11 @@ impl World {
                 Some(changes) => changes.may_compact,
                 None => topic.is_some_and(|topic| topic.settings.cleanup.compacts),
             };
+            let time_lag_ms = self.time_lag_ms();
             let entry = self.partitions.entry(*id);
             let monitor = entry
                 .or_insert_with(|| PartitionMonitor::new(compacts, self.transactions.is_some()));
+            monitor.protection.time_lag_ms = time_lag_ms;
             for topic in old.topic(id.topic_id).into_iter().chain(topic) {
                 monitor
                     .protection
@@ -154,6 +156,7 @@ impl World {
         if self.setting_changes.is_none() && self.remote.is_none() {
             return;
         }
+        let time_lag_ms = self.time_lag_ms();
         let state = &self.nodes[&node];
         let replica = state.process.as_ref().and_then(|it| it.replicas.get(&id));
         let topic = self.quorum.latest().topic(id.topic_id);
@@ -164,6 +167,7 @@ impl World {
         };
 
         let now = true_time(self.now);
+        monitor.protection.time_lag_ms = time_lag_ms;
         let check = || {
             monitor
                 .protection

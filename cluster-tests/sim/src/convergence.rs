@@ -46,6 +46,7 @@ impl World {
             self.after(ms(1), SimEvent::Start { node });
         }
         self.lift_produce_limits();
+        self.settle_wrong_clock();
         self.restart_where_nothing_else_helps();
         self.begin_lasting_fault();
         self.send_last_batches();

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeSet, BinaryHeap};
 use std::time::Duration;
 
-use quorate_liveness::{ConnectionId, Heartbeat, Probe, ProbeResult, Pulse};
+use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer, Probe, ProbeResult, Pulse};
 use quorate_log::{CompactionTicket, FileWork, JournalCheckpoint, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
@@ -185,7 +185,7 @@ pub(super) enum SimEvent {
         to: NodeId,
         life: u64,
         sent: Duration,
-        may_stop: bool,
+        answer: HeartbeatAnswer,
     },
     SendPulses {
         node: NodeId,
@@ -201,7 +201,7 @@ pub(super) enum SimEvent {
         node: NodeId,
         life: u64,
         sent: Duration,
-        may_stop: bool,
+        answer: HeartbeatAnswer,
         /// Index up to which the metadata log was committed when the quorum confirmed the controller.
         applied: usize,
     },

@@ -4,6 +4,7 @@
 mod blocked;
 mod disk;
 mod duplicates;
+mod wrong_clock;
 
 use std::time::Duration;
 
@@ -138,6 +139,7 @@ impl World {
             Fault::FlipBit => self.flip_bit(node),
             Fault::WipeDisk => self.replace_disk(node),
             Fault::RestoreBackup => self.back_up_or_restore(node),
+            Fault::WallClock if self.wrong_clock.is_some() => self.disturb_wrong_clock(),
             Fault::WallClock => {
                 let by = self.rng.random_range(-100_000..100_000);
                 note!(self, None, "node {node}: its wall clock jumps by {by} ms");

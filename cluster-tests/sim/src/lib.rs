@@ -44,5 +44,5 @@ pub use seeds::{
     seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
     seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
     seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
-    seeds_with_shutdowns, seeds_with_transactions,
+    seeds_with_shutdowns, seeds_with_transactions, with_wrong_clock,
 };

@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_liveness::{LivenessTiming, PulseTiming};
 use quorate_replication::Timing;
 use quorate_types::{NodeId, TopicId, TopicName};
-use rand::Rng;
 use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
-use crate::environment::clock::{ms, us};
+use crate::environment::clock::{has_wrong_clock, ms, us};
 
 /// The controller fences a broker after this time without a heartbeat.
 pub(super) const SESSION: Duration = ms(150);
@@ -318,4 +318,33 @@ impl Plan {
 
     /// A time that no run reaches.
     pub(super) const FOREVER: Duration = us(u64::MAX / 8);
+}
+
+/// The node whose wall clock is days wrong, and the choices for it. `faults/wrong_clock.rs` carries them out.
+pub(crate) struct WrongClock {
+    pub(crate) rng: StdRng,
+    pub(crate) node: NodeId,
+    /// The most by which the delays of heartbeats have made that node's time lag. A record that it has dated may
+    /// expire that much too early.
+    pub(crate) lag_ms: u64,
+}
+
+impl WrongClock {
+    /// Returns `None` unless the seed's run has a wrong clock. Adapts the plan to it.
+    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Self> {
+        if !has_wrong_clock(seed) {
+            return None;
+        }
+
+        plan.enabled
+            .extend([Fault::WallClock, Fault::Kill, Fault::Pause]);
+        // Ages are checked to the millisecond, and a node with a wrong clock advances the time by its monotonic one.
+        plan.drift = 0;
+        let mut rng = StdRng::seed_from_u64(seed ^ 0x636c_6f63);
+        Some(Self {
+            node: NodeId::new(rng.random_range(1..=plan.nodes)),
+            lag_ms: 0,
+            rng,
+        })
+    }
 }

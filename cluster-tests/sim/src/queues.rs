@@ -3,8 +3,9 @@
 //! The queue's decisions and the metadata are the shipped code. The log is a list of records, of which an unclean election
 //! loses some, and which each node compacts by itself. Nodes apply the metadata late and keep working after they have been
 //! replaced as the leader. Updates are delayed, repeated and lost, workers fail, and dead-letter
-//! transactions are aborted or abandoned.
+//! transactions are aborted or abandoned. In some runs, one node's wall clock is days wrong.
 
+mod clocks;
 mod leader;
 mod metadata;
 mod oracle;

@@ -16,6 +16,7 @@ impl World {
     /// Runs until the cluster has converged or an invariant breaks. Faults strike during the first `steps`.
     pub(super) fn run(&mut self, steps: u64) {
         note!(self, None, "{:?} {:?}", self.plan, self.journal);
+        self.set_wrong_clock();
         self.bring_up();
         let begun = self.counts.steps;
         let faulty_steps = steps * self.plan.step_factor;
@@ -250,15 +251,15 @@ impl World {
                 to,
                 life,
                 sent,
-                may_stop,
-            } => self.leadership_confirmed((controller, term), (to, life), sent, may_stop),
+                answer,
+            } => self.leadership_confirmed((controller, term), (to, life), sent, answer),
             SimEvent::HeartbeatAnswered {
                 node,
                 sent,
-                may_stop,
+                answer,
                 applied,
                 ..
-            } => self.heartbeat_answered(node, sent, may_stop, applied),
+            } => self.heartbeat_answered(node, sent, &answer, applied),
             SimEvent::SendPulses { node, .. } => {
                 self.made_progress = false;
                 self.send_pulses(node);

@@ -21,6 +21,7 @@ use super::storage::{STORAGE_SEEDS, StorageRun};
 use super::trace::{Line, Trace, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
+use crate::environment::clock::has_wrong_clock;
 use crate::workload::clients::CONDITIONAL_SEEDS;
 use crate::workload::settings_plan::has_setting_changes;
 
@@ -165,6 +166,12 @@ pub fn seeds_with_transactions() -> impl Iterator<Item = u64> {
 /// The seeds whose runs change all settings of their topics.
 pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| has_setting_changes(*seed))
+}
+
+/// Those of `seeds` whose runs give one node a clock that is days wrong. They must have setting changes, remote logs or a
+/// queue, because nothing depends on the time in other runs.
+pub fn with_wrong_clock(seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
+    seeds.filter(|seed| has_wrong_clock(*seed))
 }
 
 /// The seeds whose runs destroy and recover the quorum. No other function returns them.

@@ -14,7 +14,7 @@ use super::counts::Counts;
 use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, Silences, Violation};
-use super::plan::{Plan, SimTopic};
+use super::plan::{Plan, SimTopic, WrongClock};
 use super::recovery::state::Recoveries;
 use super::remote::state::{REMOTE_SEEDS, RemoteRun};
 use super::trace::{Trace, note};
@@ -66,6 +66,8 @@ pub(super) struct World {
     pub(super) recoveries: Option<Box<Recoveries>>,
     /// None in runs without remote logs.
     pub(super) remote: Option<Box<RemoteRun>>,
+    /// None in runs in which no clock is days wrong.
+    pub(super) wrong_clock: Option<WrongClock>,
     /// Faults are over: the cluster must converge.
     pub(super) settling: bool,
     pub(super) actions: Vec<Action<NodeDisk>>,
@@ -117,6 +119,12 @@ impl World {
         };
         let remote = RemoteRun::draw(seed, &mut plan);
         let recoveries = Recoveries::draw(seed, &mut plan);
+        let has_ages = setting_changes.is_some() || remote.is_some();
+        let wrong_clock = if has_ages && recoveries.is_none() {
+            WrongClock::draw(seed, &mut plan)
+        } else {
+            None
+        };
         let ids = (1..=plan.nodes).map(NodeId::new);
         let each = ids.map(|id| {
             let began = ms(rng.random_range(0..100_000));
@@ -153,6 +161,7 @@ impl World {
             setting_changes,
             recoveries,
             remote,
+            wrong_clock,
             settling: false,
             actions: Vec::new(),
             actions_taken: 0,

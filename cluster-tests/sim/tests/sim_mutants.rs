@@ -10,7 +10,7 @@ use quorate_sim::{
     seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
     seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
     seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
-    seeds_with_shutdowns, seeds_with_transactions,
+    seeds_with_shutdowns, seeds_with_transactions, with_wrong_clock,
 };
 use quorate_types::Bug;
 
@@ -49,6 +49,19 @@ macro_rules! mutants {
             }
         }
     };
+}
+
+#[test]
+fn a_wrong_clock_that_expires_remote_objects() {
+    is_caught(
+        Bug::ClocksOfLiveBrokers,
+        with_wrong_clock(seeds_with_remote_logs()),
+    );
+}
+
+#[test]
+fn a_wrong_clock_that_makes_delayed_records_due() {
+    is_caught(Bug::ClocksOfLiveBrokers, with_wrong_clock(queue_seeds()));
 }
 
 mutants! {
@@ -170,6 +183,10 @@ mutants! {
     seeds_with_setting_changes() => {
         a_compaction_that_catches_up_past_the_horizon: CompactPastHorizon,
         records_that_are_removed_by_unconfirmed_settings: UnconfirmedSettings,
+    }
+    with_wrong_clock(seeds_with_setting_changes()) => {
+        a_wrong_clock_that_becomes_the_cluster_time: ClocksOfLiveBrokers,
+        a_wrong_clock_that_stamps_records: StampByOwnClock,
     }
     seeds_with_moves() => {
         a_move_that_ends_before_its_copies_are_in_sync: EndMoveEarly,

@@ -10,6 +10,7 @@ mod produce;
 mod readiness;
 mod remote_reads;
 mod start;
+mod time;
 mod transactions;
 mod watched_logs;
 
@@ -32,8 +33,7 @@ use quorate_quorum::QuorumHandle;
 use quorate_replication::{StreamId, Timing, ToLeader};
 use quorate_store::Store;
 use quorate_types::{
-    BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, Timestamp,
-    TopicPartition,
+    BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, TopicPartition,
 };
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -156,32 +156,6 @@ impl Broker {
     fn controller_silence(&self) -> Duration {
         let inner = &self.inner;
         inner.clock.now().saturating_sub(inner.contact.last())
-    }
-
-    /// The timestamp for records that have none. It is the cluster's time if known, in case this node's clock is wrong.
-    pub fn time(&self) -> Timestamp {
-        let inner = &self.inner;
-        let time = inner.contact.cluster_time(inner.clock.now());
-        time.unwrap_or_else(Clock::wall)
-    }
-
-    /// The time for measuring delays. The cluster's time lags by the varying round trip of a heartbeat, so this is the
-    /// node's wall clock unless the two differ by more than a second.
-    pub fn precise_time(&self) -> Timestamp {
-        let (cluster, wall) = (self.time(), Clock::wall());
-        if wall.millis().abs_diff(cluster.millis()) <= 1_000 {
-            wall
-        } else {
-            cluster
-        }
-    }
-
-    /// Returns a clock for the cluster's time, which is the median of the brokers' wall clocks (R15). The clock reads
-    /// `None` while this node does not know that time. It does not keep the broker alive.
-    pub fn cluster_clock(&self) -> impl Fn() -> Option<Timestamp> + Send + Sync + use<> {
-        let contact = self.inner.contact.clone();
-        let clock = self.inner.clock;
-        move || contact.cluster_time(clock.now())
     }
 
     /// The memory for fetch responses, charged to `tenant`.

@@ -1,10 +1,12 @@
 //! The process's two clocks: monotonic time for every decision, wall time for timestamps.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
-use quorate_types::Timestamp;
+use parking_lot::Mutex;
+use quorate_liveness::Timekeeper;
+use quorate_types::{ClusterTime, Timestamp};
 
 /// Monotonic time since the node started. Failure detection and the replication code use the same time base.
 #[derive(Debug, Clone, Copy)]
@@ -22,27 +24,29 @@ impl Clock {
     }
 
     pub(crate) fn wall() -> Timestamp {
-        let since = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
-        Timestamp::from_millis(millis(since))
+        Timestamp::now()
     }
-}
-
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 /// The time at which this node *sent* the last heartbeat that the controller responded to, which is when the current
 /// session timeout started. Also holds the cluster's time, as reported by the controller.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct ControllerContact {
     nanos: Arc<AtomicU64>,
-    /// Milliseconds by which the cluster's time is ahead of this process's monotonic clock; 0 if it is unknown.
-    cluster_ahead: Arc<AtomicI64>,
+    timekeeper: Arc<Mutex<Timekeeper>>,
+    /// When requests stop waiting for the first cluster time. The first one that waits sets it.
+    pub(crate) time_wait_ends: Arc<OnceLock<Duration>>,
 }
 
 impl ControllerContact {
+    pub(crate) fn new(session_timeout: Duration) -> Self {
+        Self {
+            nanos: Arc::default(),
+            time_wait_ends: Arc::default(),
+            timekeeper: Arc::new(Mutex::new(Timekeeper::new(session_timeout))),
+        }
+    }
+
     pub(crate) fn record(&self, sent: Duration) {
         let nanos = u64::try_from(sent.as_nanos()).unwrap_or(u64::MAX);
         self.nanos.fetch_max(nanos, Ordering::AcqRel);
@@ -52,17 +56,17 @@ impl ControllerContact {
         Duration::from_nanos(self.nanos.load(Ordering::Acquire))
     }
 
-    pub(crate) fn set_cluster_time(&self, now: Duration, cluster_time: Option<Timestamp>) {
-        // A new controller does not know the brokers' clocks yet, so keep the previous offset in that case.
-        if let Some(time) = cluster_time {
-            let ahead = time.millis() - millis(now);
-            self.cluster_ahead.store(ahead, Ordering::Release);
-        }
+    /// Takes the cluster's time from the response to the heartbeat that was sent at `sent_at`.
+    pub(crate) fn set_cluster_time(&self, time: ClusterTime, sent_at: Duration, now: Duration) {
+        self.timekeeper.lock().on_response(time, sent_at, now);
     }
 
-    /// The median of the brokers' wall clocks, extrapolated from the controller's last report (R15).
-    pub(crate) fn cluster_time(&self, now: Duration) -> Option<Timestamp> {
-        let ahead = self.cluster_ahead.load(Ordering::Acquire);
-        (ahead != 0).then(|| Timestamp::from_millis(ahead + millis(now)))
+    pub(crate) fn timekeeper(&self) -> Timekeeper {
+        *self.timekeeper.lock()
+    }
+
+    /// The time according to the brokers' wall clocks (R15).
+    pub(crate) fn cluster_time(&self, now: Duration) -> ClusterTime {
+        self.timekeeper().time(now, Clock::wall())
     }
 }

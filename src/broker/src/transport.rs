@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures::stream::BoxStream;
+use quorate_liveness::ClockReading;
 use quorate_log::Copied;
 use quorate_replication::{ToFollower, ToLeader};
 use quorate_types::{
-    BrokerEpoch, Endpoint, Incarnation, NodeId, Offset, RaftIndex, Timestamp, TopicPartition,
+    BrokerEpoch, ClusterTime, Endpoint, Incarnation, NodeId, Offset, RaftIndex, TopicPartition,
 };
 use tokio::sync::mpsc;
 
@@ -79,8 +80,8 @@ pub struct Heartbeat {
     pub led: u32,
     /// The time since the broker last made progress. A few milliseconds are normal.
     pub stalled_for: Duration,
-    /// The sender's wall clock.
-    pub wall: Timestamp,
+    /// The sender's clocks.
+    pub clock: ClockReading,
 }
 
 /// The controller's response to a heartbeat.
@@ -103,8 +104,8 @@ pub struct HeartbeatReply {
     pub stays_fenced: Option<String>,
     /// Why the controller delays the broker's controlled shutdown (OPS-27).
     pub shutdown_delay: Option<String>,
-    /// The median of the brokers' wall clocks (R15).
-    pub cluster_time: Option<Timestamp>,
+    /// The time according to the brokers' wall clocks (R15).
+    pub cluster_time: ClusterTime,
 }
 
 /// Two metadata images that should be equal and are not.

@@ -222,13 +222,11 @@ impl Controller {
                 hash,
                 reply_to,
             } => {
-                if heartbeat.wants_shutdown {
-                    let voters = self.quorum.describe().voters;
-                    let ids = voters
-                        .iter()
-                        .map(|voter| (voter.id.node, voter.id.directory));
-                    liveness.set_voters(ids.collect());
-                }
+                let voters = self.quorum.describe().voters;
+                let ids = voters
+                    .iter()
+                    .map(|voter| (voter.id.node, voter.id.directory));
+                liveness.set_voters(ids.collect());
 
                 let reply = HeartbeatReply {
                     answer: liveness.heartbeat(connection, &heartbeat, now, actions),

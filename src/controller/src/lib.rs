@@ -16,7 +16,7 @@ pub use agreement::Difference;
 pub use handle::{ControllerHandle, HeartbeatReply, NotActive};
 pub use planning::{LastPlan, LoadSource, gather_loads, run_planner};
 pub use quorate_liveness::{
-    ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
+    ClockReading, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
 };
 pub use store::run_store_duties;
 pub use transaction_timeouts::run_transaction_timeouts;

@@ -255,7 +255,7 @@ impl Gateway {
         self.state.quorum.image()
     }
 
-    /// The timestamp for records that arrive without one. It is the cluster's time, because this node's clock may be wrong.
+    /// The time for logins and for display. It is the cluster's time if that is known, because this node's clock may be wrong.
     pub fn time(&self) -> Timestamp {
         self.broker().time()
     }

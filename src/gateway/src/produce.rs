@@ -10,7 +10,9 @@ use quorate_net::SharedPermit;
 use quorate_record::{BatchError, InvalidRecord};
 use quorate_replication::{ProduceError, Produced};
 use quorate_types::words::nodes;
-use quorate_types::{ErrorCode, NodeId, Offset, PartitionId, RequestError, TopicPartition};
+use quorate_types::{
+    ErrorCode, NodeId, Offset, PartitionId, RequestError, Timestamp, TopicPartition,
+};
 
 use crate::caller::Logs;
 use crate::calls::PartitionMetadata;
@@ -243,6 +245,15 @@ impl<'a> Logs<'a> {
     /// Chooses the partition for records that have neither a partition nor a key. It changes with each call.
     pub fn next_partition(self, partitions: u32) -> PartitionId {
         self.gateway.round_robin_partition(partitions)
+    }
+
+    /// The timestamp for records that arrive without one. See [`quorate_broker::Broker::record_time`].
+    ///
+    /// # Errors
+    /// `BROKER_NOT_AVAILABLE` if this node has only its own clock.
+    pub async fn record_time(self) -> Result<Timestamp, RequestError> {
+        let time = self.gateway.broker().record_time().await;
+        time.map_err(|error| RequestError::new(error.code(), error.to_string()))
     }
 }
 

@@ -1,5 +1,5 @@
 //! Failure detection: decides when a broker is fenced or unfenced, when it may stop after a controlled shutdown, and when
-//! partitions return to their preferred leaders.
+//! partitions return to their preferred leaders. The heartbeats also establish the cluster time ([`ClockSurvey`]).
 //!
 //! The crate performs no I/O. It receives events and the current time, and returns commands to propose and addresses to
 //! probe. Every node runs [`Pulses`], and the active controller runs [`Liveness`]. The rules (M) are specified in the README
@@ -19,6 +19,7 @@
 //! - A new controller gives every broker that has not vanished one full session.
 
 mod admission;
+mod clocks;
 mod liveness;
 mod messages;
 mod pulses;
@@ -34,6 +35,7 @@ mod tests;
 pub use admission::{
     Admission, Candidate, Claims, Location, Sighting, displaced_by, takeover_delay,
 };
+pub use clocks::{CLOCK_TOLERANCE, ClockOwner, ClockReading, ClockSurvey, Timekeeper};
 pub use liveness::Liveness;
 pub use messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,

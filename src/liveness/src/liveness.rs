@@ -11,8 +11,9 @@ use std::time::Duration;
 use quorate_metadata::{
     Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
 };
-use quorate_types::{BrokerEpoch, Bug, DirectoryId, NodeId, Timestamp, is_injected};
+use quorate_types::{BrokerEpoch, Bug, ClusterTime, DirectoryId, NodeId, is_injected};
 
+use crate::clocks::{ClockOwner, ClockSurvey};
 use crate::messages::{
     Action, ConnectionId, Heartbeat, HeartbeatAnswer, LivenessTiming, Probe, ProbeResult,
     ShutdownDelay, StaysFenced,
@@ -28,15 +29,13 @@ const FENCE_RETRY: Duration = Duration::from_millis(50);
 /// The time without fencing after which a broker's earlier fencings no longer delay its unfencing (M14).
 const PENALTY_EXPIRES: Duration = Duration::from_secs(300);
 
-/// The maximum difference between two wall clocks that are considered to agree.
-const CLOCK_TOLERANCE_MS: i64 = 60_000;
-
 /// Tracks the sessions of all brokers on the active controller, and decides when to fence and unfence them.
 pub struct Liveness {
     timing: LivenessTiming,
     image: Arc<MetadataImage>,
     sessions: BTreeMap<NodeId, Session>,
     voters: Vec<(NodeId, DirectoryId)>,
+    clocks: ClockSurvey,
     active_since: Duration,
     last_tick: Duration,
     rebalance: Rebalance,
@@ -53,6 +52,7 @@ impl Liveness {
             image: Arc::clone(&image),
             sessions: BTreeMap::new(),
             voters: Vec::new(),
+            clocks: ClockSurvey::new(timing.session_timeout),
             active_since: now,
             last_tick: now,
             rebalance: Rebalance::new(now),
@@ -70,6 +70,7 @@ impl Liveness {
     pub fn take_image(&mut self, image: Arc<MetadataImage>, now: Duration) {
         self.sessions
             .retain(|node, _| image.broker(*node).is_some());
+        self.clocks.retain(|node| image.broker(node).is_some());
 
         for broker in image.brokers().values() {
             let session = self
@@ -106,7 +107,7 @@ impl Liveness {
     }
 
     /// Sets the voters of the metadata quorum, each with the data directory that holds its vote. They must be current when
-    /// a heartbeat requests a controlled shutdown (OPS-27).
+    /// a heartbeat arrives, for the cluster time (R15) and for a controlled shutdown (OPS-27).
     pub fn set_voters(&mut self, voters: Vec<(NodeId, DirectoryId)>) {
         self.voters = voters;
     }
@@ -145,7 +146,9 @@ impl Liveness {
         session.applied = heartbeat.applied;
         session.wants_shutdown |= heartbeat.wants_shutdown;
         session.suspicion = Suspicion::None;
-        session.clock_ahead = heartbeat.wall.map(|wall| wall.millis() - millis(now));
+        if let Some(reading) = heartbeat.clock {
+            self.clocks.record(heartbeat.node, reading, now);
+        }
 
         let has_caught_up = heartbeat.applied.get() >= broker.epoch.get();
         let mut stays_fenced = None;
@@ -217,30 +220,23 @@ impl Liveness {
         Ok(())
     }
 
-    /// Returns the lower median of the live brokers' wall clocks, if most of those clocks are known.
-    ///
-    /// Returns `None` if the two middle clocks disagree and a broker that could break the tie is missing. Each broker then
-    /// keeps the last cluster time that it received.
-    fn cluster_time(&self, now: Duration) -> Option<Timestamp> {
-        let brokers = self.image.brokers().values();
-        let live_brokers: Vec<_> = brokers.filter(|broker| !broker.is_gone()).collect();
-        let sessions = live_brokers
-            .iter()
-            .filter_map(|broker| self.sessions.get(&broker.node));
-        let mut clocks: Vec<i64> = sessions.filter_map(|session| session.clock_ahead).collect();
+    /// The time according to the clocks of all brokers (R15). Voters count before they have registered, or else the first
+    /// node of a new cluster would be a majority by itself.
+    fn cluster_time(&self, now: Duration) -> ClusterTime {
+        let brokers = self.image.brokers();
+        let mut owners: BTreeMap<NodeId, bool> =
+            self.voters.iter().map(|(node, _)| (*node, false)).collect();
+        owners.extend(
+            brokers
+                .values()
+                .map(|broker| (broker.node, broker.is_gone())),
+        );
 
-        if clocks.len() * 2 <= live_brokers.len() {
-            return None;
-        }
-
-        clocks.sort_unstable();
-        let lower = clocks[(clocks.len() - 1) / 2];
-        let upper = clocks[clocks.len() / 2];
-        let is_complete = clocks.len() == self.image.brokers().len();
-        if !is_complete && upper - lower > CLOCK_TOLERANCE_MS {
-            return None;
-        }
-        Some(Timestamp::from_millis(lower + millis(now)))
+        let owners = owners.into_iter();
+        let owners: Vec<_> = owners
+            .map(|(node, is_gone)| ClockOwner { node, is_gone })
+            .collect();
+        self.clocks.cluster_time(&owners, now)
     }
 
     /// Whether a broker that is shutting down leads no partition, and all active brokers have applied its shutdown (M19).
@@ -597,10 +593,6 @@ fn expiry_cause(session: &Session, timeout: Duration, now: Duration) -> String {
         )
     };
     format!("{problem} for {} ms", duration.as_millis())
-}
-
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
 fn probe_of(broker: &Broker) -> Probe {

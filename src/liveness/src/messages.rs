@@ -4,7 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use quorate_metadata::Command;
-use quorate_types::{BrokerEpoch, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp};
+use quorate_types::{BrokerEpoch, ClusterTime, Endpoint, Incarnation, NodeId, RaftIndex};
+
+use crate::clocks::ClockReading;
 
 /// The ID of a connection that carries heartbeats. A controller never reuses one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,8 +64,8 @@ pub struct Heartbeat {
     pub ready: bool,
     /// The time since the thread that owns the broker's replicas last made progress (M15).
     pub stalled_for: Duration,
-    /// The sender's wall clock, if it reports one.
-    pub wall: Option<Timestamp>,
+    /// The sender's clocks, if it reports them.
+    pub clock: Option<ClockReading>,
 }
 
 /// The controller's response to a heartbeat.
@@ -78,9 +80,8 @@ pub struct HeartbeatAnswer {
     pub stays_fenced: Option<StaysFenced>,
     /// Why the broker's controlled shutdown has not begun (OPS-27).
     pub shutdown_delay: Option<ShutdownDelay>,
-    /// The median of the brokers' wall clocks. Retention uses it, so that one wrong clock cannot delete records (R15).
-    /// `None` until most brokers have reported their clocks.
-    pub cluster_time: Option<Timestamp>,
+    /// The time according to the brokers' wall clocks (R15).
+    pub cluster_time: ClusterTime,
 }
 
 /// The reason why the controller delays a controlled shutdown (OPS-27).

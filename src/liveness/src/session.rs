@@ -74,9 +74,6 @@ pub(crate) struct Session {
     pub(crate) is_shutdown_proposed: bool,
     /// The entry of the metadata log that began the broker's shutdown.
     pub(crate) shutdown_index: Option<RaftIndex>,
-    /// The broker's wall clock minus this controller's monotonic clock, in milliseconds. Adding the current monotonic time
-    /// gives the broker's current wall clock.
-    pub(crate) clock_ahead: Option<i64>,
 }
 
 impl Session {
@@ -100,7 +97,6 @@ impl Session {
             wants_shutdown: false,
             is_shutdown_proposed: false,
             shutdown_index: None,
-            clock_ahead: None,
         }
     }
 

@@ -9,13 +9,13 @@ use quorate_metadata::{
     Tenant,
 };
 use quorate_types::{
-    BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, PartitionId, RaftIndex, Term,
-    Timestamp, TopicId, TopicName, TopicPartition,
+    BrokerEpoch, ClusterTime, DirectoryId, Endpoint, Incarnation, NodeId, PartitionId, RaftIndex,
+    Term, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
 use crate::{
-    Action, ConnectionId, Heartbeat, HeartbeatAnswer, Liveness, LivenessTiming, Probe, ProbeResult,
-    StaysFenced,
+    Action, ClockReading, ConnectionId, Heartbeat, HeartbeatAnswer, Liveness, LivenessTiming,
+    Probe, ProbeResult, StaysFenced, Timekeeper,
 };
 
 pub(crate) const LIFE: Incarnation = Incarnation {
@@ -124,7 +124,7 @@ impl Controller {
             insists: false,
             ready: true,
             stalled_for: self.stalled_for,
-            wall: Some(WALL),
+            clock: Some(Timekeeper::new(Duration::ZERO).reading(self.now, WALL)),
         };
         self.liveness.heartbeat(LINK, &beat, self.now, out)
     }
@@ -572,7 +572,10 @@ fn the_cluster_goes_by_the_middle_clock_once_most_are_known() {
     let image = Arc::new(controller.image.clone());
     controller.liveness.take_image(image, controller.now);
     let mut out = Vec::new();
-    assert_eq!(controller.answer(false, &mut out).cluster_time, None);
+    assert_eq!(
+        controller.answer(false, &mut out).cluster_time,
+        ClusterTime::Unknown
+    );
     let mut told = Vec::new();
     // The second clock is ten years ahead.
     for ((node, incarnation), ahead) in others.into_iter().zip([315_360_000_000, 5]) {
@@ -585,15 +588,45 @@ fn the_cluster_goes_by_the_middle_clock_once_most_are_known() {
             insists: false,
             ready: true,
             stalled_for: Duration::ZERO,
-            wall: Some(Timestamp::from_millis(WALL.millis() + ahead)),
+            clock: Some(ClockReading {
+                wall: Timestamp::from_millis(WALL.millis() + ahead),
+                holdover: None,
+            }),
         };
         let now = controller.now;
         let answer = controller.liveness.heartbeat(LINK, &beat, now, &mut out);
         told.push(
             answer
                 .cluster_time
+                .agreed()
                 .map(|time| time.millis() - WALL.millis()),
         );
     }
     assert_eq!(told, [None, Some(5)]);
+
+    // The other two still count once they are fenced, so this node's clock is no majority.
+    controller.now += Duration::from_secs(4);
+    for (node, _) in others {
+        let epoch = controller.image.broker(node).unwrap().epoch;
+        let cause = "a test".to_owned();
+        let command = Command::FenceBroker { node, epoch, cause };
+        controller.carry_out(&[Action::Propose {
+            node: Some(node),
+            command,
+        }]);
+        assert!(controller.image.broker(node).unwrap().is_gone());
+    }
+    assert_eq!(
+        controller.answer(false, &mut out).cluster_time,
+        ClusterTime::Unknown
+    );
+}
+
+#[test]
+fn the_first_node_of_a_new_cluster_does_not_set_the_time() {
+    let mut controller = Controller::new();
+    let voters = (1..=3).map(|id| (NodeId::new(id), DirectoryId::from_bytes([id as u8; 16])));
+    controller.liveness.set_voters(voters.collect());
+    let answer = controller.answer(false, &mut Vec::new());
+    assert_eq!(answer.cluster_time, ClusterTime::Unknown);
 }

@@ -231,8 +231,9 @@ impl<D: Dir> LogReader<D> {
         compacted
     }
 
-    /// Summaries of the segments, from the oldest to the active one. `now` is the wall-clock time.
-    pub fn segments(&self, now: Timestamp) -> Vec<SegmentSummary> {
+    /// Summaries of the segments, from the oldest to the active one. A closed segment with unusable timestamps is
+    /// permanently dated to `now`, which must therefore never come from a single wall clock (R15).
+    pub fn segments(&self, now: Option<Timestamp>) -> Vec<SegmentSummary> {
         let segments = self.shared.segments.read();
         let last = segments.len().saturating_sub(1);
         let numbered = segments.iter().enumerate();

@@ -89,11 +89,13 @@ impl<D: Dir> Segment<D> {
     ///
     /// A timestamp that is missing (negative) or in the future does not show how old the records are. A closed segment
     /// then uses the time at which this was first noticed. An active segment with a missing timestamp has no age.
-    pub(crate) fn summary(&self, now: Timestamp, is_closed: bool) -> SegmentSummary {
+    pub(crate) fn summary(&self, now: Option<Timestamp>, is_closed: bool) -> SegmentSummary {
         let max_timestamp = self.index.read().max_timestamp();
         let newest = max_timestamp.and_then(|time| {
-            let is_plausible = time.millis() >= 0 && time <= now;
-            if is_closed && !is_plausible {
+            if is_closed
+                && let Some(now) = now
+                && (time.millis() < 0 || time > now)
+            {
                 return Some(*self.fallback_timestamp.lock().get_or_insert(now));
             }
             (time.millis() >= 0).then_some(time)

@@ -16,8 +16,8 @@ use quorate_log::{
 use quorate_metadata::{Command, MetadataImage, Transactions};
 use quorate_record::Batch;
 use quorate_types::{
-    Acks, ByteSize, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId, Sequence,
-    SubscriptionId, Timestamp, TransactionKey,
+    Acks, ByteSize, ClusterTime, ErrorCode, LeaderEpoch, NodeId, Offset, ProducerEpoch, ProducerId,
+    Sequence, SubscriptionId, Timestamp, TransactionKey,
 };
 
 use crate::messages::{FollowerMessage, LeaderMessage};
@@ -127,13 +127,12 @@ pub trait Streams {
 pub struct Context<'a> {
     /// Monotonic time.
     pub now: Duration,
-    /// This node's wall clock. Most decisions use [`Self::time`] instead.
+    /// This node's wall clock. It may be wrong, so it never decides that a record is deleted.
     pub wall: Timestamp,
     /// When this node sent the last heartbeat to which the controller responded.
     pub controller_contact: Duration,
-    /// The median of the brokers' wall clocks, as reported by the controller (R15). `None` until the controller knows
-    /// the clocks of a majority.
-    pub cluster_time: Option<Timestamp>,
+    /// The time according to the brokers' wall clocks (R15).
+    pub cluster_time: ClusterTime,
     /// The streams to and from other nodes.
     pub streams: &'a dyn Streams,
     /// The transactions in the node's newest image. It is at least as new as every [`PartitionView`].
@@ -166,12 +165,6 @@ impl Streams for NoStreams {
 }
 
 impl Context<'_> {
-    /// The time used for timestamps and compaction. It is the cluster time if that is known, so that a single wrong
-    /// clock does no harm.
-    pub(crate) fn time(&self) -> Timestamp {
-        self.cluster_time.unwrap_or(self.wall)
-    }
-
     /// Whether this node has just resumed after a pause. If so, it cannot yet tell whether a follower or a disk is slow
     /// (R6).
     pub(crate) fn has_just_resumed(&self, timing: &Timing) -> bool {
@@ -494,6 +487,12 @@ pub enum ProduceError {
     /// This leader has lost contact with the controller and may have been replaced (R6).
     #[error("the leader has lost contact with the controller and accepts only acks=all")]
     ControllerSilent,
+    /// The node would have to give the records a timestamp, but has only its own clock (R15). Nothing was appended.
+    #[error(
+        "the node cannot assign a timestamp until it has compared its clock with that of another node; retry, and start \
+         the nodes that are down"
+    )]
+    TimeUnknown,
     /// Too few nodes confirm that they receive this leader's heartbeats, so it may be about to be fenced (M29). Nothing
     /// was appended.
     #[error(
@@ -555,7 +554,9 @@ impl ProduceError {
                 ErrorCode::InvalidProducerEpoch
             }
             Self::TransactionNeedsAcks => ErrorCode::InvalidRequiredAcks,
-            Self::ControllerSilent | Self::NoLease => ErrorCode::BrokerNotAvailable,
+            Self::ControllerSilent | Self::NoLease | Self::TimeUnknown => {
+                ErrorCode::BrokerNotAvailable
+            }
             Self::DiskFull { .. } | Self::Storage(_) => ErrorCode::KafkaStorageError,
         }
     }

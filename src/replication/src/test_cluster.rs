@@ -18,8 +18,8 @@ use quorate_metadata::{
 };
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
 use quorate_types::{
-    Acks, BrokerEpoch, DirectoryId, Endpoint, Incarnation, LeaderEpoch, NodeId, Offset,
-    PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence, Term, Timestamp, TopicId,
+    Acks, BrokerEpoch, ClusterTime, DirectoryId, Endpoint, Incarnation, LeaderEpoch, NodeId,
+    Offset, PartitionId, ProducerEpoch, ProducerId, RaftIndex, Sequence, Term, Timestamp, TopicId,
     TopicName, TopicPartition,
 };
 use tempfile::TempDir;
@@ -91,7 +91,7 @@ pub(crate) struct Cluster {
     /// The wall clock of every node.
     pub(crate) wall: Timestamp,
     /// What the controller says of the time.
-    pub(crate) cluster_time: Option<Timestamp>,
+    pub(crate) cluster_time: ClusterTime,
     pub(crate) events: VecDeque<(NodeId, Event)>,
     pub(crate) answers: BTreeMap<u64, Result<Produced, ProduceError>>,
     requests: u64,
@@ -178,7 +178,7 @@ impl Cluster {
             controller_silent: false,
             streams: UnlimitedStreams::default(),
             wall: WALL,
-            cluster_time: Some(WALL),
+            cluster_time: ClusterTime::exactly(WALL),
             events: VecDeque::new(),
             answers: BTreeMap::new(),
             requests: 0,

@@ -295,6 +295,10 @@ pub enum Bug {
     IgnoreLiveSyncError,
     /// A missing frame is not reported (violates J9).
     SilentGap,
+    /// A majority of the unfenced brokers is enough to set the cluster time, and nodes keep it for good (violates R15).
+    ClocksOfLiveBrokers,
+    /// A leader takes `LogAppendTime` from its own wall clock (violates R1).
+    StampByOwnClock,
     /// A conditional batch is appended wherever the log ends (violates R22).
     AnyEndOffset,
     /// A conditional batch is refused before the log end that the refusal names is committed (violates R22).

@@ -6,6 +6,7 @@
 
 mod bugs;
 mod byte_size;
+mod cluster_time;
 mod compression;
 mod endpoint;
 mod error_code;
@@ -20,6 +21,7 @@ pub mod words;
 
 pub use bugs::{Bug, BugGuard, is_injected};
 pub use byte_size::ByteSize;
+pub use cluster_time::ClusterTime;
 pub use compression::{Compression, UnknownCompression};
 pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error_code::ErrorCode;

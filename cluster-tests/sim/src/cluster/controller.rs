@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_liveness::{Action, ConnectionId, Heartbeat, Liveness, Probe, ProbeResult};
+use quorate_liveness::{
+    Action, ConnectionId, Heartbeat, HeartbeatAnswer, Liveness, Probe, ProbeResult,
+};
 use quorate_metadata::MetadataImage;
 use quorate_types::{NodeId, Term};
 use rand::Rng;
@@ -194,13 +196,11 @@ impl World {
         let Some(active) = process.and_then(|running| running.controller.as_mut()) else {
             return;
         };
-        if beat.wants_shutdown {
-            // A real controller has applied the entries of earlier terms, so it knows the shutdowns that they began.
-            if applied_term < active.term {
-                return;
-            }
-            active.liveness.set_voters(voters);
+        // A real controller has applied the entries of earlier terms, so it knows the shutdowns that they began.
+        if beat.wants_shutdown && applied_term < active.term {
+            return;
         }
+        active.liveness.set_voters(voters);
         let mut actions = Vec::new();
         let answer = active
             .liveness
@@ -218,7 +218,7 @@ impl World {
             to: beat.node,
             life: sender_life,
             sent,
-            may_stop: answer.may_stop,
+            answer,
         };
         self.after(wait, confirmed);
     }
@@ -228,7 +228,7 @@ impl World {
         (controller, term): (NodeId, Term),
         (to, life): (NodeId, u64),
         sent: Duration,
-        may_stop: bool,
+        answer: HeartbeatAnswer,
     ) {
         let leads = self.quorum.election.leader == Some(controller)
             && self.quorum.election.term == term
@@ -244,7 +244,7 @@ impl World {
                 node: to,
                 life,
                 sent,
-                may_stop,
+                answer,
                 applied: self.quorum.index(),
             };
             self.after(wait, answered);

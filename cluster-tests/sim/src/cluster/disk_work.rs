@@ -54,7 +54,7 @@ impl World {
             now: clock.now(now),
             wall: clock.wall(now),
             controller_contact: process.controller_contact,
-            cluster_time: None,
+            cluster_time: self.cluster_time(node),
             streams: &NoStreams,
             transactions: &Default::default(),
             confirmed_image: None,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_liveness::Timekeeper;
 use quorate_log::{
     DirectoryState, LogError, LogOptions, PartitionLog, ReadError, RecoveryReport, open_journal,
 };
@@ -98,6 +99,7 @@ impl World {
             isr_changes: Vec::new(),
             proposals: BTreeMap::new(),
             controller_contact: clock,
+            timekeeper: Timekeeper::new(self.plan.timing.session_timeout),
             early_answers: VecDeque::new(),
             pulses: new_pulses(node, incarnation, clock),
             wants_shutdown: false,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_liveness::{ConnectionId, Liveness, Pulses};
+use quorate_liveness::{ConnectionId, Liveness, Pulses, Timekeeper};
 use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica};
 use quorate_replication::{
@@ -133,6 +133,7 @@ pub(crate) struct Process {
     pub(crate) isr_changes: Vec<(TopicPartition, ProposalId, AlterPartition)>,
     /// When the last heartbeat that the controller answered was sent, by the node's clock.
     pub(crate) controller_contact: Duration,
+    pub(crate) timekeeper: Timekeeper,
     /// When answered heartbeats were sent, and the index that the image must reach for them to count (M16).
     pub(crate) early_answers: VecDeque<(Duration, usize)>,
     pub(crate) pulses: Pulses,

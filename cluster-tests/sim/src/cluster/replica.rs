@@ -94,7 +94,7 @@ impl World {
     /// checkers.
     pub(crate) fn run_replica(&mut self, node: NodeId, id: TopicPartition, next: Option<Event>) {
         let now = self.now;
-        let cluster_time = self.cluster_time();
+        let cluster_time = self.cluster_time(node);
         let mut out = std::mem::take(&mut self.actions);
         let Some(state) = self.nodes.get_mut(&node) else {
             return;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_liveness::{ConnectionId, Heartbeat};
+use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer};
 use quorate_metadata::{Command, RegisterBroker};
 use quorate_types::{BrokerEpoch, Endpoint, NodeId, RaftIndex};
 use rand::Rng;
@@ -133,6 +133,7 @@ impl World {
             }
         });
         let (now, sent) = (self.now, self.clock_of(node));
+        let wall = self.node(node).clock.wall(now);
         let stalled_for = self.stalled_for(node);
         let insists = self.shutdowns.insists(epoch, now);
         let blocked = self
@@ -151,7 +152,7 @@ impl World {
             insists,
             ready: applied.get() >= epoch.get(),
             stalled_for,
-            wall: None,
+            clock: Some(process.timekeeper.reading(sent, wall)),
         };
         let sender_life = process.life;
         // A blocked connection delivers late, unless it ends before.
@@ -171,14 +172,15 @@ impl World {
         &mut self,
         node: NodeId,
         sent: Duration,
-        may_stop: bool,
+        answer: &HeartbeatAnswer,
         applied: usize,
     ) {
+        self.take_cluster_time(node, answer.cluster_time, sent);
         let Some(process) = self.process_mut(node) else {
             return;
         };
         process.early_answers.push_back((sent, applied));
-        let stops = may_stop && process.wants_shutdown;
+        let stops = answer.may_stop && process.wants_shutdown;
         self.count_contact(node);
         if stops {
             if self.is_blocked(node) {

@@ -11,7 +11,7 @@ use quorate_config::TopicSettings;
 use quorate_log::PartitionLog;
 use quorate_record::Batch;
 use quorate_replication::{Replica, Status};
-use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp};
+use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp, TimestampType};
 
 use crate::environment::disk::NodeDisk;
 use crate::plan::SESSION;
@@ -21,7 +21,7 @@ pub(crate) const NAME: &str = "I27 only the settings remove records";
 /// A batch as its leader appended it, and what the settings have allowed since.
 struct ProtectedBatch {
     batch: Batch,
-    /// Its age counts from its timestamp, or from its append if that is earlier.
+    /// Its age counts from its timestamp, or from its append if that is earlier or if the leader has chosen the timestamp.
     born_at: Timestamp,
     may_compact: bool,
     may_delete: bool,
@@ -44,6 +44,8 @@ pub(crate) struct SettingsProtect {
     /// A client has asked to delete the records below this offset.
     pub(crate) requested_start: Offset,
     highest_start: Offset,
+    /// By how many milliseconds the nodes may overestimate an age, because the cluster time reaches them late.
+    pub(crate) time_lag_ms: u64,
     /// When `retention.bytes` was last in force.
     size_limit_at: Option<Timestamp>,
 }
@@ -64,7 +66,7 @@ impl SettingsProtect {
         let has_size_limit = self.size_limit_at.is_some_and(is_recent);
 
         for protected in self.batches.values_mut() {
-            let age = now.millis().abs_diff(protected.born_at.millis());
+            let age = now.millis().abs_diff(protected.born_at.millis()) + self.time_lag_ms;
             protected.may_compact |=
                 settings.cleanup.compacts && age >= settings.min_compaction_lag_ms;
 
@@ -157,9 +159,14 @@ impl SettingsProtect {
 
         *epoch_end = batch.end_offset();
         if leader_epoch == Some(epoch) {
+            let header = batch.header();
+            let born_at = match header.timestamp_type {
+                TimestampType::CreateTime => header.max_timestamp.min(now),
+                TimestampType::LogAppendTime => now,
+            };
             let protected = ProtectedBatch {
                 batch: batch.clone(),
-                born_at: batch.header().max_timestamp.min(now),
+                born_at,
                 may_compact: false,
                 may_delete: false,
             };

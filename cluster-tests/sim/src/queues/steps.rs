@@ -8,12 +8,13 @@ use quorate_group::{
     SharePartition, WorkerSession,
 };
 use quorate_metadata::{CommittedPosition, KeyHash, QueueState, QueueUpdate, TransactionStatus};
-use quorate_types::{LeaderEpoch, Offset, Timestamp};
+use quorate_types::{ClusterTime, LeaderEpoch, Offset, Timestamp};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use crate::environment::clock::ms;
+use crate::environment::clock::{ms, true_time};
+use crate::queues::clocks::QueueClocks;
 use crate::queues::leader::{DeadLetters, Promise, QueueLeader};
 use crate::queues::metadata::QueueMetadata;
 use crate::queues::oracle::{LoggedRecord, NODES, QueueOracle, is_done};
@@ -55,6 +56,10 @@ pub(crate) struct QueueRun {
     /// Workers never finish a record with this key, and keep renewing its lock.
     stuck_key: Option<u8>,
     last_number: u64,
+    /// None if all nodes know the true time.
+    clocks: Option<QueueClocks>,
+    /// The latest time from which a leader may have counted a stored delay. It is in the future if the time was in doubt.
+    latest_time: Timestamp,
     oracle: QueueOracle,
     pub(crate) trace: Trace,
 }
@@ -95,6 +100,8 @@ impl QueueRun {
             jobs: Vec::new(),
             stuck_key: None,
             last_number: 0,
+            clocks: QueueClocks::draw(seed),
+            latest_time: Timestamp::default(),
             oracle: QueueOracle::default(),
             trace: Trace::new(traced),
         }
@@ -108,6 +115,14 @@ impl QueueRun {
             } else {
                 self.step(true)?;
             }
+        }
+
+        if let Some(clocks) = &mut self.clocks {
+            clocks.heal();
+            // Let the nodes agree, so that no further delay begins in the future, and then wait for those that have.
+            (0..5).for_each(|_| self.tick());
+            let wait_ms = self.latest_time.millis() - self.time().millis();
+            self.now += ms(wait_ms.try_into().unwrap_or(0));
         }
 
         if self.is_ordered() && self.limits.max_held > MAX_RECORDS {
@@ -149,7 +164,14 @@ impl QueueRun {
     }
 
     fn time(&self) -> Timestamp {
-        Timestamp::from_millis(self.now.as_millis() as i64)
+        true_time(self.now)
+    }
+
+    fn cluster_time(&self, node: usize) -> ClusterTime {
+        match &self.clocks {
+            Some(clocks) => clocks.time(node, self.now),
+            None => ClusterTime::exactly(self.time()),
+        }
     }
 
     fn is_ordered(&self) -> bool {
@@ -171,6 +193,10 @@ impl QueueRun {
 
     /// Appends a record, or injects a fault.
     fn disturb(&mut self) {
+        if let Some(clocks) = &mut self.clocks {
+            clocks.disturb();
+        }
+
         let node = self.rng.random_range(0..NODES);
         let log = self.log().to_vec();
         let latest = self.metadata.latest().clone();
@@ -188,6 +214,9 @@ impl QueueRun {
             68..71 => {
                 // The leader restarts.
                 self.leaders[latest.leader] = None;
+                if let Some(clocks) = &mut self.clocks {
+                    clocks.restart(latest.leader);
+                }
                 self.applied[latest.leader] = self.metadata.history.len();
                 self.elect(node, &log);
             }
@@ -344,7 +373,13 @@ impl QueueRun {
         node: usize,
         act: impl FnOnce(&mut SharePartition, &QueueContext<'_>) -> T,
     ) -> Option<T> {
-        let cluster_time = self.time();
+        let cluster_time = self.cluster_time(node);
+        let wall = match &self.clocks {
+            Some(clocks) => clocks.wall(node, self.now),
+            None => self.time(),
+        };
+        self.latest_time = self.latest_time.max(cluster_time.latest().unwrap_or(wall));
+
         let leader = self.leaders[node].as_mut()?;
         let settings = QueueSettings {
             has_key_order: self.metadata.history[self.applied[node]].has_key_order,
@@ -353,6 +388,7 @@ impl QueueRun {
         let cx = QueueContext {
             now: self.now,
             cluster_time,
+            wall,
             settings: &settings,
             // The invariants must hold even if a replaced leader still has its lease.
             has_lease: true,
@@ -411,6 +447,9 @@ impl QueueRun {
 
     fn tick(&mut self) {
         self.now += ms(1);
+        if let Some(clocks) = &mut self.clocks {
+            clocks.exchange_heartbeats(self.now);
+        }
         let stuck: Vec<Job> = self
             .jobs
             .iter()
@@ -569,6 +608,7 @@ impl QueueRun {
         self.note(|| format!("{kind:?} {job:?}: {result:?}"));
 
         let backoff_end = Timestamp::from_millis(self.time().millis() + BACKOFF_MS);
+        let has_time = self.cluster_time(job.node) != ClusterTime::Unknown;
         let id = self.logs[&job.epoch][job.offset.get() as usize].id;
         let (Some(Ok(ticket)), Some(leader)) = (result, &mut self.leaders[job.node]) else {
             return Ok(());
@@ -583,6 +623,8 @@ impl QueueRun {
                 self.oracle.finished.insert(id);
                 leader.unanswered.push((ticket, id, Promise::Accepted));
             }
+            // The stored end of the backoff comes from the wall clock, so a successor may not honor it (Q6).
+            Release(_) if !has_time => {}
             Release(_) => leader
                 .unanswered
                 .push((ticket, id, Promise::NotBefore(backoff_end))),

@@ -9,7 +9,7 @@ use quorate_replication::{ProposalResult, StoreError};
 use rand::Rng;
 
 use crate::cluster::node::ProposalPurpose;
-use crate::environment::clock::{ms, true_time, us};
+use crate::environment::clock::{ms, us};
 use crate::outcomes::refused_items;
 use crate::plan::SESSION;
 use crate::remote::store::StoreRequest;
@@ -71,8 +71,7 @@ impl World {
             image: Arc::clone(&self.quorum.images[process.image]),
             has_contact: now.saturating_sub(process.controller_contact) <= SESSION,
             now: now + run.skipped_time,
-            cluster_time: true_time(self.now),
-            wall: clock.wall(self.now),
+            cluster_time: self.cluster_time(owner.node),
             leader_tasks: run
                 .leaders
                 .get(&(owner.node, owner.id))

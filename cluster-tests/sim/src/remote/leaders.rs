@@ -77,8 +77,6 @@ impl LeaderLoop {
                     writers: image.store().ownership.writers.clone(),
                     now: snapshot.now,
                     time: snapshot.cluster_time,
-                    has_cluster_time: true,
-                    retention_time: snapshot.cluster_time.min(snapshot.wall),
                 });
             }
             self.host.sleep(STEP_INTERVAL).await;

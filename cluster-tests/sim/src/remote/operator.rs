@@ -11,7 +11,7 @@ use quorate_types::{ClusterId, NodeId, Offset, PartitionId, RaftIndex, TopicPart
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use crate::environment::clock::{ms, true_time};
+use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::plan::SimTopic;
@@ -164,13 +164,12 @@ impl World {
     /// Tells a replica that its disk is filling up. The replica itself must refuse to delete what is not uploaded.
     fn delete_uploaded(&mut self, id: TopicPartition) {
         let node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
-        let now = true_time(self.now);
         let Some(hosted) = self.replica_mut(node, id) else {
             return;
         };
 
         let log = hosted.core.log();
-        let segments = log.reader().segments(now);
+        let segments = log.reader().segments(None);
         let bases = segments.iter().skip(1).map(|segment| segment.base);
         let ends: Vec<Offset> = bases.chain([log.log_end()]).collect();
         if let Some(&before) = ends.choose(&mut self.rng) {

@@ -16,7 +16,7 @@ use quorate_replication::{
     Event, FetchPosition, OffsetPosition, ProposalResult, ReadView, RemoteBlock, StoreError,
     TimedOffset,
 };
-use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp, TopicPartition};
+use quorate_types::{ClusterTime, LeaderEpoch, NodeId, Offset, TopicPartition};
 
 use crate::remote::store::{StoreRequest, StoreResponse};
 
@@ -73,8 +73,7 @@ pub(crate) struct Snapshot {
     /// Whether the controller has responded within a session timeout.
     pub(crate) has_contact: bool,
     pub(crate) now: Duration,
-    pub(crate) cluster_time: Timestamp,
-    pub(crate) wall: Timestamp,
+    pub(crate) cluster_time: ClusterTime,
     /// The number of the replica's current pair of leader tasks.
     pub(crate) leader_tasks: Option<u64>,
 }

@@ -5,12 +5,13 @@ use quorate_metadata::{
 };
 use quorate_record::{BatchBuilder, Compression, ProducerTag};
 use quorate_replication::RequestId;
-use quorate_types::{NodeId, Offset, Sequence, Timestamp, TransactionKey};
+use quorate_types::{NodeId, Offset, Sequence, TransactionKey};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
 use super::oracle::{Attempt, Written, group};
 use super::{Answer, Kind, Request, TransactionEvent, TxnCall, init_of};
+use crate::environment::clock::BEFORE_START;
 use crate::environment::clock::{ms, us};
 use crate::trace::note;
 use crate::world::World;
@@ -40,12 +41,7 @@ impl World {
         for (write, (to, key)) in writes.into_iter().enumerate() {
             let mut builder = BatchBuilder::new(Compression::None);
             let value = format!("t{}/{write}", client.attempt);
-            builder.push(
-                Timestamp::from_millis(1),
-                Some(&[key]),
-                Some(value.as_bytes()),
-                &[],
-            );
+            builder.push(BEFORE_START, Some(&[key]), Some(value.as_bytes()), &[]);
             let sequence = client.sequences.entry(to).or_default();
             let batch = builder
                 .build()

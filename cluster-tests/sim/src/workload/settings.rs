@@ -97,6 +97,25 @@ impl World {
         }
     }
 
+    /// Lets the records of a topic expire within the run, and sometimes lets its leaders choose their timestamps.
+    pub(crate) fn shorten_retention(&mut self) {
+        let Some(changes) = &mut self.setting_changes else {
+            return;
+        };
+        let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
+        let timestamp_type = ["CreateTime", "LogAppendTime"][changes.rng.random_range(0..2)];
+        let values = [
+            (POLICY, "delete"),
+            ("retention.ms", "100"),
+            ("retention.bytes", "-1"),
+            ("message.timestamp.type", timestamp_type),
+        ];
+        if let Some(topic_id) = topic_id {
+            let values = values.map(|(name, value)| (name.to_owned(), value.to_owned()));
+            self.alter_topic(topic_id, values.into(), Vec::new());
+        }
+    }
+
     /// Resets the limits by which leaders refuse batches, so that every producer can finish.
     pub(crate) fn lift_produce_limits(&mut self) {
         if self.setting_changes.is_none() {
@@ -128,12 +147,6 @@ impl World {
             tenant: Tenant::Privileged,
         }));
         assert_eq!(outcome, Outcome::Done, "the settings are valid");
-    }
-
-    /// The cluster's time as nodes know it. Other runs leave it unknown, so that nothing expires by age.
-    pub(crate) fn cluster_time(&self) -> Option<Timestamp> {
-        let has_ages = self.setting_changes.is_some() || self.remote.is_some();
-        has_ages.then(|| true_time(self.now))
     }
 
     /// The timestamp of a new record, which is sometimes in the future.

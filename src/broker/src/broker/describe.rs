@@ -34,7 +34,7 @@ impl Broker {
             .topic(partition.topic_id)
             .filter(|topic| topic.settings.cleanup.deletes)
             .and_then(|topic| i64::try_from(topic.settings.retention_ms?).ok());
-        let segments = hosted.reader.segments(self.time());
+        let segments = hosted.reader.segments(self.cluster_time().undisputed());
         let mut newest = segments.first().and_then(|first| first.newest);
         if state.remote_end > Some(state.log_start) {
             // The times of the oldest object are known without a request, once the leader has read its head.

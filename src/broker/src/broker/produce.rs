@@ -254,15 +254,29 @@ impl Broker {
     ) -> Result<(), ProduceError> {
         let lacks_keys = settings.cleanup.compacts && !summary.has_all_keys;
         let wall = Clock::wall();
-        let age_check = check_age(settings, wall, summary.min_timestamp);
-        if !lacks_keys
-            && age_check.is_ok()
-            && check_timestamp(settings, wall, summary.max_timestamp).is_ok()
-        {
+        let is_timely = check_age(settings, wall, summary.min_timestamp).is_ok()
+            && check_timestamp(settings, wall, summary.max_timestamp).is_ok();
+        if !is_timely || settings.timestamp_type == TimestampType::LogAppendTime {
+            self.wait_for_time().await;
+        }
+        if is_timely && !lacks_keys {
             return Ok(());
         }
 
-        let now = self.time().max(wall);
+        // This node's clock may be wrong, so it rejects a timestamp only if the cluster time does too (R1).
+        let time = self.cluster_time();
+        let earliest = time
+            .undisputed()
+            .map_or(Timestamp::from_millis(i64::MIN), |time| time.min(wall));
+        let latest = time
+            .latest()
+            .map_or(Timestamp::from_millis(i64::MAX), |time| time.max(wall));
+        let age_check = check_age(settings, earliest, summary.min_timestamp);
+        let future_check = check_timestamp(settings, latest, summary.max_timestamp);
+        if !lacks_keys && age_check.is_ok() && future_check.is_ok() {
+            return Ok(());
+        }
+
         let find_defect = {
             let settings = settings.clone();
             move |record: &Record| {
@@ -271,8 +285,8 @@ impl Broker {
                 }
                 // A timestamp of -1 means that the record has none.
                 let timestamp = Some(record.timestamp).filter(|time| time.millis() != -1);
-                let refusal = check_timestamp(&settings, now, record.timestamp)
-                    .and(check_age(&settings, wall, timestamp))
+                let refusal = check_timestamp(&settings, latest, record.timestamp)
+                    .and(check_age(&settings, earliest, timestamp))
                     .err();
                 refusal.map(|_| RecordDefect::Timestamp)
             }
@@ -285,7 +299,7 @@ impl Broker {
         // As in Kafka, the error for an invalid timestamp takes precedence over the error for a missing key.
         age_check?;
         if lacks_keys {
-            check_timestamp(settings, now, summary.max_timestamp)?;
+            future_check?;
             let why = RecordDefect::NoKey.message();
             return Err(ProduceError::InvalidRecord(why.to_owned()));
         }

@@ -66,7 +66,7 @@ impl Broker {
     ) -> Result<Self, BrokerError> {
         let (mailbox, inbox) = mailbox();
         let clock = Clock::since(quorum.started());
-        let contact = ControllerContact::default();
+        let contact = ControllerContact::new(config.lifecycle.session_timeout);
         let progress = Progress::new(clock, quorum.clone(), config.timing.replica_lag_time_max);
         let hosted = HostedReplicas::default();
         let cancel = CancellationToken::new();

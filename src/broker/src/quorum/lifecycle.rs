@@ -313,7 +313,10 @@ impl Lifecycle {
                         self.quorum.fail(image_differs(controller, difference));
                         return None;
                     }
-                    while let Some((_, sent_at)) = unanswered.front().copied().filter(|(n, _)| *n <= answer.number) {
+                    while let Some((number, sent_at)) = unanswered.front().copied().filter(|(n, _)| *n <= answer.number) {
+                        if number == answer.number {
+                            self.contact.set_cluster_time(answer.cluster_time, sent_at, self.clock.now());
+                        }
                         early_answers.push(sent_at, answer.applied);
                         unanswered.pop_front();
                     }
@@ -324,7 +327,6 @@ impl Lifecycle {
                     }
                     self.update_stays_fenced(answer.stays_fenced);
                     log_shutdown_delay(&mut shutdown_delay, answer.shutdown_delay);
-                    self.contact.set_cluster_time(self.clock.now(), answer.cluster_time);
                     continue;
                 }
                 changed = images_for_early_answers.changed(), if !early_answers.is_empty() => {
@@ -399,7 +401,10 @@ impl Lifecycle {
             number,
             led: self.hosted.count_led(),
             stalled_for: self.progress.stall().duration,
-            wall: Clock::wall(),
+            clock: self
+                .contact
+                .timekeeper()
+                .reading(self.clock.now(), Clock::wall()),
         }
     }
 }
@@ -536,7 +541,7 @@ mod tests {
 
     #[test]
     fn an_answer_counts_once_the_image_is_as_new_as_the_controllers() {
-        let contact = ControllerContact::default();
+        let contact = ControllerContact::new(Duration::ZERO);
         let mut answers = EarlyAnswers::default();
         let at = Duration::from_millis;
         let index = RaftIndex::new;

@@ -10,7 +10,6 @@ use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Offset, Timestamp, TopicPartition};
 
-use crate::clock::Clock;
 use crate::remote::leaders::RemoteLeaders;
 use crate::replicas::hosted::HostedReplicas;
 use crate::replicas::mailbox::{Mail, Mailbox};
@@ -85,7 +84,7 @@ fn uploaded_segments(image: &MetadataImage, hosted: &HostedReplicas) -> Vec<Uplo
     let mut uploaded = Vec::new();
     for (partition, remote) in &image.store().logs {
         if let Some(replica) = hosted.get(partition) {
-            let segments = replica.reader.segments(Clock::wall());
+            let segments = replica.reader.segments(None);
             let log_end = replica.state().log_end;
             uploaded.extend(uploaded_in(
                 *partition,

@@ -262,11 +262,6 @@ impl LeaderHost<'_> {
         let mut cleaner = RemoteCleaner::default();
         let mut schedule = self.schedule();
         while let Some(state) = self.state(&mut schedule).await {
-            if !state.has_cluster_time {
-                sleep(STEP_INTERVAL).await;
-                continue;
-            }
-
             let result = Box::pin(cleaner.step(self, &state)).await;
             let oldest = cleaner
                 .oldest()
@@ -305,8 +300,6 @@ impl LeaderHost<'_> {
                     RemoteState::remote_log_in(&image, &partition, self.leader.epoch)
                 && let Some(topic) = image.topic(partition.topic_id)
             {
-                let cluster_time = parts.contact.cluster_time(now);
-                let time = cluster_time.unwrap_or_else(Clock::wall);
                 return Some(RemoteState {
                     partition,
                     leader_epoch: self.leader.epoch,
@@ -319,9 +312,7 @@ impl LeaderHost<'_> {
                     writers: image.store().ownership.writers.clone(),
                     space_need: self.shared.space_need(&image, &partition),
                     now,
-                    time,
-                    has_cluster_time: cluster_time.is_some(),
-                    retention_time: time.min(Clock::wall()),
+                    time: parts.contact.cluster_time(now),
                 });
             }
 

@@ -176,6 +176,13 @@ impl Backlog {
         }
     }
 
+    /// Makes a record ready if it is still delayed until `due`.
+    pub(super) fn release(&mut self, offset: Offset, due: Timestamp) {
+        if self.delayed.remove(&(due, offset)) {
+            self.ready.insert(offset);
+        }
+    }
+
     pub(super) fn is_full(&self, limits: BacklogLimits) -> bool {
         let open_count = match self.open.get_min() {
             Some((first, _)) if is_injected(Bug::LimitOffsetRange) => {

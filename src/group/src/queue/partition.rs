@@ -1,5 +1,6 @@
 //! A queue in one partition, as the partition's leader runs it.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -8,7 +9,9 @@ use quorate_metadata::{
     CommittedOffset, CommittedPosition, DeadCause, OpenRecord, OpenRecordChanges, QueueBase,
     QueueCounts, QueueUpdate, QueueUpdateId,
 };
-use quorate_types::{Bug, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected};
+use quorate_types::{
+    Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
+};
 
 use crate::queue::backlog::Backlog;
 use crate::queue::locks::Locks;
@@ -21,19 +24,31 @@ pub use crate::queue::locks::WorkerSession;
 /// A leader hands out nothing while an update has been undecided for this long (Q5).
 const MAX_UNDECIDED: Duration = Duration::from_secs(5);
 
+/// How often a partition with delayed records checks whether the cluster time is known again.
+const TIME_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The inputs on which a [`SharePartition`] bases its decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct QueueContext<'a> {
     /// The monotonic clock, which locks use.
     pub now: Duration,
     /// The cluster time (R15), which delays use, because they outlast the leader.
-    pub cluster_time: Timestamp,
+    pub cluster_time: ClusterTime,
+    /// The node's wall clock, which never makes a record due.
+    pub wall: Timestamp,
     /// The group's current settings.
     pub settings: &'a QueueSettings,
     /// Whether the node holds its lease (M29).
     pub has_lease: bool,
     /// The end of the records that can be read. On a new leader, it may be below records that are open (R10).
     pub readable_end: Offset,
+}
+
+impl QueueContext<'_> {
+    /// The time from which a stored delay counts.
+    fn latest_time(&self) -> Timestamp {
+        self.cluster_time.latest().unwrap_or(self.wall)
+    }
 }
 
 /// What a leader knows about its log when it loads a queue.
@@ -134,6 +149,9 @@ pub struct SharePartition {
     leader_epoch: LeaderEpoch,
     backlog: Backlog,
     locks: Locks,
+    /// The delays that this leader has begun, which end even while the cluster time is unknown: the end of each by the
+    /// monotonic clock, its record, and the time that is stored for it.
+    backoffs: BTreeSet<(Duration, Offset, Timestamp)>,
     /// What the image shows.
     base: QueueBase,
     stored_next: Offset,
@@ -185,6 +203,7 @@ impl SharePartition {
             leader_epoch: log.leader_epoch,
             backlog: Backlog::load(next, open),
             locks: Locks::default(),
+            backoffs: BTreeSet::new(),
             base: QueueBase::of(committed),
             stored_next: state.map_or(next, |state| state.next),
             stored_open,
@@ -224,7 +243,7 @@ impl SharePartition {
         limits: BacklogLimits,
     ) {
         if self.has_started() {
-            self.backlog.release_due(cx.cluster_time);
+            self.release_due(cx);
             self.backlog
                 .read_new_records(read, wanted, limits, cx.settings.has_key_order);
         }
@@ -370,7 +389,7 @@ impl SharePartition {
         {
             self.fail(cx, offset, None);
         }
-        self.backlog.release_due(cx.cluster_time);
+        self.release_due(cx);
 
         if !cx.settings.has_dead_letters {
             while let Some(&offset) = self.backlog.dead().first() {
@@ -379,14 +398,31 @@ impl SharePartition {
         }
     }
 
+    /// Makes the delayed records ready whose time has certainly come (Q6, Q9).
+    fn release_due(&mut self, cx: &QueueContext<'_>) {
+        if let Some(time) = cx.cluster_time.agreed() {
+            self.backlog.release_due(time);
+        }
+        while let Some(&(ends_at, offset, due)) = self.backoffs.first()
+            && ends_at <= cx.now
+        {
+            self.backoffs.pop_first();
+            self.backlog.release(offset, due);
+        }
+    }
+
     /// When [`Self::tick`] next has something to do, by the monotonic clock. `None` for an idle partition.
     pub fn next_deadline(&self, cx: &QueueContext<'_>) -> Option<Duration> {
         let expiry = self.locks.next_expiry().map(|(expires_at, _)| expires_at);
         let due = self.backlog.next_due().map(|due| {
-            let millis = due.millis().saturating_sub(cx.cluster_time.millis());
+            let Some(time) = cx.cluster_time.agreed() else {
+                return cx.now + TIME_CHECK_INTERVAL;
+            };
+            let millis = due.millis().saturating_sub(time.millis());
             cx.now + Duration::from_millis(millis.try_into().unwrap_or(0))
         });
-        expiry.into_iter().chain(due).min()
+        let backoff_end = self.backoffs.first().map(|(ends_at, ..)| *ends_at);
+        [expiry, due, backoff_end].into_iter().flatten().min()
     }
 
     fn finish(&mut self, offset: Offset) {
@@ -417,7 +453,19 @@ impl SharePartition {
 
         let delay = delay.unwrap_or_else(|| cx.settings.backoff.after(failures));
         let millis = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
-        let due = Timestamp::from_millis(cx.cluster_time.millis().saturating_add(millis));
+        let due = Timestamp::from_millis(cx.latest_time().millis().saturating_add(millis));
+        if millis > 0 {
+            // A record can be deleted during its delay.
+            let open = self.backlog.open();
+            if self.backoffs.len() > 2 * open.len() {
+                self.backoffs.retain(|(_, offset, due)| {
+                    open.get(offset)
+                        .is_some_and(|record| record.due == Some(*due))
+                });
+            }
+            self.backoffs
+                .insert((cx.now.saturating_add(delay), offset, due));
+        }
         self.locks.remove(offset);
         self.backlog
             .retry(offset, failures, (millis > 0).then_some(due));
@@ -557,7 +605,7 @@ impl SharePartition {
                 None if backlog.is_blocked(*offset) && backlog.rescan_offset().is_some() => {
                     "waits while the new leader looks for the next record with its key".to_owned()
                 }
-                None => waiting_reason(record, cx.cluster_time),
+                None => waiting_reason(record, cx.latest_time()),
             };
             (*offset, reason)
         });

@@ -8,7 +8,8 @@ use quorate_metadata::{
     CommittedOffset, CommittedPosition, DeadCause, KeyHash, QueueState, QueueUpdate,
 };
 use quorate_types::{
-    GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId, TopicPartition,
+    ClusterTime, GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId,
+    TopicPartition,
 };
 
 use crate::{
@@ -26,6 +27,8 @@ struct TestQueue {
     now: Duration,
     workers: usize,
     has_lease: bool,
+    /// The cluster time for a time on the wall clock.
+    time_of: fn(Timestamp) -> ClusterTime,
     updates: u64,
 }
 
@@ -56,6 +59,7 @@ impl TestQueue {
             now: Duration::ZERO,
             workers: 1,
             has_lease: true,
+            time_of: ClusterTime::exactly,
             updates: 0,
         };
         assert!(test.fetch(0, 1).is_empty());
@@ -71,9 +75,11 @@ impl TestQueue {
             range: offsets(0..self.log.len() as u64),
             records: &self.log,
         };
+        let wall = Timestamp::from_millis(self.now.as_millis() as i64);
         let cx = QueueContext {
             now: self.now,
-            cluster_time: Timestamp::from_millis(self.now.as_millis() as i64),
+            cluster_time: (self.time_of)(wall),
+            wall,
             settings: &self.settings,
             has_lease: self.has_lease,
             readable_end: read.range.end,
@@ -240,6 +246,26 @@ fn the_backoff_doubles_up_to_its_maximum() {
         assert!(test.fetch(1, 1).is_empty());
         test.now = due;
     }
+}
+
+#[test]
+fn without_an_agreed_time_a_delayed_record_waits_and_a_backoff_ends_on_time() {
+    let mut test = TestQueue::new(QueueSettings::default(), [0, 1]);
+    test.log[1].deliver_at = Some(Timestamp::from_millis(1_000));
+    test.time_of = |_| ClusterTime::Disputed(Timestamp::from_millis(86_400_000));
+    assert_eq!(test.fetch(1, 2), [0]);
+    test.acknowledge(1, 0..1, AcknowledgeType::Release(Some(SECOND * 2)))
+        .unwrap();
+
+    test.now = SECOND;
+    assert!(test.fetch(1, 2).is_empty());
+    test.now = SECOND * 2;
+    assert_eq!(test.fetch(1, 2), [0]);
+    let deadline = test.with(|queue, cx, _| queue.next_deadline(cx));
+    assert!(deadline.is_some_and(|at| at < test.now + SECOND));
+
+    test.time_of = ClusterTime::exactly;
+    assert_eq!(test.fetch(1, 2), [1]);
 }
 
 #[test]

@@ -322,7 +322,7 @@ async fn prepare(
     let decoded = match version {
         BATCHES_FROM.. => Batch::parse_produced(records),
         _ => {
-            let now = session.gateway().time();
+            let now = session.caller.logs().record_time().await?;
             session.shared.conversions.batch_of(records, now).await
         }
     };

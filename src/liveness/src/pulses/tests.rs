@@ -111,7 +111,7 @@ impl Cluster {
                     insists: false,
                     ready: false,
                     stalled_for: Duration::ZERO,
-                    wall: None,
+                    clock: None,
                 };
                 if self.reaches(from, 1) {
                     self.liveness

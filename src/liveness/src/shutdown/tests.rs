@@ -147,7 +147,7 @@ impl Controller {
             insists: false,
             ready: true,
             stalled_for: Duration::ZERO,
-            wall: None,
+            clock: None,
         }
     }
 

@@ -247,9 +247,7 @@ fn records_whose_times_a_producer_left_out_are_found_and_kept() {
     let bases = segment_bases(&root);
     let (log, _) = open(&root, AFTER_KILL);
     let reader = log.reader();
-    let segments = reader
-        .segments(Timestamp::from_millis(i64::MAX))
-        .into_iter();
+    let segments = reader.segments(None).into_iter();
     let newest: Vec<i64> = segments
         .map(|segment| segment.newest.unwrap().millis())
         .collect();
@@ -277,8 +275,9 @@ fn records_without_a_timestamp_are_as_old_as_their_segment() {
         let batch = builder.build().stamped(end, LeaderEpoch::new(1));
         log.append(&batch, Timestamp::default()).unwrap();
     }
+    assert_eq!(log.reader().segments(None)[0].newest, None);
     for now in [7, 9].map(Timestamp::from_millis) {
-        let segments = log.reader().segments(now).into_iter();
+        let segments = log.reader().segments(Some(now)).into_iter();
         let newest: Vec<_> = segments.map(|segment| segment.newest).collect();
         assert_eq!(newest, [Some(Timestamp::from_millis(7)), None]);
     }

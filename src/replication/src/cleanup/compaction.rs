@@ -10,6 +10,7 @@ use quorate_log::{Compacted, SegmentSummary};
 use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
 use crate::cleanup::confirmation::PendingCleanup;
+use crate::cleanup::retention::CHECK_INTERVAL;
 
 /// The offsets on which a [`CompactionPlan`] depends. If one of them changes, the log is checked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,13 +67,14 @@ pub(crate) struct CompactionPlan {
 ///
 /// A log that is not clean up to the tombstone horizon is always compacted up to there, whatever the settings are. Any
 /// other log must belong to a compacted topic. It is due if its dirty ratio is high enough, if its oldest dirty record
-/// has reached `max.compaction.lag.ms`, or if it has tombstones that may be removed.
+/// has reached `max.compaction.lag.ms`, or if it has tombstones that may be removed. If `now` is `None`, every record
+/// counts as new.
 pub(crate) fn plan_pass(
     segments: &[SegmentSummary],
     compacted: Compacted,
     horizon: Offset,
     settings: &TopicSettings,
-    now: Timestamp,
+    now: Option<Timestamp>,
 ) -> CompactionPlan {
     let clean_end = compacted.clean_end;
     let Some((active, closed_segments)) = segments.split_last() else {
@@ -99,7 +101,8 @@ pub(crate) fn plan_pass(
     let age = |segment: &SegmentSummary| {
         let millis = segment
             .newest
-            .map_or(0, |newest| now.millis() - newest.millis());
+            .zip(now)
+            .map_or(0, |(newest, now)| now.millis() - newest.millis());
         u64::try_from(millis).unwrap_or(0)
     };
 
@@ -134,7 +137,15 @@ pub(crate) fn plan_pass(
         return CompactionPlan { up_to, next: None };
     }
 
-    let time_until = |lag_ms: u64, age: u64| Duration::from_millis(lag_ms.saturating_sub(age) + 1);
+    let time_until = |lag_ms: u64, age: u64| {
+        let delay = Duration::from_millis(lag_ms.saturating_sub(age) + 1);
+        // Without the time, the records may be much older than they count.
+        if now.is_some() {
+            delay
+        } else {
+            delay.min(CHECK_INTERVAL)
+        }
+    };
     let until_min_lag = first_young
         .map(|index| time_until(settings.min_compaction_lag_ms, age(dirty_segments[index].0)));
     let until_max_lag = oldest_age.map(|age| time_until(settings.max_compaction_lag_ms, age));

@@ -7,7 +7,6 @@ use quorate_log::SegmentSummary;
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 
 use crate::cleanup::confirmation::PendingCleanup;
-use crate::events::{Context, Timing};
 
 /// The delay before the next check if the oldest records have expired but are not committed yet.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -25,7 +24,7 @@ pub(crate) struct Expired {
 
 /// The minimum interval between checks by age, unless `retention.ms` is shorter. Corresponds to Kafka's
 /// `log.retention.check.interval.ms`.
-const CHECK_INTERVAL: Duration = Duration::from_secs(300);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// The maximum interval between checks by age. It is limited because wall clocks may jump.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -150,16 +149,6 @@ impl RetentionCheck {
             None => self.next,
         }
     }
-}
-
-/// The time against which the age of records is measured. It is the earlier of this node's clock and the cluster time,
-/// so that a clock that is ahead deletes nothing. `None` without contact with the controller.
-pub(crate) fn retention_time(cx: &Context<'_>, timing: &Timing) -> Option<Timestamp> {
-    let silence = cx.now.saturating_sub(cx.controller_contact);
-    if silence > timing.session_timeout {
-        return None;
-    }
-    Some(cx.cluster_time?.min(cx.wall))
 }
 
 #[cfg(test)]

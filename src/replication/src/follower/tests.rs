@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_log::{Compacted, LogOptions, LogStart, OsDir, PartitionLog, RecoveryContext};
 use quorate_record::{Batch, BatchBuilder, Compression};
-use quorate_types::{Acks, Durability, LeaderEpoch, Offset, SubscriptionId, Timestamp};
+use quorate_types::{
+    Acks, ClusterTime, Durability, LeaderEpoch, Offset, SubscriptionId, Timestamp,
+};
 use tempfile::TempDir;
 
 use crate::NoStreams;
@@ -125,7 +127,7 @@ fn context() -> Context<'static> {
         now: Duration::from_secs(1),
         wall: Timestamp::from_millis(1),
         controller_contact: Duration::ZERO,
-        cluster_time: None,
+        cluster_time: ClusterTime::Unknown,
         streams: &NoStreams,
         transactions: Box::leak(Box::default()),
         confirmed_image: None,

@@ -157,7 +157,12 @@ impl ReplicaLeader {
         }
 
         let uses_append_time = self.view.settings.timestamp_type == TimestampType::LogAppendTime;
-        let append_time = uses_append_time.then_some(cx.time());
+        let append_time = match cx.cluster_time.latest() {
+            _ if !uses_append_time => None,
+            _ if is_injected(Bug::StampByOwnClock) => Some(cx.wall),
+            Some(time) => Some(time),
+            None => return AppendOutcome::Refused(ProduceError::TimeUnknown),
+        };
         let batch = produce.batch.stamped(log.log_end(), self.epoch);
         let batch = match append_time {
             Some(time) => batch.with_log_append_time(time),
@@ -239,9 +244,10 @@ impl ReplicaLeader {
 
         let sequence = check_sequence(log, header, sequence_origin, produce.first_sequence)?;
         // A duplicate passed the timestamp check when it was appended. It must succeed even if the clock has changed.
-        if sequence == SequenceCheck::Append {
-            let now = cx.time().max(cx.wall);
-            check_timestamp(&self.view.settings, now, header.max_timestamp)?;
+        if sequence == SequenceCheck::Append
+            && let Some(time) = cx.cluster_time.latest()
+        {
+            check_timestamp(&self.view.settings, time.max(cx.wall), header.max_timestamp)?;
         }
         Ok(sequence)
     }

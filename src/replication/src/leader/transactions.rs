@@ -101,7 +101,9 @@ impl ReplicaLeader {
             commits,
             first_offset: transaction.first_offset,
         };
-        let marker = marker.to_batch(transaction.key, cx.time());
+        // A marker must not wait for the cluster time. Its timestamp cannot make another record expire sooner.
+        let time = cx.cluster_time.undisputed().unwrap_or(cx.wall);
+        let marker = marker.to_batch(transaction.key, time);
         self.record_beats(cx, log.log_end(), |_, _| true);
         log.append_marker(&marker.stamped(log.log_end(), self.epoch), cx.wall)?;
         self.transactions.times.remove(&id.first());

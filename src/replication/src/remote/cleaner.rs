@@ -21,6 +21,8 @@ use crate::remote::store::{ObjectStore, StoreError};
 pub const LATE_WRITE_WAIT: Duration = Duration::from_secs(10 * 60);
 /// The maximum number of objects that are listed and deleted at a time.
 const DELETION_BATCH: usize = 1_000;
+/// An expiry that has passed, so that the next check by age comes as soon as it may.
+const LONG_AGO: Timestamp = Timestamp::from_millis(0);
 
 /// The deletion of the objects that one image has made obsolete.
 #[derive(Debug, Clone, Copy)]
@@ -93,7 +95,11 @@ impl RemoteCleaner {
 
         // As in a local log, ages are checked only every few minutes, so records with old timestamps stay for that long.
         let is_age_due = self.age_check.is_some_and(|(_, at)| at <= state.now);
-        let time = is_age_due.then_some(state.retention_time);
+        let time = if is_age_due {
+            state.time.agreed()
+        } else {
+            None
+        };
         let mut total_bytes = remote.stored.bytes;
         if remote.max_local_start() < state.view.log_end {
             total_bytes += host.reader().size_from(remote.max_local_start());
@@ -116,7 +122,7 @@ impl RemoteCleaner {
             let head = self.find_oldest(host, state, is_kept).await?;
             (head.plan.before.end, expiry_of(&head.plan.after, retention))
         } else {
-            (Offset::ZERO, Some(state.retention_time))
+            (Offset::ZERO, Some(LONG_AGO))
         };
 
         if start > remote.log_start(state.view.local_start) {
@@ -135,7 +141,7 @@ impl RemoteCleaner {
             && retention.ms.is_some()
             && let Some(expiry) = next_expiry
         {
-            let delay = check_delay(expiry, Some(state.retention_time), retention.ms);
+            let delay = check_delay(expiry, state.time.agreed(), retention.ms);
             self.age_check = Some((retention, state.now + delay));
         }
         Ok(self.age_check.map(|(_, at)| at))
@@ -325,7 +331,7 @@ fn expire_local_records(
     time: Option<Timestamp>,
 ) -> (Offset, Option<Timestamp>) {
     let view = &state.view;
-    let segments = host.reader().segments(state.time);
+    let segments = host.reader().segments(state.time.undisputed());
     // The log may have grown since the view was taken, so its last segment may hold records above the view's end.
     let log_end = if segments.last().is_some_and(|last| last.base > view.log_end) {
         Offset::new(u64::MAX)
@@ -341,7 +347,7 @@ fn expire_local_records(
     );
 
     let next_expiry = if expired.has_more_uncommitted {
-        Some(state.retention_time)
+        Some(LONG_AGO)
     } else {
         expired.next
     };

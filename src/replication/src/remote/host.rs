@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_config::TopicSettings;
 use quorate_log::{Dir, LogReader, ReadError};
 use quorate_metadata::{AlterRemoteLog, MetadataImage, RemoteChange, RemoteLog, Writers};
-use quorate_types::{LeaderEpoch, Timestamp, TopicPartition};
+use quorate_types::{ClusterTime, LeaderEpoch, TopicPartition};
 
 use crate::events::ProposalResult;
 use crate::read::reads::ReadView;
@@ -72,12 +72,8 @@ pub struct RemoteState {
     pub space_need: SpaceNeed,
     /// Monotonic time.
     pub now: Duration,
-    /// The cluster time (R15), or else the node's wall clock.
-    pub time: Timestamp,
-    /// Whether `time` is the cluster time. Only the uploader may run otherwise.
-    pub has_cluster_time: bool,
-    /// The time against which retention measures ages: the earlier of `time` and the node's wall clock.
-    pub retention_time: Timestamp,
+    /// The cluster time (R15).
+    pub time: ClusterTime,
 }
 
 /// The node on which a leader works on its remote log.

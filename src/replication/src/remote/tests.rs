@@ -15,7 +15,8 @@ use quorate_metadata::{
 };
 use quorate_record::{AbortedTransaction, Batch, BatchBuilder, Compression};
 use quorate_types::{
-    ClusterId, LeaderEpoch, Offset, PartitionId, ProducerId, RaftIndex, Timestamp, TopicName,
+    ClusterId, ClusterTime, LeaderEpoch, Offset, PartitionId, ProducerId, RaftIndex, Timestamp,
+    TopicName,
 };
 use tempfile::TempDir;
 
@@ -466,9 +467,7 @@ impl LaggingHost {
             writers: Writers::default().with_new(1),
             space_need: SpaceNeed::None,
             now: Duration::ZERO,
-            time: Timestamp::from_millis(1_000_000),
-            has_cluster_time: true,
-            retention_time: Timestamp::default(),
+            time: ClusterTime::exactly(Timestamp::from_millis(1_000_000)),
         }
     }
 
@@ -487,7 +486,9 @@ impl LaggingHost {
 
             assert!(next_step > state.now, "the uploader spins");
             let pause = next_step - state.now;
-            state.time = Timestamp::from_millis(state.time.millis() + pause.as_millis() as i64);
+            state.time = state
+                .time
+                .map(|time| Timestamp::from_millis(time.millis() + pause.as_millis() as i64));
             state.now = next_step;
         }
         (state.now.as_secs(), self.proposals.take())
@@ -547,24 +548,23 @@ fn an_uploader_polls_for_a_plan_whose_records_were_deleted() {
 fn a_new_leader_continues_the_wait_of_its_predecessor() {
     let host = LaggingHost::new([0, 0]);
     let mut state = host.state(History::new(0, |_| 0).log);
-    let since = state.time;
+    let since = state.time.agreed().unwrap();
     let (second, proposals) = host.first_plan(state.clone());
     assert_eq!(second, 600);
     assert_eq!(proposals[0], RemoteChange::NoteWait { next: 0, since });
 
     state.view.leading = Some((LeaderEpoch::new(1), Offset::new(10)));
     Arc::make_mut(&mut state.remote).waiting_since = Some(since);
-    state.time = Timestamp::from_millis(since.millis() + 400_000);
+    state.time = ClusterTime::exactly(Timestamp::from_millis(since.millis() + 400_000));
     let mut uploader = Uploader::new(ObjectSizes::default());
     uploader.observe(&state);
     let lag = uploader.oldest_wait().unwrap().duration(state.now);
     assert_eq!(lag, Duration::from_secs(400));
     assert_eq!(host.first_plan(state.clone()).0, 200);
 
-    state.has_cluster_time = false;
+    state.time = ClusterTime::Disputed(Timestamp::from_millis(1_000_000));
     assert_eq!(host.first_plan(state.clone()).0, 2, "the time is unknown");
-    state.has_cluster_time = true;
-    state.time = Timestamp::from_millis(since.millis() - 400_000);
+    state.time = ClusterTime::exactly(Timestamp::from_millis(since.millis() - 400_000));
     assert_eq!(host.first_plan(state).0, 2, "the time has gone back");
 }
 
@@ -573,7 +573,7 @@ fn without_the_cluster_time_a_plan_keeps_plausible_timestamps_and_ends_before_ot
     for implausible in [-1, 100_000_000] {
         let host = LaggingHost::new([3_000_000, implausible]);
         let mut state = host.state(History::new(0, |_| 0).log);
-        state.has_cluster_time = false;
+        state.time = ClusterTime::Disputed(Timestamp::from_millis(1_000_000));
 
         let (_, proposals) = host.first_plan(state);
         let [RemoteChange::Plan { objects, .. }] = &proposals[..] else {

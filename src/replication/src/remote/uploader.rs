@@ -24,8 +24,10 @@ const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// The size from which records are uploaded early for a moderate need of space, in bytes. Such a need can last, and must not
 /// turn each record into an object.
 const MIN_EARLY_BYTES: u64 = 1 << 20;
-/// How far a timestamp may be ahead of the node's clock while the cluster time is unknown, in milliseconds.
+/// How far a timestamp may be ahead of the latest clock while the cluster time is disputed, in milliseconds.
 const MAX_AHEAD_MS: i64 = 3_600_000;
+/// How often a plan is attempted while no clock is known.
+const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that records have been waiting for their upload, which may have begun before this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,10 +158,10 @@ impl Uploader {
         host: &impl RemoteHost,
         state: &RemoteState,
     ) -> Result<Option<Duration>, RemoteError> {
-        let Some(wait) = self.oldest_wait() else {
+        let (Some(wait), Some(time)) = (self.oldest_wait(), state.time.undisputed()) else {
             return Ok(None);
         };
-        if state.remote.waiting_since.is_some() || !state.has_cluster_time {
+        if state.remote.waiting_since.is_some() {
             return Ok(None);
         }
         let duration = wait.duration(state.now);
@@ -170,7 +172,7 @@ impl Uploader {
         let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         let change = RemoteChange::NoteWait {
             next: state.remote.next,
-            since: Timestamp::from_millis(state.time.millis().saturating_sub(duration_ms)),
+            since: Timestamp::from_millis(time.millis().saturating_sub(duration_ms)),
         };
         state.propose(host, change).await?;
         Ok(None)
@@ -199,16 +201,20 @@ impl Uploader {
             return Ok(Some(due_at));
         }
 
+        let Some(time) = state.time.latest() else {
+            return Ok(Some(state.now + state.interval.min(TIME_CHECK_INTERVAL)));
+        };
+        let has_cluster_time = state.time.undisputed().is_some();
         let planner = Planner {
             previous: remote.stored,
             sizes: self.sizes,
-            time: state.time,
-            has_cluster_time: state.has_cluster_time,
+            time,
+            has_cluster_time,
             includes_rest: state.now >= due_at,
         };
         let objects = host.read_log(move || planner.plan(&reader, range)).await?;
         check_generation(host, state)?;
-        if objects.is_empty() && !state.has_cluster_time {
+        if objects.is_empty() && !has_cluster_time {
             return Err(RemoteError::UnknownTime);
         }
         if objects.is_empty() {
@@ -336,10 +342,9 @@ fn is_inherited(state: &RemoteState, offset: Offset) -> bool {
 /// How long records have been waiting according to the image. `None` if it has no note, or if the time cannot tell.
 fn noted_wait(state: &RemoteState) -> Option<Duration> {
     let since = state.remote.waiting_since?;
-    let millis = u64::try_from(state.time.millis().saturating_sub(since.millis())).ok()?;
-    state
-        .has_cluster_time
-        .then(|| Duration::from_millis(millis))
+    let time = state.time.undisputed()?;
+    let millis = u64::try_from(time.millis().saturating_sub(since.millis())).ok()?;
+    Some(Duration::from_millis(millis))
 }
 
 /// How long records that do not fill an object wait for more. `size` is theirs, in bytes.
@@ -347,7 +352,7 @@ fn max_wait(state: &RemoteState, size: u64) -> Duration {
     // Without a usable time, each new leader would start the wait over.
     let is_time_usable = match state.remote.waiting_since {
         Some(_) => noted_wait(state).is_some(),
-        None => state.has_cluster_time,
+        None => state.time.undisputed().is_some(),
     };
     let is_age_unknown = is_inherited(state, first_waiting(state)) && !is_time_usable;
     let needs_space = match state.space_need {
@@ -446,7 +451,7 @@ struct Planner {
     /// The totals of the last object.
     previous: RemoteTotals,
     sizes: ObjectSizes,
-    /// The cluster time, or else the node's wall clock.
+    /// The cluster time, or else the later one of the clocks that contradict each other.
     time: Timestamp,
     has_cluster_time: bool,
     /// Whether to also plan the last records, which do not fill an object. The first object is planned in any case.

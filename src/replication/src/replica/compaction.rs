@@ -87,8 +87,9 @@ impl<D: Dir> Replica<D> {
             return;
         }
 
-        let segments = self.log.reader().segments(cx.time());
-        let plan = plan_pass(&segments, compacted, horizon, &view.settings, cx.time());
+        let segments = self.log.reader().segments(cx.cluster_time.undisputed());
+        let time = cx.cluster_time.agreed();
+        let plan = plan_pass(&segments, compacted, horizon, &view.settings, time);
         self.compaction.inputs = Some(inputs);
         self.compaction.next = plan.next.map(|delay| cx.now + delay);
         let Some(up_to) = plan.up_to else { return };

@@ -8,7 +8,7 @@ use tracing::debug;
 
 use crate::cleanup::confirmation::PendingCleanup;
 use crate::cleanup::retention::{
-    RETRY_DELAY, RetentionCheck, RetentionInputs, check_delay, find_expired, retention_time,
+    RETRY_DELAY, RetentionCheck, RetentionInputs, check_delay, find_expired,
 };
 use crate::events::{Action, Context};
 use crate::leader::ReplicaLeader;
@@ -58,11 +58,9 @@ impl<D: Dir> Replica<D> {
             return;
         }
 
-        let time = retention_time(cx, &self.timing);
+        let time = cx.cluster_time.agreed();
         let time_for_age = if is_due { time } else { None };
-        // A segment with timestamps in the future is permanently dated to the time given here, which must therefore not
-        // come from a slow clock.
-        let segments = self.log.reader().segments(cx.time());
+        let segments = self.log.reader().segments(cx.cluster_time.undisputed());
         let committed_end = self.log.last_stable().min(self.log.flushed_end());
         let expired = find_expired(
             &segments,

@@ -145,14 +145,13 @@ fn copy_fields(records: &mut [v1::ConsumedRecord]) {
     }
 }
 
-/// Encodes the records of a request as one batch. A record without a timestamp gets `now`.
+/// Encodes the records of a request as one batch. The caller must have filled in missing timestamps.
 ///
 /// # Errors
 /// [`WireError`] if there are no records, or only some of the producer's fields.
 pub(crate) fn records_to_batch(
     request: &v1::ProduceRequest,
     records: &[v1::Record],
-    now: Timestamp,
 ) -> Result<Batch, WireError> {
     if records.is_empty() {
         return Err(WireError::NoRecords);
@@ -173,7 +172,7 @@ pub(crate) fn records_to_batch(
                 value: header.value.clone(),
             })
             .collect();
-        let timestamp = record.timestamp_ms.map_or(now, Timestamp::from_millis);
+        let timestamp = Timestamp::from_millis(record.timestamp_ms.unwrap_or(-1));
         builder.push(
             timestamp,
             record.key.as_deref(),

@@ -135,6 +135,20 @@ impl Placement {
     }
 }
 
+/// Gives the records without a timestamp the cluster time (R15).
+pub(crate) async fn fill_timestamps(
+    records: &mut [v1::Record],
+    caller: &Caller,
+) -> Result<(), ErrorInfo> {
+    if records.iter().any(|record| record.timestamp_ms.is_none()) {
+        let now = caller.logs().record_time().await?;
+        for record in records {
+            record.timestamp_ms.get_or_insert(now.millis());
+        }
+    }
+    Ok(())
+}
+
 pub(crate) fn undetermined_partition() -> ErrorInfo {
     invalid_request(
         "a conditional write must go to one partition; specify the partition, or give all records the same key",
@@ -232,15 +246,15 @@ impl GrpcServices {
         }
 
         let mut parts = Vec::with_capacity(lists.len());
-        for (partition, records) in placement.partitions.iter().zip(lists) {
+        for (partition, mut records) in placement.partitions.iter().zip(lists) {
             if partition.get() >= topic.partitions {
                 let topics = caller.topics().for_operation(Operation::Write);
                 topics
                     .find_partition(TopicKey::Id(topic.id), *partition)
                     .await?;
             }
-            let batch = records_to_batch(template, &records, self.gateway().time())
-                .map_err(invalid_request)?;
+            fill_timestamps(&mut records, caller).await?;
+            let batch = records_to_batch(template, &records).map_err(invalid_request)?;
             let limit = topic.settings.max_message_bytes as usize;
             if placement.partitions.len() > 1
                 && batch.size() > limit

@@ -21,7 +21,7 @@ use crate::forwarding::peers::milliseconds;
 use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
 use crate::forwarding::topic_id_of;
 use crate::producer::forwarding::ProduceResult;
-use crate::producer::partitioning::undetermined_partition;
+use crate::producer::partitioning::{fill_timestamps, undetermined_partition};
 use crate::services::GrpcServices;
 
 const PRODUCE: &str = "/quorate.v1.Producer/Produce";
@@ -62,7 +62,7 @@ fn has_producer(request: &v1::ProduceRequest) -> Result<bool, ErrorInfo> {
 
 impl GrpcServices {
     /// Finds the partition for a request that has been [split](Self::split_produce), and writes it into the request in case
-    /// that is forwarded. A batch without a partition gets one round-robin.
+    /// that is forwarded. A batch without a partition gets one round-robin, and records without a timestamp get one.
     pub(crate) async fn choose_partition(
         &self,
         request: &mut v1::ProduceRequest,
@@ -90,6 +90,9 @@ impl GrpcServices {
             Ok(partition) => partition,
             Err(_missing) => topics.find_partition(key, number).await?,
         };
+        if let Some(v1::produce_request::Payload::Records(list)) = &mut request.payload {
+            fill_timestamps(&mut list.records, caller).await?;
+        }
         request.topic_id = topic_id_of(&partition);
         request.partition = Some(number.to_signed());
         Ok(partition)
@@ -111,8 +114,7 @@ impl GrpcServices {
                 Batch::parse_produced(bytes.clone()).map_err(|error| batch_error(&error))?
             }
             Some(v1::produce_request::Payload::Records(list)) => {
-                records_to_batch(request, &list.records, self.gateway().time())
-                    .map_err(invalid_request)?
+                records_to_batch(request, &list.records).map_err(invalid_request)?
             }
             None => {
                 let message = "a produce request needs `records` or a `batch`";
@@ -145,8 +147,7 @@ impl GrpcServices {
     /// Replaces a request's separate records with a batch.
     fn encode_records(&self, request: &mut v1::ProduceRequest) -> Result<(), ErrorInfo> {
         if let Some(v1::produce_request::Payload::Records(list)) = &request.payload {
-            let batch = records_to_batch(request, &list.records, self.gateway().time())
-                .map_err(invalid_request)?;
+            let batch = records_to_batch(request, &list.records).map_err(invalid_request)?;
             let bytes = batch.bytes().clone();
             request.payload = Some(v1::produce_request::Payload::Batch(bytes));
             // The batch header now identifies the producer.

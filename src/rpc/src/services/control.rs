@@ -17,7 +17,9 @@ use quorate_proto::internal::controller_client::ControllerClient;
 use quorate_proto::internal::controller_server::Controller;
 use quorate_proto::internal::raft_client::RaftClient;
 use quorate_quorum::QuorumHandle;
-use quorate_types::{BrokerEpoch, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp};
+use quorate_types::{
+    BrokerEpoch, ClusterTime, Endpoint, Incarnation, NodeId, RaftIndex, Timestamp,
+};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -63,7 +65,10 @@ impl ControllerService {
             insists: message.insists,
             ready: message.ready,
             stalled_for: Duration::from_millis(message.stalled_ms),
-            wall: (message.wall_ms != 0).then(|| Timestamp::from_millis(message.wall_ms)),
+            clock: Some(quorate_controller::ClockReading {
+                wall: Timestamp::from_millis(message.wall_ms),
+                holdover: message.holdover_ms.map(Timestamp::from_millis),
+            }),
         };
 
         let answer = match self.controller.heartbeat(connection, heartbeat, hash).await {
@@ -76,13 +81,16 @@ impl ControllerService {
                         controller_hash: difference.controller,
                         broker_hash: difference.broker,
                     });
+                let time = reply.answer.cluster_time;
                 proto::HeartbeatAnswer {
                     number,
                     may_stop: reply.answer.may_stop,
                     stays_fenced: reply.answer.stays_fenced.map(|why| why.to_string()),
                     shutdown_delay: reply.answer.shutdown_delay.map(|why| why.to_string()),
                     applied_index: reply.applied.get(),
-                    cluster_time_ms: reply.answer.cluster_time.map(Timestamp::millis),
+                    cluster_time_ms: time.latest().map(Timestamp::millis),
+                    agreed_time_ms: time.agreed().map(Timestamp::millis),
+                    is_time_disputed: matches!(time, ClusterTime::Disputed(_)),
                     image_differs,
                     ..proto::HeartbeatAnswer::default()
                 }
@@ -220,11 +228,20 @@ fn to_proto(heartbeat: &Heartbeat) -> proto::Heartbeat {
         led: heartbeat.led,
         image_hash: Some(heartbeat.image_hash),
         stalled_ms: u64::try_from(heartbeat.stalled_for.as_millis()).unwrap_or(u64::MAX),
-        wall_ms: heartbeat.wall.millis(),
+        wall_ms: heartbeat.clock.wall.millis(),
+        holdover_ms: heartbeat.clock.holdover.map(Timestamp::millis),
     }
 }
 
 fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
+    let earliest = answer.agreed_time_ms.map(Timestamp::from_millis);
+    let cluster_time = match (earliest, answer.cluster_time_ms.map(Timestamp::from_millis)) {
+        (_, None) => ClusterTime::Unknown,
+        (Some(earliest), Some(latest)) => ClusterTime::Agreed { earliest, latest },
+        (None, Some(time)) if answer.is_time_disputed => ClusterTime::Disputed(time),
+        (None, Some(time)) => ClusterTime::Estimated(time),
+    };
+
     HeartbeatReply {
         number: answer.number,
         may_stop: answer.may_stop,
@@ -238,7 +255,7 @@ fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
         }),
         stays_fenced: answer.stays_fenced,
         shutdown_delay: answer.shutdown_delay,
-        cluster_time: answer.cluster_time_ms.map(Timestamp::from_millis),
+        cluster_time,
     }
 }
 

@@ -54,24 +54,21 @@ pub(crate) fn unexpired_objects(world: &World) -> Option<Violation> {
     const MAX_OBJECT_BYTES: u64 = 1_500;
 
     let image = world.quorum.latest();
-    working_leaders(world)
-        .into_iter()
-        .find_map(|(id, node, _)| {
-            let remote = image.remote_log(&id)?;
-            let retention = image.topic(id.topic_id)?.settings.retention();
-            // A wall clock that is behind delays the expiry for longer than a run.
-            let expires = retention.ms.is_some() && world.node(node).clock.wall_off == 0;
-            let is_too_large = retention
-                .bytes
-                .is_some_and(|limit| remote.size() > limit + MAX_OBJECT_BYTES);
-            let is_due = is_too_large || (expires && !remote.numbers().is_empty());
-            is_due.then(|| {
-                (
-                    Some(id),
-                    format!("{NAME}: {remote:?} exceeds {retention:?}"),
-                )
-            })
+    working_leaders(world).into_iter().find_map(|(id, ..)| {
+        let remote = image.remote_log(&id)?;
+        let retention = image.topic(id.topic_id)?.settings.retention();
+        let expires = retention.ms.is_some();
+        let is_too_large = retention
+            .bytes
+            .is_some_and(|limit| remote.size() > limit + MAX_OBJECT_BYTES);
+        let is_due = is_too_large || (expires && !remote.numbers().is_empty());
+        is_due.then(|| {
+            (
+                Some(id),
+                format!("{NAME}: {remote:?} exceeds {retention:?}"),
+            )
         })
+    })
 }
 
 /// The first partition whose image still has objects below the offset up to which its records are to be deleted.

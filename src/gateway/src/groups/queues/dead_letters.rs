@@ -200,6 +200,8 @@ impl DeadLetterWriter<'_> {
             batch_bytes + record.content_len() + RECORD_OVERHEAD <= max_batch_bytes
         };
         let group_header = format!("{HEADER_PREFIX}group");
+        let timestamp = self.gateway.broker().record_time().await;
+        let timestamp = timestamp.map_err(|error| error.to_string())?;
 
         let mut letters = DeadLetters::default();
         let mut builder = BatchBuilder::new(Compression::None);
@@ -228,7 +230,7 @@ impl DeadLetterWriter<'_> {
 
             let mut letter = Record {
                 offset: *offset,
-                timestamp: self.gateway.time(),
+                timestamp,
                 key: None,
                 value: None,
                 headers: context_headers(job, &source_topic.name, *offset, open),

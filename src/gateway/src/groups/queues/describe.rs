@@ -34,7 +34,7 @@ impl<'a> QueueInspector<'a> {
     /// entries, and is not filtered by permissions.
     pub fn statuses(&self, only: Option<&GroupId>) -> Vec<(GroupId, TopicPartition, QueueStatus)> {
         let image = self.gateway.image();
-        let now = self.gateway.broker().precise_time();
+        let now = self.gateway.time();
         let groups = image
             .groups()
             .iter()

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use quorate_broker::Broker;
 use quorate_metadata::{MetadataImage, QueueUpdate};
 use quorate_quorum::QuorumHandle;
-use quorate_types::{GroupId, NodeId, TopicPartition};
+use quorate_types::{GroupId, NodeId, Timestamp, TopicPartition};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -77,7 +77,8 @@ impl Queues {
         let has_regained_lease = has_lease && !dispatcher.shared.has_lease;
         dispatcher.shared.has_lease = has_lease;
         dispatcher.shared.now = self.started.elapsed();
-        dispatcher.shared.cluster_time = self.broker.precise_time();
+        dispatcher.shared.cluster_time = self.broker.cluster_time();
+        dispatcher.shared.wall = Timestamp::now();
         dispatcher.take_image(self.quorum.image());
         if has_regained_lease {
             dispatcher.serve_all();

@@ -93,6 +93,7 @@ impl LoadedQueue {
         QueueContext {
             now: shared.now,
             cluster_time: shared.cluster_time,
+            wall: shared.wall,
             settings: &config.settings,
             has_lease: shared.has_lease,
             readable_end: self.view.readable_end(config.group_settings.isolation),
@@ -405,9 +406,14 @@ impl QueuePartition {
             (None, QueueStart::Earliest) => Some(CommittedPosition::Earliest),
             (None, QueueStart::Latest) => Some(CommittedPosition::Latest),
             (None, QueueStart::ByDuration(age)) => {
+                // A clock that is ahead would make the queue skip records for good.
+                let Some(now) = shared.cluster_time.agreed() else {
+                    self.load_retry_at = Some(shared.now + RETRY_DELAY);
+                    return None;
+                };
                 if !std::mem::replace(&mut self.is_finding_start, true) {
                     let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-                    let millis = shared.cluster_time.millis().saturating_sub(age);
+                    let millis = now.millis().saturating_sub(age);
                     shared.jobs.push(Job::FindStart(StartJob {
                         group: config.id.clone(),
                         source: source(config, self.id, leader_epoch),

@@ -10,7 +10,7 @@ use quorate_config::GroupSettings;
 use quorate_group::{DiscardCause, QueueSettings};
 use quorate_metadata::{DeadCause, MetadataImage, Offsets};
 use quorate_net::SharedLimit;
-use quorate_types::{GroupId, NodeId, Offset, Timestamp, TopicPartition};
+use quorate_types::{ClusterTime, GroupId, NodeId, Offset, Timestamp, TopicPartition};
 use tracing::warn;
 
 use crate::groups::queues::chunks::ChunkReader;
@@ -66,7 +66,8 @@ pub(super) struct SharedState {
     pub(super) image: Arc<MetadataImage>,
     /// The monotonic time.
     pub(super) now: Duration,
-    pub(super) cluster_time: Timestamp,
+    pub(super) cluster_time: ClusterTime,
+    pub(super) wall: Timestamp,
     pub(super) has_lease: bool,
     pub(super) chunks: Arc<ChunkReader>,
     pub(super) log_changes: LogChanges,
@@ -89,7 +90,8 @@ impl SharedState {
             me,
             image: Arc::new(MetadataImage::new()),
             now: Duration::ZERO,
-            cluster_time: Timestamp::default(),
+            cluster_time: ClusterTime::Unknown,
+            wall: Timestamp::default(),
             has_lease: false,
             chunks,
             log_changes,

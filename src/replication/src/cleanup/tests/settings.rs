@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_types::{Acks, Offset};
+use quorate_types::{Acks, ClusterTime, Offset, Timestamp};
 
 use crate::cleanup::tests::compaction::{compacted, end, half_copied, restart, write};
 use crate::test_cluster::{Cluster, node};
@@ -70,6 +70,21 @@ fn replicas_with_an_old_image_do_not_compact() {
             assert_eq!(cluster.values(id), ["1", "2", "3"], "{setting}, node {id}");
         }
     }
+}
+
+#[test]
+fn only_an_agreed_time_ends_the_compaction_lag() {
+    let mut cluster = compacted(Timing::default());
+    cluster.set_topic("min.compaction.lag.ms", "3600000");
+    cluster.wall = Timestamp::from_millis(30 * 86_400_000);
+    cluster.cluster_time = ClusterTime::Disputed(cluster.wall);
+    write_all(&mut cluster, "key", &["1", "2", "3"]);
+    cluster.pass(SECOND);
+    assert_eq!(cluster.values(1), ["1", "2", "3"]);
+
+    cluster.cluster_time = ClusterTime::exactly(cluster.wall);
+    cluster.pass(SECOND * 301);
+    assert_eq!(cluster.values(1), ["2", "3"]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_log::LogStart;
 use quorate_metadata::{Command, RemoteLog, TopicFolder};
 use quorate_record::{BatchBuilder, Compression};
-use quorate_types::{Acks, ClusterId, Offset, RaftIndex, Timestamp, TopicName};
+use quorate_types::{Acks, ClusterId, ClusterTime, Offset, RaftIndex, Timestamp, TopicName};
 
 use crate::test_cluster::{Cluster, ID, WALL, node};
 use crate::{Event, Status};
@@ -145,18 +145,27 @@ fn expired_records_are_deleted_unless_the_time_is_unknown_or_a_clock_is_ahead() 
         cluster.replica(3).log().log_start().get()
     };
     assert_eq!(start(&mut cluster), 0);
-    // Records have the time 1. Ten years later, according to the controller:
+    // Records have the time 1. Ten years later, according to the leader:
     let later = Timestamp::from_millis(315_360_000_000);
-    cluster.cluster_time = Some(later);
-    assert_eq!(start(&mut cluster), 0);
-    (cluster.cluster_time, cluster.wall) = (None, later);
-    assert_eq!(start(&mut cluster), 0);
-    cluster.cluster_time = Some(WALL);
-    assert_eq!(start(&mut cluster), 0);
+    cluster.wall = later;
+    for time in [
+        ClusterTime::Unknown,
+        ClusterTime::Disputed(later),
+        ClusterTime::Estimated(later),
+        ClusterTime::Agreed {
+            earliest: WALL,
+            latest: later,
+        },
+    ] {
+        cluster.cluster_time = time;
+        assert_eq!(start(&mut cluster), 0, "{time:?}");
+    }
     cluster.controller_silent = true;
     cluster.pass(Duration::from_secs(4));
-    cluster.cluster_time = Some(later);
+    cluster.cluster_time = ClusterTime::exactly(later);
     assert_eq!(start(&mut cluster), 0);
+    // A leader whose clock is behind does not hold retention up.
+    cluster.wall = WALL;
     cluster.controller_silent = false;
     assert_eq!(start(&mut cluster), 1);
     // Nothing is left of the active segment.
@@ -170,7 +179,7 @@ fn a_slow_clock_that_is_corrected_expires_no_records() {
     const HOUR_MS: i64 = 3_600_000;
     let now = Timestamp::from_millis(10 * HOUR_MS);
     let mut cluster = Cluster::new();
-    cluster.cluster_time = Some(now);
+    cluster.cluster_time = ClusterTime::exactly(now);
     cluster.set_topic("retention.ms", &HOUR_MS.to_string());
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(now, None, Some(b"v"), &[]);
@@ -186,6 +195,25 @@ fn a_slow_clock_that_is_corrected_expires_no_records() {
     assert_eq!(cluster.replica(1).log().log_start().get(), 0);
 }
 
+#[test]
+fn a_leader_with_only_its_own_clock_assigns_no_timestamp_and_rejects_none() {
+    let mut cluster = Cluster::new();
+    cluster.cluster_time = ClusterTime::Unknown;
+    let now = Timestamp::from_millis(WALL.millis() + 30 * 86_400_000);
+    let produce = |cluster: &mut Cluster| {
+        let mut builder = BatchBuilder::new(Compression::None);
+        builder.push(now, None, Some(b"v"), &[]);
+        cluster.produce_batch(1, builder.build(), Acks::All);
+        cluster.replica(1).log().log_end().get()
+    };
+    assert_eq!(produce(&mut cluster), 1);
+
+    cluster.set_topic("message.timestamp.type", "LogAppendTime");
+    assert_eq!(produce(&mut cluster), 1);
+    cluster.cluster_time = ClusterTime::Disputed(now);
+    assert_eq!(produce(&mut cluster), 2);
+}
+
 /// IBM/sarama before 1.45.1 leaves out the highest timestamp of a batch.
 #[test]
 fn records_without_a_highest_timestamp_expire_by_their_own() {
@@ -199,7 +227,7 @@ fn records_without_a_highest_timestamp_expire_by_their_own() {
     cluster.produce_batch(1, batch, Acks::All);
     let mut start = |later_ms| {
         let time = Timestamp::from_millis(WALL.millis() + later_ms);
-        (cluster.cluster_time, cluster.wall) = (Some(time), time);
+        (cluster.cluster_time, cluster.wall) = (ClusterTime::exactly(time), time);
         // Looks are at most an hour apart.
         cluster.pass(Duration::from_secs(3_601));
         cluster.replica(1).log().log_start().get()
