@@ -109,6 +109,7 @@ mod tests {
                 version: String::new(),
                 started: Timestamp::from_millis(0),
                 memory: 0,
+                clock_offset_ms: None,
                 not_ready: None,
                 storage: Some(storage),
                 settings: BTreeMap::new(),

@@ -1,6 +1,7 @@
 //! Findings are the cluster's current problems, each with its start time, its cause and advice. The console and
 //! `quorate cluster status` show the same findings.
 
+mod clocks;
 mod conflicts;
 mod disks;
 mod moves;
@@ -577,6 +578,7 @@ impl Insight {
         evidence.check_nodes();
         evidence.check_voters();
         evidence.check_pulses();
+        evidence.check_clocks();
         evidence.check_security();
         evidence.check_disks();
         evidence.check_store();

@@ -54,6 +54,7 @@ impl Insight {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started: self.started(),
             memory: resident_memory(),
+            clock_offset_ms: broker.clock_offset_ms(),
             not_ready: broker.ready().err(),
             storage: space.map(|disk| Storage {
                 logs: broker.total_log_size(),

@@ -43,6 +43,8 @@ pub struct NodeReport {
     pub started: Timestamp,
     /// Its resident memory in bytes; 0 if the system does not report it.
     pub memory: u64,
+    /// Milliseconds by which its wall clock is ahead of the cluster time, if that is known.
+    pub clock_offset_ms: Option<i64>,
     /// Why it is not taking part in the cluster, or `None` if it is ready.
     pub not_ready: Option<String>,
     /// Its disk, if the file system reports a size.

@@ -212,6 +212,7 @@ pub(crate) fn node(report: NodeReport) -> v1::NodeDescription {
         version: report.version,
         started_ms: report.started.millis(),
         memory: report.memory,
+        clock_offset_ms: report.clock_offset_ms,
         not_ready: report.not_ready,
         storage: report.storage.map(storage),
         settings: settings.collect(),
@@ -244,6 +245,7 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
         version: description.version,
         started: Timestamp::from_millis(description.started_ms),
         memory: description.memory,
+        clock_offset_ms: description.clock_offset_ms,
         not_ready: description.not_ready,
         storage: description.storage.map(|storage| Storage {
             logs: storage.logs,
