@@ -1,6 +1,6 @@
-//! One node's wall clock is a day ahead, another's a day behind: no broker is fenced, failovers work, every leader takes
-//! records and gives them the right time, and no acknowledged record is lost. A clock that is ten years ahead deletes nothing. Only the processes see the wrong time, through libfaketime
-//! (`LIBFAKETIME` is its path, see `.ci/clocks`).
+//! Nodes whose wall clocks are days or years wrong (R15). No broker is fenced, failovers work, every leader takes records and
+//! gives them the right time, and nothing is deleted or delivered early, even while other nodes are down. Only the processes
+//! see the wrong time, through libfaketime (`LIBFAKETIME` is its path, see `.ci/clocks`).
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,14 +9,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cluster_tests::hostile::batch;
+use cluster_tests::queues::{Queue, Workers};
 use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
+use quorate_client::RecordHeader;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::list_offsets_request::Position;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_record::Compression;
-use quorate_types::{PartitionId, Timestamp};
+use quorate_types::{DELIVER_AT_HEADER, NodeId, PartitionId, Timestamp};
 use quorate_workload::{check, read_all};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -29,21 +31,34 @@ const STAMPED: &str = "clocks-of-leaders";
 /// A topic whose records expire.
 const AGED: &str = "clocks-and-ages";
 const HOUR_MS: i64 = 3_600_000;
+const TIME_IS_UNKNOWN: &str = "The cluster's time is unknown, so retention by age has stopped";
+const CLOCK_IS_WRONG: &str = "The clock of node 1 is wrong";
+
+/// Makes the wall clock of a node differ by these days. A running node notices that within a second.
+fn set_clock(directory: &Path, node: u32, days: i32) {
+    let new = directory.join("new");
+    fs::write(&new, format!("{days:+}d\n")).unwrap();
+    fs::rename(new, directory.join(format!("clock-{node}"))).unwrap();
+}
 
 /// A script that starts the binary with its node's wall clock, which differs by these days for node 1 and node 2. The
 /// monotonic clock is unchanged.
 fn under_other_clocks(directory: &Path, days: [i32; 2]) -> PathBuf {
     let variable = std::env::var("LIBFAKETIME");
-    let library = variable.expect("LIBFAKETIME names libfaketime.so.1: run .ci/clocks");
+    let library = variable.expect("LIBFAKETIME names libfaketimeMT.so.1: run .ci/clocks");
     assert!(Path::new(&library).exists(), "{library} is not there");
+    for (node, days) in [(1, days[0]), (2, days[1]), (3, 0)] {
+        set_clock(directory, node, days);
+    }
+
     let script = directory.join("quorate");
-    let binary = BINARY;
     let text = format!(
-        "#!/bin/sh\ncase \" $* \" in\n*\" --node-id 1 \"*) FAKETIME={:+}d ;;\n\
-         *\" --node-id 2 \"*) FAKETIME={:+}d ;;\n*) FAKETIME=+0 ;;\nesac\n\
-         export FAKETIME FAKETIME_DONT_FAKE_MONOTONIC=1 LD_PRELOAD='{library}'\n\
-         exec '{binary}' \"$@\"\n",
-        days[0], days[1]
+        "#!/bin/sh\ncase \" $* \" in\n*\" --node-id 1 \"*) node=1 ;;\n\
+         *\" --node-id 2 \"*) node=2 ;;\n*) node=3 ;;\nesac\n\
+         export FAKETIME_TIMESTAMP_FILE='{}'/clock-$node FAKETIME_CACHE_DURATION=1\n\
+         export FAKETIME_DONT_FAKE_MONOTONIC=1 LD_PRELOAD='{library}'\n\
+         exec '{BINARY}' \"$@\"\n",
+        directory.display()
     );
     fs::write(&script, text).unwrap();
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
@@ -159,17 +174,57 @@ async fn clocks_a_day_apart_fence_nobody_and_lose_nothing() {
     );
 }
 
-/// Appends a record with this timestamp.
-async fn produce_at(cluster: &Cluster, partition: i32, time_ms: i64) {
+/// The log start of each partition that has a leader.
+async fn log_starts(cluster: &Cluster, topic: &str) -> Vec<i64> {
+    let topic = eventually("the topic", || cluster.client.describe_topic(topic)).await;
+    let partitions = topic.partitions.iter();
+    let logs = partitions.filter_map(|partition| partition.log);
+    logs.map(|log| log.log_start_offset).collect()
+}
+
+/// Waits until the status has exactly these findings about clocks.
+async fn clock_findings(cluster: &Cluster, expected: &[&str]) {
+    eventually("the findings about clocks", || async {
+        let status = cluster.client.describe_state(false).await;
+        let findings = status.map_err(|error| error.to_string())?.findings;
+        let mut titles: Vec<_> = findings.into_iter().map(|finding| finding.what).collect();
+        titles.retain(|what| what == TIME_IS_UNKNOWN || what.starts_with("The clock of"));
+        (titles == expected)
+            .then_some(())
+            .ok_or(format!("{titles:?}"))
+    })
+    .await;
+}
+
+/// Creates a topic with three partitions of one replica, so that each node leads one, whatever happens to the others.
+/// Returns the partition of node 1.
+async fn create_on_each_node(cluster: &Cluster, topic: &str, settings: &[(&str, &str)]) -> i32 {
+    Queue::new(cluster, topic)
+        .create_topic(3, 1, settings)
+        .await;
+    for partition in 0..3 {
+        if cluster.leader(topic, partition).await == NodeId::new(1) {
+            return partition as i32;
+        }
+    }
+    panic!("node 1 leads no partition of {topic}");
+}
+
+/// Appends a record through node 1, with this timestamp or without one.
+async fn produce_at(cluster: &Cluster, topic: &str, partition: i32, time_ms: Option<i64>) {
     eventually("a record", || async {
-        let node = cluster.processes.addresses().pop().unwrap();
+        let node = cluster.address_of(NodeId::new(1));
         let connected = ProducerClient::connect(format!("http://{node}")).await;
         let mut client = connected.map_err(|error| error.to_string())?;
-        let batch = batch(Compression::None, time_ms, &[b"aged"]);
+        let records = vec![v1::Record {
+            value: Some(vec![0; 600].into()),
+            timestamp_ms: time_ms,
+            ..v1::Record::default()
+        }];
         let request = v1::ProduceRequest {
-            topic: AGED.to_owned(),
+            topic: topic.to_owned(),
             partition: Some(partition),
-            payload: Some(Payload::Batch(batch.bytes().clone())),
+            payload: Some(Payload::Records(v1::RecordList { records })),
             ..v1::ProduceRequest::default()
         };
         let answer = client.produce(request).await;
@@ -193,26 +248,17 @@ async fn a_clock_ten_years_ahead_deletes_nothing() {
     let now = Timestamp::now().millis();
     // By the cluster's clock, the first record of each partition expires and the second does not.
     for partition in 0..3 {
-        produce_at(&cluster, partition, now).await;
+        produce_at(&cluster, AGED, partition, Some(now)).await;
     }
-    let starts = || async {
-        let answer = cluster.client.describe_topic(AGED).await;
-        let topic = answer.map_err(|error| error.to_string())?;
-        let logs = topic
-            .partitions
-            .iter()
-            .filter_map(|partition| partition.log);
-        Ok::<Vec<i64>, String>(logs.map(|log| log.log_start_offset).collect())
-    };
     eventually("the old records to expire", || async {
-        let offsets = starts().await?;
+        let offsets = log_starts(&cluster, AGED).await;
         (offsets == [1; 3])
             .then_some(())
             .ok_or(format!("{offsets:?}"))
     })
     .await;
     for partition in 0..3 {
-        produce_at(&cluster, partition, now + HOUR_MS / 2).await;
+        produce_at(&cluster, AGED, partition, Some(now + HOUR_MS / 2)).await;
     }
     let described = cluster.client.describe_topic(AGED).await.unwrap();
     let leaders = described
@@ -224,5 +270,105 @@ async fn a_clock_ten_years_ahead_deletes_nothing() {
         "its clock is wrong"
     );
     tokio::time::sleep(KEEP * 3).await;
-    assert_eq!(starts().await.unwrap(), [1; 3]);
+    assert_eq!(log_starts(&cluster, AGED).await, [1; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
+async fn a_clock_that_jumps_ahead_deletes_and_delivers_nothing_while_the_other_nodes_are_away() {
+    let _machine = MachineLock::exclusive();
+    let scripts = TempDir::new().unwrap();
+    let mut cluster = Cluster::start(&under_other_clocks(scripts.path(), [0, 0])).await;
+    let aged = create_on_each_node(&cluster, AGED, &[("retention.ms", "2000")]).await;
+    let by_size = [("retention.bytes", "0"), ("segment.bytes", "1024")];
+    let sized = create_on_each_node(&cluster, TOPIC, &by_size).await;
+    let soon = Timestamp::now().millis() + HOUR_MS / 2;
+    produce_at(&cluster, AGED, aged, Some(soon)).await;
+
+    let queue = Queue::create(&cluster, "delayed", 3).await;
+    let delay = RecordHeader {
+        key: DELIVER_AT_HEADER.to_owned(),
+        value: Some(soon.to_string().into()),
+    };
+    queue.produce_with(0..3, |_| None, &[delay]).await;
+    let mut workers = Workers::accepting(&queue, 2, 3).await;
+
+    set_clock(scripts.path(), 1, 30);
+    clock_findings(&cluster, &[CLOCK_IS_WRONG]).await;
+    cluster.processes.kill(NodeId::new(3)).unwrap();
+    eventually("node 3 to be fenced", || async {
+        let topic = cluster.client.describe_topic(AGED).await;
+        let partitions = topic.map_err(|error| error.to_string())?.partitions;
+        let is_fenced = partitions
+            .iter()
+            .all(|partition| partition.leader != Some(3));
+        is_fenced.then_some(()).ok_or("it still leads".to_owned())
+    })
+    .await;
+    cluster.processes.pause(NodeId::new(2)).unwrap();
+    // Longer than a session, so that node 2 is fenced as it resumes.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster.processes.resume(NodeId::new(2)).unwrap();
+
+    // The finding takes several times as long as a check of the ages.
+    clock_findings(&cluster, &[TIME_IS_UNKNOWN, CLOCK_IS_WRONG]).await;
+    assert_eq!(log_starts(&cluster, AGED).await, [0, 0]);
+
+    // Retention by size and the queue's other records need no time.
+    eventually("a deletion by size", || async {
+        produce_at(&cluster, TOPIC, sized, None).await;
+        let starts = log_starts(&cluster, TOPIC).await;
+        (starts != [0, 0]).then_some(()).ok_or("none yet")
+    })
+    .await;
+    queue.produce(3..6).await;
+    workers.settle(3).await;
+    assert_eq!(workers.stop().await.delivered(), [3, 4, 5]);
+
+    set_clock(scripts.path(), 1, 0);
+    clock_findings(&cluster, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
+async fn a_node_that_starts_with_a_clock_behind_writes_the_right_time_while_another_is_down() {
+    let _machine = MachineLock::exclusive();
+    let scripts = TempDir::new().unwrap();
+    let mut cluster = Cluster::start(&under_other_clocks(scripts.path(), [0, 0])).await;
+    let by_leader = [("message.timestamp.type", "LogAppendTime")];
+    let stamped = create_on_each_node(&cluster, STAMPED, &by_leader).await;
+    let plain = create_on_each_node(&cluster, TOPIC, &[]).await;
+
+    // No process remembers the time.
+    for node in cluster.processes.node_ids() {
+        cluster.processes.kill(node).unwrap();
+    }
+    set_clock(scripts.path(), 1, -30);
+    for node in [1, 2].map(NodeId::new) {
+        cluster.processes.start_node(node).unwrap();
+    }
+
+    let start = Timestamp::now().millis();
+    produce_at(&cluster, STAMPED, stamped, Some(start)).await;
+    produce_at(&cluster, TOPIC, plain, None).await;
+    produce_at(&cluster, TOPIC, plain, Some(start)).await;
+    for (topic, partition) in [(STAMPED, stamped), (TOPIC, plain)] {
+        let partition = PartitionId::from_signed(partition).unwrap();
+        let recent = Position::TimestampMs(start - HOUR_MS);
+        let lookup = || cluster.client.list_offset(topic, partition, recent);
+        assert_eq!(eventually("a lookup", lookup).await, Some(0), "{topic}");
+    }
+    clock_findings(&cluster, &[TIME_IS_UNKNOWN]).await;
+
+    // With a majority, the wrong clock does not even delay retention.
+    cluster.processes.start_node(NodeId::new(3)).unwrap();
+    clock_findings(&cluster, &[CLOCK_IS_WRONG]).await;
+    cluster.all_active().await;
+    let aged = create_on_each_node(&cluster, AGED, &[("retention.ms", "1000")]).await;
+    produce_at(&cluster, AGED, aged, None).await;
+    eventually("the record to expire", || async {
+        let starts = log_starts(&cluster, AGED).await;
+        starts.contains(&1).then_some(()).ok_or("it is still there")
+    })
+    .await;
 }
