@@ -32,7 +32,7 @@ resources:
   limits:
     memory: 2Gi
 
-# Node settings and defaults for new topics, as in the configuration file (see deploy/configuration.md).
+# Node settings and defaults for topics, as in the configuration file (see deploy/configuration.md).
 settings:
   memory: 512MiB
   max-connections: 2000

@@ -181,6 +181,14 @@ def check_tools(at):
     java(configs, *to, *of, "--alter", "--add-config", "max.message.bytes=70000", "--delete-config", "segment.ms")
     described = java(configs, *to, *of, "--describe")
     assert "max.message.bytes=70000" in described and "segment.ms" not in described, described
+    every_broker = ["--entity-type", "brokers", "--entity-default"]
+    java(configs, *to, *every_broker, "--alter", "--add-config", "log.retention.ms=-1")
+    assert "log.retention.ms=-1" in java(configs, *to, *every_broker, "--describe")
+    described = java(configs, *to, *of, "--describe", "--all")
+    inherited = "synonyms={DYNAMIC_DEFAULT_BROKER_CONFIG:log.retention.ms=-1, DEFAULT_CONFIG:log.retention.hours=168}"
+    assert f" retention.ms=-1 sensitive=false {inherited}" in described, described
+    java(configs, *to, *every_broker, "--alter", "--delete-config", "log.retention.ms")
+    assert " retention.ms=604800000 " in java(configs, *to, *of, "--describe", "--all")
     offsets = java(f"{TOOLS}.GetOffsetShell", *to, "--topic", "tools")
     assert "tools:5:0" in offsets, offsets
     elected = java(f"{TOOLS}.LeaderElectionCommand", *to, "--election-type", "preferred", "--all-topic-partitions")

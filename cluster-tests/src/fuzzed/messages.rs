@@ -25,7 +25,7 @@ pub const DECODERS: &[super::Target] = decoders! {
         ConsumeRequest, ConsumeResponse,
         ListOffsetsRequest, ListOffsetsResponse,
         CreateTopicRequest, CreateTopicResponse, AlterTopicRequest, AlterTopicResponse,
-        AddPartitionsRequest, AddPartitionsResponse,
+        AddPartitionsRequest, AddPartitionsResponse, PreviewDeletionsRequest, PreviewDeletionsResponse,
         DeleteTopicRequest, DeleteTopicResponse, ListTopicsRequest, ListTopicsResponse,
         RestoreTopicRequest, RestoreTopicResponse,
         ListDeletedTopicsRequest, ListDeletedTopicsResponse,

@@ -79,6 +79,10 @@ pub struct BrokerConfig {
     pub listeners: BTreeMap<String, Endpoint>,
     /// The rack, if configured.
     pub rack: Option<String>,
+    /// The defaults for topics in the node's configuration file (M35).
+    pub topic_defaults: BTreeMap<String, String>,
+    /// The node's values of the settings that must be the same on all nodes (M35).
+    pub shared_settings: BTreeMap<String, String>,
     /// The limit on the bytes of unacknowledged batches. Further produce requests wait for memory. The same limit
     /// applies separately to the waiting requests that did not arrive on a produce stream; any more are rejected.
     pub produce_bytes: usize,

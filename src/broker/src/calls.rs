@@ -135,6 +135,9 @@ pub struct LogDescription {
     pub epoch_start: Offset,
     /// The part in the object store, if the topic has `remote.storage.enable`.
     pub remote: Option<RemoteLogDescription>,
+    /// The offset below which the retention limits in the request would delete all records now. `None` if the request
+    /// has no limits, or if the object store could not be searched.
+    pub expired_before: Option<Offset>,
 }
 
 /// The part of a partition's log that is in the object store.

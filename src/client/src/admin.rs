@@ -191,6 +191,25 @@ impl Client {
         response.topic.ok_or_else(missing_topic)
     }
 
+    /// Counts the records that [`Self::alter_topic`] or [`Self::cluster_settings`] would remove at once with the same
+    /// settings. It changes nothing.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the change itself would be refused.
+    #[boxed]
+    pub async fn preview_deletions(
+        &self,
+        request: &v1::PreviewDeletionsRequest,
+    ) -> Result<v1::PreviewDeletionsResponse, ClientError> {
+        // Resending would be safe, but such a call gets only 3 s at first, and the node may need 8 s.
+        self.call(Resend::Forbidden, |channel| async move {
+            AdminClient::new(channel)
+                .preview_deletions(request.clone())
+                .await
+        })
+        .await
+    }
+
     /// Adds partitions to a topic until it has `partitions`. Groups that read the topic read the new ones from
     /// their first record. Records with a key may go to another partition than before.
     ///

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::throttles::Throttle;
-use crate::topic_setting::InvalidSetting;
+use crate::topic_setting::{InvalidSetting, TopicSetting};
 use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// Determines which replica moves the cluster starts automatically (OPS-18).
@@ -83,7 +83,11 @@ impl ClusterSettings {
             return Ok(());
         }
         let names = names.join(", ");
-        Err(format!("unknown cluster setting: choose one of {names}"))
+        let topic_setting =
+            TopicSetting::find_by_broker_name(key).map_or("retention.ms", |setting| setting.name);
+        Err(format!(
+            "unknown cluster setting: choose one of {names}, or a topic setting such as {topic_setting}"
+        ))
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {

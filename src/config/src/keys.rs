@@ -53,7 +53,7 @@ settings! {
     NodeSettings {
         /// The node settings and topic defaults that were set explicitly, by name. All others have their default values.
         explicit: BTreeMap<String, SettingValue>,
-        /// Defaults for topics that are created through this node.
+        /// The defaults for topics in the configuration file, which the node proposes to the cluster (M35).
         topic_defaults: BTreeMap<String, String>,
     }
     /// Every setting of a node, in the order in which the help and `--print-config` show them.

@@ -11,6 +11,7 @@ use toml::Spanned;
 
 use crate::key::{SettingDefinition, SettingKind, SettingValue};
 use crate::keys::KEYS;
+use crate::topic::defaults::TopicDefaults;
 use crate::topic::{TopicSettings, convert_units};
 use crate::{derived, kafka_names, store_location};
 
@@ -109,7 +110,7 @@ pub struct Layers {
 pub struct Resolved {
     /// A node's settings by name.
     pub node: BTreeMap<&'static str, SettingValue>,
-    /// The defaults for new topics that the file sets, by their Kafka names.
+    /// The defaults for topics that the file sets, by their Kafka names.
     pub topic: BTreeMap<String, SettingValue>,
 }
 
@@ -202,8 +203,7 @@ impl Layers {
 
             if is_topic_setting(&name) {
                 let text_value = convert_units(&name, text_value);
-                let config = BTreeMap::from([(name.clone(), text_value.clone())]);
-                TopicSettings::parse(&config)
+                TopicDefaults::check(&name, &text_value)
                     .map_err(|invalid| ConfigError::new(&place, invalid.to_string()))?;
                 let setting = SettingValue {
                     value: text_value,
@@ -250,9 +250,10 @@ impl Layers {
             let topic_setting = name.replace('-', ".");
             if is_topic_setting(&topic_setting) {
                 let what = format!(
-                    "{topic_setting}: defaults for new topics can be set only in the --config file"
+                    "{topic_setting}: a node takes defaults for topics only in the --config file"
                 );
-                let hint = "for a single topic, use `quorate topic create NAME --config …`";
+                let hint =
+                    format!("in a running cluster, use `quorate cluster set {topic_setting}=…`");
                 return Err(ConfigError::new(place, what).hint(hint));
             }
 

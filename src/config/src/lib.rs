@@ -35,6 +35,7 @@ pub use layers::{ConfigError, Layers, Resolved};
 pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, MIN_WINDOW_BYTES, OTHER_REQUEST_BYTES};
 pub use other_settings::ACCEPTS_DEAD_LETTERS;
 pub use throttles::Throttle;
+pub use topic::defaults::{EffectiveSetting, REMOTE_STORAGE, SettingSource, TopicDefaults};
 pub use topic::{Retention, TOPIC_SETTINGS, TopicSettings, convert_units};
 pub use topic_setting::{InvalidSetting, TopicSetting, TopicValue, list_items};
 pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};

@@ -246,6 +246,26 @@ impl NodeSettings {
             ..settings
         })
     }
+
+    /// The settings that must be the same on all nodes, because the outcome of a request would otherwise depend on the node
+    /// that handles it (M35). Equal values have equal texts.
+    pub fn shared(&self) -> BTreeMap<String, String> {
+        let settings = [
+            ("auto-create-topics", self.auto_create_topics.to_string()),
+            (
+                "default-replication-factor",
+                self.default_replication_factor.to_string(),
+            ),
+            ("num-partitions", self.num_partitions.to_string()),
+            (
+                "offsets-retention",
+                crate::format_duration(self.offsets_retention),
+            ),
+        ];
+        settings
+            .map(|(name, value)| (name.to_owned(), value))
+            .into()
+    }
 }
 
 #[cfg(test)]

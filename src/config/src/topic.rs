@@ -3,6 +3,7 @@
 //! [`TOPIC_SETTINGS`] contains the settings that control a topic's logs. Kafka's remaining settings are in
 //! `other_settings.rs`: a topic stores them, but [`TopicSettings`] has no field for them.
 
+pub(crate) mod defaults;
 #[cfg(test)]
 mod tests;
 
@@ -207,7 +208,7 @@ impl TopicSettings {
         )
     }
 
-    /// Parses a topic's settings. Those that `config` does not contain get their defaults.
+    /// Parses a topic's settings. Those that `config` does not contain get their built-in defaults.
     ///
     /// # Errors
     /// [`InvalidSetting`] for an unknown key, a value out of range, or settings that contradict each other.
@@ -330,7 +331,7 @@ impl TopicSettings {
 
     /// Lists the effective settings of a topic: all of [`TOPIC_SETTINGS`], followed by the other Kafka settings that
     /// `config` contains. Each item is the setting, its value, and whether `config` sets it explicitly.
-    pub fn effective(
+    pub(crate) fn effective(
         config: &BTreeMap<String, String>,
     ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
         let others = other_settings().filter(|setting| config.contains_key(setting.name));
@@ -347,16 +348,5 @@ impl TopicSettings {
             let value = value.map_or(setting.default, String::as_str);
             (setting, value, own_value.is_some())
         })
-    }
-
-    /// [`Self::effective`], followed by the defaults of the remaining settings that Kafka 4.3 lists for every topic.
-    pub fn listed_by_kafka(
-        config: &BTreeMap<String, String>,
-    ) -> impl Iterator<Item = (&'static TopicSetting, &str, bool)> {
-        let defaults = KAFKA_SETTINGS
-            .iter()
-            .filter(|setting| !config.contains_key(setting.name))
-            .map(|setting| (setting, setting.default, false));
-        Self::effective(config).chain(defaults)
     }
 }

@@ -13,7 +13,6 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::html;
 use quorate_client::ProducerRecord;
-use quorate_config::TopicSettings;
 use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::Topic;
 use quorate_record::RecordHeader;
@@ -130,10 +129,15 @@ async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError>
 async fn alter_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
     let name = form.get("setting").unwrap_or_default();
-    let mut settings = TopicSettings::effective(&topic.config);
+    let settings = console
+        .caller()
+        .metadata()
+        .topic_defaults()
+        .effective(&topic.config);
     let current_value = settings
+        .iter()
         .find(|(setting, ..)| setting.name == name)
-        .map(|(_, value, _)| value);
+        .map(|(_, value, _)| value.as_str());
     if current_value.unwrap_or_default() != form.get("from").unwrap_or_default() {
         return Err(CHANGED.into());
     }

@@ -1,18 +1,20 @@
 //! Creates, alters and deletes topics. Each call returns once this node's image shows the change, so that the client
 //! can rely on it in its next request to this node.
 
+pub(crate) mod preview;
 pub(crate) mod remote_storage;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::{Login, Operation, QuotaKind, Resource};
 use quorate_config::{InvalidSetting, TopicSettings};
 use quorate_macros::boxed;
+use quorate_metadata::Topic;
 use quorate_metadata::{
     AddPartitions, AlterTopic, BrokerMark, Command, CreateTopic, MetadataImage,
 };
-use quorate_metadata::{Outcome, Topic};
 use quorate_types::{ErrorCode, NodeId, RequestError, TopicId, TopicName};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
@@ -65,7 +67,7 @@ pub(crate) fn check_setting_names<'a>(
 }
 
 /// Converts the settings of a request to the form in which the metadata stores them.
-fn requested_settings(
+pub(crate) fn requested_settings(
     config: BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, RequestError> {
     check_setting_names(config.keys())?;
@@ -146,12 +148,29 @@ pub(crate) async fn propose_or_validate(
         };
     }
 
-    // Placing thousands of partitions takes too long for a thread that serves requests.
     let image = caller.newest_metadata().await;
-    let previews = caller.gateway.previews();
-    match previews.run(move || image.preview(&command)).await {
-        Ok(Outcome::Refused(refusal)) => Err(RequestError::new(refusal.code, refusal.message)),
-        Ok(_) => Ok(()),
+    preview_image(&caller.gateway, image, command)
+        .await
+        .map(drop)
+}
+
+/// Returns the image that a command would produce from `image`.
+///
+/// # Errors
+/// The refusal of the command.
+pub(crate) async fn preview_image(
+    gateway: &Gateway,
+    image: Arc<MetadataImage>,
+    command: Command,
+) -> Result<MetadataImage, RequestError> {
+    // Placing or changing thousands of partitions takes too long for a thread that serves requests.
+    match gateway
+        .previews()
+        .run(move || image.preview_image(&command))
+        .await
+    {
+        Ok(Ok(image)) => Ok(image),
+        Ok(Err(refusal)) => Err(RequestError::new(refusal.code, refusal.message)),
         Err(error) => Err(RequestError::new(
             ErrorCode::UnknownServerError,
             format!("the change could not be validated: {error}"),
@@ -176,22 +195,19 @@ impl<'a> Topics<'a> {
         .await
     }
 
-    /// Fills in this node's defaults as [`Self::create`] would. In the result, the number of partitions and the
-    /// replication factor are always `Some`.
+    /// Normalizes the settings and fills in this node's defaults as [`Self::create`] would. In the result, the number of
+    /// partitions and the replication factor are always `Some`.
     ///
     /// # Errors
     /// `INVALID_CONFIG`.
     pub fn with_defaults(self, topic: NewTopic) -> Result<NewTopic, RequestError> {
         let gateway = self.gateway;
-        let requested = requested_settings(topic.config)?;
-        let defaults = requested_settings(gateway.config().topic_defaults.clone())?;
-
         Ok(NewTopic {
             partitions: topic.partitions.or(Some(gateway.config().partitions)),
             replication_factor: topic
                 .replication_factor
                 .or_else(|| Some(gateway.default_replication_factor())),
-            config: remote_storage::merge_defaults(defaults, requested),
+            config: requested_settings(topic.config)?,
             ..topic
         })
     }
@@ -233,7 +249,8 @@ impl<'a> Topics<'a> {
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);
         let topic = self.with_defaults(topic.clone())?;
-        remote_storage::wait_for_store(gateway, &topic.config).await;
+        let settings = gateway.image().topic_defaults().complete(&topic.config);
+        remote_storage::wait_for_store(gateway, &settings).await;
         let command = Command::CreateTopic(CreateTopic {
             name,
             topic_id,

@@ -8,6 +8,7 @@ use quorate_auth::Login;
 use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, PartitionTransaction,
 };
+use quorate_config::Retention;
 use quorate_controller::LoadSource;
 use quorate_group::QueueStatus;
 use quorate_quorum::QuorumDescription;
@@ -43,6 +44,7 @@ pub trait Forward: LoadSource {
         &self,
         to: &Endpoint,
         partition: &PartitionMetadata,
+        retention: Option<Retention>,
         client: &Login,
     ) -> Result<LogDescription, ForwardError>;
 

@@ -37,8 +37,6 @@ pub struct GatewayConfig {
     pub partitions: u32,
     /// `default-replication-factor`: the replication factor of a new topic, if there are enough brokers.
     pub replication_factor: u32,
-    /// The settings of a new topic, unless the request overrides them.
-    pub topic_defaults: BTreeMap<String, String>,
     /// Whether this node has an object store.
     pub has_store: bool,
     /// The maximum number of long polls that this node has waiting at other nodes. A stream needs one long poll for each
@@ -61,7 +59,6 @@ impl Default for GatewayConfig {
             max_transaction_timeout: Duration::from_secs(900),
             partitions: 1,
             replication_factor: 3,
-            topic_defaults: BTreeMap::new(),
             has_store: false,
             forwarded_polls: 1_024,
             confirm_interval: Duration::from_millis(50),

@@ -25,6 +25,7 @@ mod topics;
 mod transactions;
 
 pub use admin::NewTopic;
+pub use admin::preview::DeletionPreview;
 pub use admin::remote_storage::RestorableTopic;
 pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions};
 pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};

@@ -14,6 +14,7 @@ use quorate_broker::{
     FetchBudget, FetchError, FetchLimits, FetchPosition, FetchSet, Fetched, Holder, ListedOffset,
     LogDescription, OffsetPosition, Space,
 };
+use quorate_config::Retention;
 use quorate_macros::boxed;
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
@@ -499,7 +500,7 @@ impl<'a> Logs<'a> {
         self.check_at_leader(partition, skip.await).await
     }
 
-    /// Describes a partition's log on its leader.
+    /// Describes a partition's log on its leader. With `retention`, the description says what those limits would delete.
     ///
     /// # Errors
     /// As for [`Self::fetch`].
@@ -507,20 +508,27 @@ impl<'a> Logs<'a> {
     pub async fn describe_log(
         self,
         partition: &PartitionMetadata,
+        retention: Option<Retention>,
     ) -> Result<LogDescription, RequestError> {
         self.authorize(Operation::Describe, partition).await?;
 
         if let Route::Remote(leader) = self.leader(partition)? {
-            let call = self
-                .gateway
-                .forward()
-                .describe_log(&leader, partition, self.caller.login());
+            let call = self.gateway.forward().describe_log(
+                &leader,
+                partition,
+                retention,
+                self.caller.login(),
+            );
             return call
                 .await
                 .map_err(|error| error.into_leader_error(Retry::Safe));
         }
 
-        let result = self.gateway.broker().describe_log(&partition.id).await;
+        let result = self
+            .gateway
+            .broker()
+            .describe_log(&partition.id, retention)
+            .await;
         result.map_err(|error| self.gateway.name_leader(fetch_error(&error), &partition.id))
     }
 
@@ -563,7 +571,7 @@ impl<'a> Logs<'a> {
         // Forward even for a client that finds leaders itself, because it expects this node to cover all partitions.
         let caller = self.caller.forwarding();
         let logs = caller.logs();
-        let ask = |partition| async move { logs.describe_log(&partition).await.ok() };
+        let ask = |partition| async move { logs.describe_log(&partition, None).await.ok() };
         logs.ask_leaders(topic, partitions, ask).await
     }
 

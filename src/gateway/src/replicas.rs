@@ -12,6 +12,8 @@ use quorate_macros::boxed;
 use quorate_metadata::{BrokerMark, Command, MetadataImage, Outcome, Refusal, ReplicaChange};
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicName, TopicPartition};
 
+use crate::admin::remote_storage::wait_for_store;
+use crate::admin::{preview_image, requested_settings};
 use crate::caller::Replicas;
 use crate::calls::TopicKey;
 
@@ -49,6 +51,18 @@ pub type Reassigned = Result<(Vec<NodeId>, Vec<NodeId>), RequestError>;
 
 fn refusal_error(refusal: Refusal) -> RequestError {
     RequestError::new(refusal.code, refusal.message)
+}
+
+/// The command for a request to change cluster settings, with the defaults for topics in their canonical spelling.
+///
+/// # Errors
+/// `INVALID_CONFIG`.
+pub(crate) fn alter_cluster(
+    set: BTreeMap<String, String>,
+    unset: Vec<String>,
+) -> Result<Command, RequestError> {
+    let set = requested_settings(set)?;
+    Ok(Command::AlterCluster { set, unset })
 }
 
 fn find_partition(image: &MetadataImage, target: &Target) -> Option<TopicPartition> {
@@ -272,9 +286,8 @@ impl<'a> Replicas<'a> {
         command: Command,
         dry_run: bool,
     ) -> Result<(), RequestError> {
-        if let Outcome::Refused(refusal) = self.begin(operation).await?.preview(&command) {
-            return Err(refusal_error(refusal));
-        }
+        let image = self.begin(operation).await?;
+        preview_image(self.gateway, image, command.clone()).await?;
 
         if !dry_run {
             self.caller
@@ -304,7 +317,7 @@ impl<'a> Replicas<'a> {
         .await
     }
 
-    /// Changes settings of the cluster (OPS-29).
+    /// Changes settings of the cluster (OPS-29), and the dynamic defaults of topic settings (M34).
     ///
     /// # Errors
     /// `INVALID_CONFIG`, and the request-level errors of [`Self::reassign`].
@@ -315,12 +328,12 @@ impl<'a> Replicas<'a> {
         unset: Vec<String>,
         dry_run: bool,
     ) -> Result<(), RequestError> {
-        self.change(
-            Operation::AlterConfigs,
-            Command::AlterCluster { set, unset },
-            dry_run,
-        )
-        .await
+        self.caller
+            .authorize(Operation::AlterConfigs, Resource::CLUSTER)
+            .await?;
+        wait_for_store(self.gateway, &set).await;
+        self.change(Operation::AlterConfigs, alter_cluster(set, unset)?, dry_run)
+            .await
     }
 
     /// Holds unclean elections among *copies*: replicas that a move has added and that have never caught up (OPS-8). In

@@ -9,6 +9,7 @@ mod pulses;
 mod queues;
 mod recovery;
 mod security;
+mod settings;
 mod store;
 mod transactions;
 mod upgrade;
@@ -584,6 +585,7 @@ impl Insight {
         evidence.check_store();
         evidence.check_moves();
         evidence.check_groups();
+        evidence.check_settings();
         evidence.check_upgrade();
         evidence.check_losses(&self.incidents().lock());
 

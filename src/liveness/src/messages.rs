@@ -182,6 +182,10 @@ pub enum ProbeResult {
 
 /// An action that the caller must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "actions are rare, and are carried out at once"
+)]
 pub enum Action {
     /// Propose a command under the controller's term, then call [`crate::Liveness::on_proposal_done`] with
     /// `node`.

@@ -32,7 +32,7 @@ use quorate_types::{Bug, ErrorCode, Timestamp, TopicPartition, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::codec::{self, CodecError};
-use crate::command::{Command, Envelope, LogId, Outcome};
+use crate::command::{Command, Envelope, LogId, Outcome, Refusal};
 use crate::event::cause::{Cause, Reason};
 use crate::event::history::HistoryEntry;
 use crate::event::{ClusterEvent, EventKind, EventSubject};
@@ -196,6 +196,18 @@ impl MetadataImage {
     pub fn preview(&self, command: &Command) -> Outcome {
         let mut image = self.clone();
         PendingImage::new(&mut image, self.applied, Timestamp::default()).run(command)
+    }
+
+    /// Returns the image that a command would produce.
+    ///
+    /// # Errors
+    /// The refusal of the command.
+    pub fn preview_image(&self, command: &Command) -> Result<Self, Refusal> {
+        let mut image = self.clone();
+        match PendingImage::new(&mut image, self.applied, Timestamp::default()).run(command) {
+            Outcome::Refused(refusal) => Err(refusal),
+            _ => Ok(image),
+        }
     }
 
     /// Applies an envelope and updates the rolling hash (M8). `entry` is the encoded envelope, if the caller has it.

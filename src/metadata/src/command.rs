@@ -123,6 +123,12 @@ pub struct RegisterBroker {
     /// The addresses for Kafka clients, by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, Endpoint>,
+    /// The defaults for topics in the node's configuration file (M35).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub topic_defaults: BTreeMap<String, String>,
+    /// The node's values of the settings that must be the same on all nodes (M35).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shared_settings: BTreeMap<String, String>,
 }
 
 impl RegisterBroker {
@@ -149,6 +155,8 @@ impl RegisterBroker {
             min_level: MIN_LEVEL,
             max_level: MAX_LEVEL,
             listeners: BTreeMap::new(),
+            topic_defaults: BTreeMap::new(),
+            shared_settings: BTreeMap::new(),
         }
     }
 }
@@ -499,7 +507,7 @@ pub enum Command {
         /// The broker's epoch.
         epoch: BrokerEpoch,
     },
-    /// Changes cluster settings (OPS-29). If any setting is invalid, none is changed.
+    /// Changes cluster settings (OPS-29) and the dynamic defaults of topic settings (M34). If any setting is invalid, none is changed.
     AlterCluster {
         /// The new values.
         set: BTreeMap<String, String>,

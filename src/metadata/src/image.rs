@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet, Vector};
 use quorate_auth::{AclIdentity, Security};
-use quorate_config::{ClusterSettings, GroupSettings, Throttle};
+use quorate_config::{ClusterSettings, GroupSettings, Throttle, TopicDefaults};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupId, GroupShard, LeaderEpoch, NodeId, ProducerEpoch,
     ProducerId, RaftIndex, Timestamp, TopicId, TopicName, TopicPartition,
@@ -68,6 +68,7 @@ pub struct MetadataImage {
     pub(crate) topics: OrdMap<TopicId, Topic>,
     pub(crate) topic_ids: OrdMap<TopicName, TopicId>,
     pub(crate) topic_accounts: TopicAccounts,
+    pub(crate) topic_defaults: Arc<TopicDefaults>,
     pub(crate) partitions: OrdMap<TopicPartition, Arc<Registration>>,
     pub(crate) store: StoreState,
     pub(crate) origins: Origins,
@@ -114,6 +115,7 @@ impl MetadataImage {
             topics: OrdMap::new(),
             topic_ids: OrdMap::new(),
             topic_accounts: TopicAccounts::default(),
+            topic_defaults: Arc::default(),
             partitions: OrdMap::new(),
             store: StoreState::default(),
             origins: OrdMap::new(),
@@ -223,6 +225,11 @@ impl MetadataImage {
     /// The IDs of all topics, by name. Unlike [`Self::topics`], this changes only when a topic is created or deleted.
     pub fn topic_ids(&self) -> &OrdMap<TopicName, TopicId> {
         &self.topic_ids
+    }
+
+    /// The values that topics inherit unless they override them (M34).
+    pub fn topic_defaults(&self) -> &TopicDefaults {
+        &self.topic_defaults
     }
 
     /// The topic with this name.

@@ -34,7 +34,6 @@ pub(crate) fn gateway_config(settings: &NodeSettings, tls: &NodeTls) -> GatewayC
         max_transaction_timeout: settings.transaction_timeout_max,
         partitions: settings.num_partitions,
         replication_factor: settings.default_replication_factor,
-        topic_defaults: settings.topic_defaults.clone(),
         has_store: settings.store.is_some(),
         // Long polls from one node may take only a small part of another node's request limit.
         forwarded_polls: (settings.max_requests / 16).max(1),
@@ -105,6 +104,8 @@ pub(crate) fn broker_config(settings: &NodeSettings, store: Option<Store>) -> Br
             .map(|listener| (listener.name.clone(), listener.advertise.clone()))
             .collect(),
         rack: settings.rack.clone(),
+        topic_defaults: settings.topic_defaults.clone(),
+        shared_settings: settings.shared(),
         produce_bytes: settings.produce_bytes,
         fetch_bytes: settings.fetch_bytes,
         tail_cache_bytes: settings.tail_cache_bytes,

@@ -1,7 +1,7 @@
 //! Sets up a node's Kafka server: its listeners, its configuration, and the broker settings that it reports.
 
 use quorate_broker::Broker;
-use quorate_config::{KafkaListener, NodeSettings, TopicSettings};
+use quorate_config::{KafkaListener, NodeSettings};
 use quorate_gateway::Gateway;
 use quorate_kafka::{BrokerSetting, KafkaConfig, KafkaServer, Listener};
 use quorate_metadata::MetadataImage;
@@ -90,8 +90,8 @@ pub(crate) async fn wait_until_registered(
 /// A broker setting: its Kafka name, a function that returns its value, and its help text.
 type NamedSetting = (&'static str, fn(&NodeSettings) -> String, &'static str);
 
-/// The broker settings that Kafka UIs and tools read with DescribeConfigs.
-const BROKER_SETTINGS: [NamedSetting; 22] = [
+/// The broker settings that Kafka UIs and tools read with DescribeConfigs, other than the defaults for topics.
+const BROKER_SETTINGS: [NamedSetting; 13] = [
     (
         "advertised.listeners",
         |settings| listeners(settings, |listener| &listener.advertise),
@@ -106,11 +106,6 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
         "broker.id",
         |settings| settings.node_id.to_string(),
         "The id of this node (`node-id`)",
-    ),
-    (
-        "compression.type",
-        |settings| topic_default(settings, "compression.type"),
-        "Default compression codec for new topics (`compression.type`)",
     ),
     (
         "default.replication.factor",
@@ -138,44 +133,9 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
         "Where this node listens for Kafka clients (`kafka-listen`)",
     ),
     (
-        "log.cleanup.policy",
-        |settings| topic_default(settings, "cleanup.policy"),
-        "Default cleanup policy for new topics (`cleanup.policy`)",
-    ),
-    (
         "log.dirs",
         |settings| settings.data_dir.display().to_string(),
         "The data directory (`data-dir`)",
-    ),
-    (
-        "log.message.timestamp.type",
-        |settings| topic_default(settings, "message.timestamp.type"),
-        "Default timestamp type for new topics (`message.timestamp.type`)",
-    ),
-    (
-        "log.retention.bytes",
-        |settings| topic_default(settings, "retention.bytes"),
-        "Default retention size per partition for new topics (`retention.bytes`)",
-    ),
-    (
-        "log.retention.ms",
-        |settings| topic_default(settings, "retention.ms"),
-        "Default retention time for new topics (`retention.ms`)",
-    ),
-    (
-        "log.segment.bytes",
-        |settings| topic_default(settings, "segment.bytes"),
-        "Default segment size for new topics (`segment.bytes`)",
-    ),
-    (
-        "message.max.bytes",
-        |settings| topic_default(settings, "max.message.bytes"),
-        "Default maximum batch size for new topics (`max.message.bytes`)",
-    ),
-    (
-        "min.insync.replicas",
-        |settings| topic_default(settings, "min.insync.replicas"),
-        "Default minimum number of in-sync replicas for acks=all in new topics (`min.insync.replicas`)",
     ),
     (
         "node.id",
@@ -197,11 +157,6 @@ const BROKER_SETTINGS: [NamedSetting; 22] = [
         |settings| settings.transaction_timeout_max.as_millis().to_string(),
         "Maximum transaction timeout (`transaction-timeout-max`)",
     ),
-    (
-        "unclean.leader.election.enable",
-        |settings| topic_default(settings, "unclean.leader.election.enable"),
-        "Whether new topics allow unclean elections by default (`unclean.leader.election.enable`)",
-    ),
 ];
 
 fn listeners(settings: &NodeSettings, address: impl Fn(&KafkaListener) -> &Endpoint) -> String {
@@ -209,12 +164,6 @@ fn listeners(settings: &NodeSettings, address: impl Fn(&KafkaListener) -> &Endpo
     let urls = listeners
         .map(|listener| format!("{}://{}", listener.name.to_uppercase(), address(listener)));
     urls.collect::<Vec<_>>().join(",")
-}
-
-fn topic_default(settings: &NodeSettings, name: &str) -> String {
-    TopicSettings::effective(&settings.topic_defaults)
-        .find(|(setting, _, _)| setting.name == name)
-        .map_or_else(String::new, |(_, value, _)| value.to_owned())
 }
 
 fn broker_settings(settings: &NodeSettings) -> Vec<BrokerSetting> {

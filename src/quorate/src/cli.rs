@@ -153,7 +153,7 @@ pub enum Command {
          command-line flag         --data-dir /var/lib/quorate\n  \
          environment variable      QUORATE_DATA_DIR=/var/lib/quorate\n  \
          --config file             data-dir = \"/var/lib/quorate\"\n\n\
-         The configuration file can also set defaults for new topics. Topic setting names must \
+         The configuration file can also set defaults for topics. Topic setting names must \
          be quoted, as in \"segment.bytes\" = 1048576. The topic settings are: {}.",
         topic_settings()
     ))]

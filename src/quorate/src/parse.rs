@@ -95,9 +95,11 @@ pub fn config_pair(text: &str) -> Result<(String, String), String> {
     Ok((key, value))
 }
 
-/// Parses a setting of the cluster, `key=value`.
+/// Parses a setting of the cluster, `key=value`. The default of a topic setting may have a unit.
 pub fn setting_pair(text: &str) -> Result<(String, String), String> {
-    pair(text, "balance=repair")
+    let (key, value) = pair(text, "balance=repair")?;
+    let value = convert_units(&key, value);
+    Ok((key, value))
 }
 
 /// Parses a record header, `key=value`.

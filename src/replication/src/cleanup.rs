@@ -2,6 +2,7 @@
 
 pub(crate) mod compaction;
 pub(crate) mod confirmation;
+pub(crate) mod preview;
 pub(crate) mod retention;
 #[cfg(test)]
 pub(crate) mod tests;

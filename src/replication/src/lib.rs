@@ -34,6 +34,7 @@ mod test_cluster;
 mod view;
 
 pub use beats::{Beats, DueBeats};
+pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
     Action, ConfirmedImage, Context, Event, FirstSequence, NoStreams, Peer, Produce, ProduceError,

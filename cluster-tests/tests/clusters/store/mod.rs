@@ -6,6 +6,7 @@
 
 mod bucket;
 mod damage;
+mod defaults;
 mod deletion;
 mod health;
 mod moves;

@@ -1,6 +1,8 @@
 //! Reports the sizes and ages of logs, for operators and for the balancer.
 
 use quorate_balance::{BrokerLoad, DiskUse};
+use quorate_config::Retention;
+use quorate_replication::RetentionPreview;
 use quorate_types::{Timestamp, TopicPartition};
 
 use super::Broker;
@@ -8,13 +10,15 @@ use crate::calls::{FetchError, LogDescription, RemoteLogDescription};
 use crate::replicas::hosted::TopicUsage;
 
 impl Broker {
-    /// Describes the log of a partition that this node leads. Reads the oldest batch from the disk.
+    /// Describes the log of a partition that this node leads. Reads the oldest batch from the disk. With `retention`, it
+    /// also works out what those limits would delete.
     ///
     /// # Errors
     /// [`FetchError::NotLeader`], or [`FetchError::OffsetNotAvailable`] while a new leader does not know what is committed.
     pub async fn describe_log(
         &self,
         partition: &TopicPartition,
+        retention: Option<Retention>,
     ) -> Result<LogDescription, FetchError> {
         let hosted = self.hosted_replica(partition)?;
         let state = hosted.state();
@@ -57,6 +61,17 @@ impl Broker {
             upload_lag: status.upload_lag,
         });
 
+        let mut expired_before = None;
+        if let Some(retention) = retention {
+            let preview = RetentionPreview {
+                retention,
+                now: self.time(),
+                segments: segments.clone(),
+                high_watermark,
+            };
+            expired_before = self.preview_retention(*partition, &hosted, &preview).await;
+        }
+
         Ok(LogDescription {
             log_start: hosted.state().log_start,
             high_watermark,
@@ -67,6 +82,7 @@ impl Broker {
             }),
             epoch_start,
             remote,
+            expired_before,
         })
     }
 

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use quorate_auth::Tenant;
 use quorate_log::LogSlice;
 use quorate_record::AbortedTransaction;
-use quorate_replication::{ReadView, RemoteBlock, RemoteData, TimedOffset};
+use quorate_replication::{ReadView, RemoteBlock, RemoteData, RetentionPreview, TimedOffset};
 use quorate_store::{FailingRequest, Store};
 use quorate_types::{Offset, TopicPartition};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Broker;
 use crate::calls::{FetchError, OffsetPosition};
@@ -110,6 +110,28 @@ impl Broker {
             },
             RemoteData::Gap(end) => RemoteRead::Gap(end),
         }))
+    }
+
+    /// The offset below which the limits of `preview` would delete all records. `None` if the store cannot be searched.
+    pub(super) async fn preview_retention(
+        &self,
+        partition: TopicPartition,
+        hosted: &Arc<HostedReplica>,
+        preview: &RetentionPreview,
+    ) -> Option<Offset> {
+        let Some(source) = self.remote_source(partition, hosted) else {
+            return Some(preview.local());
+        };
+
+        let uploaded_end = source.log.max_local_start();
+        let pending_bytes = if uploaded_end < preview.high_watermark {
+            hosted.reader.size_from(uploaded_end)
+        } else {
+            0
+        };
+        let reader = self.inner.remote_cache.reader(&source);
+        let search = timeout(LOOKUP_TIMEOUT, preview.remote(&reader, pending_bytes));
+        search.await.ok()?.ok()
     }
 
     /// Completes a lookup by time whose result in the local log is `local` (TS-13).

@@ -328,6 +328,8 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
         min_level: quorate_metadata::MIN_LEVEL,
         max_level: quorate_metadata::max_supported_level(),
         listeners: config.listeners.clone(),
+        topic_defaults: config.topic_defaults.clone(),
+        shared_settings: config.shared_settings.clone(),
         ..RegisterBroker::new(config.node, id, incarnation, config.client.clone())
     }
 }

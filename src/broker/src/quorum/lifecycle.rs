@@ -526,6 +526,8 @@ mod tests {
             min_level: 1,
             max_level: 1,
             listeners: mine.listeners.clone(),
+            topic_defaults: mine.topic_defaults.clone(),
+            shared_settings: mine.shared_settings.clone(),
             disk: quorate_metadata::DiskState::HasSpace,
             recovered_logs: 0,
         };

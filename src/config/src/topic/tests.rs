@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_types::{Compression, Durability};
 
-use crate::{InvalidSetting, TOPIC_SETTINGS, TopicSettings};
+use crate::{InvalidSetting, SettingSource, TOPIC_SETTINGS, TopicDefaults, TopicSettings};
 
 fn parse(key: &str, value: &str) -> Result<TopicSettings, InvalidSetting> {
     let config = BTreeMap::from([(key.to_owned(), value.to_owned())]);
@@ -94,11 +94,17 @@ fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
             let stored = TopicSettings::normalize(config(&[(key, value)])).unwrap();
             TopicSettings::parse(&stored).unwrap();
 
-            let listed: Vec<_> = TopicSettings::listed_by_kafka(&stored)
+            let listed: Vec<_> = TopicDefaults::default()
+                .listed_by_kafka(&stored)
+                .into_iter()
                 .filter(|(setting, ..)| setting.name == *key)
-                .map(|(_, value, is_set)| (value, is_set))
+                .map(|(_, value, source)| (value, source))
                 .collect();
-            assert_eq!(listed, [(*value, true)], "{key}");
+            assert_eq!(
+                listed,
+                [((*value).to_owned(), SettingSource::Topic)],
+                "{key}"
+            );
         }
     }
 }
@@ -106,10 +112,10 @@ fn values_that_kafka_accepts_are_stored_and_listed_as_written() {
 #[test]
 fn settings_without_effect_say_so_and_change_nothing() {
     let empty = BTreeMap::new();
-    for (setting, default, _) in TopicSettings::listed_by_kafka(&empty) {
+    for (setting, default, _) in TopicDefaults::default().listed_by_kafka(&empty) {
         let is_marked = setting.help.starts_with("Has no effect");
         assert_eq!(is_marked, !setting.has_effect, "{}", setting.name);
-        assert_eq!(parse(setting.name, default), Ok(TopicSettings::default()));
+        assert_eq!(parse(setting.name, &default), Ok(TopicSettings::default()));
     }
     assert_eq!(parse("flush.ms", "5"), Ok(TopicSettings::default()));
 }

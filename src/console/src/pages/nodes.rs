@@ -255,11 +255,16 @@ fn settings(settings: &BTreeMap<String, SettingValue>, url: &PageUrl) -> Markup 
         |key: &&SettingDefinition| settings.contains_key(key.name) || (shows_all && !key.hidden);
     let keys = KEYS.iter().filter(is_shown);
     let node_settings = keys.map(|key| (key.name, key.default, key.help));
-    // Any other setting is a default for new topics, and is described on the topic pages.
+    // Any other setting is a default for topics, and is described on the topic pages.
     let names = settings.keys().map(String::as_str);
     let topic_defaults = names.filter(|name| KEYS.iter().all(|key| key.name != *name));
-    let rows =
-        node_settings.chain(topic_defaults.map(|name| (name, None, "Default for new topics")));
+    let rows = node_settings.chain(topic_defaults.map(|name| {
+        (
+            name,
+            None,
+            "The default for topics that this node proposes to the cluster",
+        )
+    }));
 
     html! {
         header {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use maud::{Markup, html};
 use quorate_auth::Operation;
 use quorate_broker::{LogDescription, RemoteLogDescription};
-use quorate_config::{TopicSettings, TopicValue};
+use quorate_config::{SettingSource, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_insight::{Explanation, Insight, upload_lag_limit};
 use quorate_metadata::{ClusterEvent, MetadataImage, Registration, Topic};
@@ -383,11 +383,14 @@ impl TopicView<'_> {
 
     /// Renders the settings that are set explicitly, followed by those that are always shown.
     fn settings(&self) -> Markup {
-        let mut settings: Vec<_> = TopicSettings::effective(&self.topic.config).collect();
+        let defaults = self.image.topic_defaults();
+        let mut settings = defaults.effective(&self.topic.config);
         let total = settings.len();
-        settings.retain(|(setting, _, is_set)| *is_set || ALWAYS_SHOWN.contains(&setting.name));
-        settings.sort_by_key(|(_, _, is_set)| !is_set);
-        let set_count = settings.iter().filter(|(_, _, is_set)| *is_set).count();
+        settings.retain(|(setting, _, source)| {
+            *source != SettingSource::BuiltIn || ALWAYS_SHOWN.contains(&setting.name)
+        });
+        settings.sort_by_key(|(_, _, source)| *source != SettingSource::Topic);
+        let set_count = self.topic.config.len();
 
         html! {
             header {
@@ -395,13 +398,18 @@ impl TopicView<'_> {
                 span.q { @if set_count == 0 { "all at their defaults" } @else { (set_count) " set" } }
                 a.r href={ "/topics/" (segment(self.topic.name.as_str())) "/settings" } { "All " (total) " settings" }
             }
-            div.scroll { table.set { tbody { @for (setting, value, is_set) in settings { tr {
+            div.scroll { table.set { tbody { @for (setting, value, source) in &settings { tr {
+                @let is_set = *source == SettingSource::Topic;
                 td { span.m { (setting.name) } }
                 td.nb title=(value) {
                     @let text = setting_value(setting.name, &setting.kind, value);
                     @if is_set { b { (text) } } @else { (text) }
                 }
-                td.d { (with_code(&sentence(setting.help))) @if is_set { " Default: " (setting_value(setting.name, &setting.kind, setting.default)) "." } }
+                td.d { (with_code(&sentence(setting.help))) @match source {
+                    SettingSource::Topic => { " Default: " (setting_value(setting.name, &setting.kind, defaults.get(setting).0)) "." }
+                    SettingSource::Dynamic | SettingSource::Configured => { " Inherited from the " (source.label()) "." }
+                    SettingSource::BuiltIn => {}
+                } }
             } } } } }
         }
     }

@@ -37,6 +37,7 @@ fn has_urgent_change(old: &MetadataImage, new: &MetadataImage) -> bool {
     have_topics_changed
         || old.security() != new.security()
         || old.config() != new.config()
+        || old.topic_defaults() != new.topic_defaults()
         || old.store().ownership.writers != new.store().ownership.writers
 }
 

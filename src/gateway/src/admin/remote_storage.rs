@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
-use quorate_config::{TopicSettings, format_duration, list_items};
+use quorate_config::{REMOTE_STORAGE, format_duration};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, DeletionId, MetadataImage, RestoreTopic, Topic};
 use quorate_types::{ErrorCode, RequestError, Timestamp, TopicId, TopicName};
@@ -13,7 +13,6 @@ use uuid::Uuid;
 use crate::caller::Topics;
 use crate::gateway::Gateway;
 
-const REMOTE_STORAGE: &str = "remote.storage.enable";
 /// The maximum number of restorable topics that an error message names.
 const MAX_NAMED_TOPICS: usize = 10;
 
@@ -58,42 +57,6 @@ fn enables_remote_storage(settings: &Settings) -> bool {
         .is_some_and(|value| value == "true")
 }
 
-/// Adds a node's topic defaults to the settings of a request. Both must be normalized.
-///
-/// Defaults for remote storage yield to the request, because applications such as Kafka Streams create compacted and
-/// short-lived topics without knowing of them (TS-25).
-pub(super) fn merge_defaults(defaults: Settings, requested: Settings) -> Settings {
-    let mut settings = defaults;
-    settings.extend(requested.clone());
-    if !enables_remote_storage(&settings) {
-        return settings;
-    }
-
-    let policy = settings.get("cleanup.policy");
-    let compacts = policy.is_some_and(|policy| list_items(policy).contains(&"compact"));
-    for name in [
-        REMOTE_STORAGE,
-        "local.retention.ms",
-        "local.retention.bytes",
-    ] {
-        if !requested.contains_key(name) && (compacts || exceeds_total_limit(&settings, name)) {
-            settings.remove(name);
-        }
-    }
-    settings
-}
-
-/// Whether `name` is a `local.retention` setting that is above the corresponding limit of the whole partition.
-fn exceeds_total_limit(settings: &Settings, name: &str) -> bool {
-    let Some(total) = name.strip_prefix("local.") else {
-        return false;
-    };
-
-    let mut limits = settings.clone();
-    limits.retain(|key, _| [REMOTE_STORAGE, name, total].contains(&key.as_str()));
-    TopicSettings::parse(&limits).is_err()
-}
-
 /// Whether the nodes may still be about to find the store, as they are in the first moments of a cluster.
 fn is_store_pending(image: &MetadataImage) -> bool {
     let mut reports = image.store().access.values();
@@ -102,7 +65,7 @@ fn is_store_pending(image: &MetadataImage) -> bool {
 
 /// If the settings enable remote storage, waits up to 5 s for the nodes to report their access to the store (TS-2). A
 /// topic that is created right after the cluster has started would otherwise be refused.
-pub(super) async fn wait_for_store(gateway: &Gateway, settings: &Settings) {
+pub(crate) async fn wait_for_store(gateway: &Gateway, settings: &Settings) {
     if enables_remote_storage(settings) && gateway.config().has_store {
         // If the store is still not ready, the quorum refuses the change and gives the reason.
         let _timed_out = gateway.wait_for(|image| !is_store_pending(image)).await;
@@ -176,7 +139,8 @@ impl<'a> Topics<'a> {
             return Err(RequestError::new(ErrorCode::TopicAlreadyExists, message));
         }
 
-        wait_for_store(self.gateway, &deleted.topic.config).await;
+        let settings = Settings::from([(REMOTE_STORAGE.to_owned(), "true".to_owned())]);
+        wait_for_store(self.gateway, &settings).await;
         let id = Uuid::new_v4();
         let topic_id = TopicId::from(id);
         let command = Command::RestoreTopic(RestoreTopic {
@@ -193,58 +157,5 @@ impl<'a> Topics<'a> {
 
         self.charge_partitions(deleted.topic.partitions);
         self.wait_for_new_topic(topic_id).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Parses `name=value` pairs that are separated by spaces.
-    fn settings(text: &str) -> Settings {
-        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
-        pairs
-            .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect()
-    }
-
-    #[test]
-    fn defaults_for_remote_storage_yield_to_the_request() {
-        let defaults =
-            "remote.storage.enable=true local.retention.ms=5000 local.retention.bytes=900";
-        for (requested, kept) in [
-            ("", defaults),
-            ("retention.ms=5000", defaults),
-            ("cleanup.policy=compact", ""),
-            ("cleanup.policy=compact,delete", ""),
-            (
-                "retention.ms=4999",
-                "remote.storage.enable=true local.retention.bytes=900",
-            ),
-            (
-                "retention.bytes=1",
-                "remote.storage.enable=true local.retention.ms=5000",
-            ),
-        ] {
-            let merged = merge_defaults(settings(defaults), settings(requested));
-            assert_eq!(
-                merged,
-                settings(&format!("{requested} {kept}")),
-                "{requested}"
-            );
-            TopicSettings::parse(&merged).unwrap();
-        }
-    }
-
-    #[test]
-    fn contradictions_within_the_request_are_kept_for_the_quorum_to_refuse() {
-        for requested in [
-            "cleanup.policy=compact remote.storage.enable=true",
-            "retention.ms=1 local.retention.ms=2",
-        ] {
-            let merged =
-                merge_defaults(settings("remote.storage.enable=true"), settings(requested));
-            assert!(TopicSettings::parse(&merged).is_err(), "{requested}");
-        }
     }
 }

@@ -169,6 +169,8 @@ impl PendingImage<'_> {
             min_level: register.min_level,
             max_level: register.max_level,
             listeners: register.listeners.clone(),
+            topic_defaults: register.topic_defaults.clone(),
+            shared_settings: register.shared_settings.clone(),
             disk: initial_disk_state(previous.as_ref(), register),
             mark: previous.map(|broker| broker.mark).unwrap_or_default(),
             recovered_logs: register.recovered_logs,
@@ -178,6 +180,7 @@ impl PendingImage<'_> {
         self.track_upgrade();
         self.assign_shards();
         self.emit(node, EventKind::BrokerRegistered(epoch), cause);
+        self.adopt_configured_defaults();
         Outcome::Registered { epoch }
     }
 

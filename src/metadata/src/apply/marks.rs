@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_config::{ClusterSettings, Throttle};
+use quorate_config::{ClusterSettings, Throttle, TopicDefaults};
 use quorate_types::{BrokerEpoch, ErrorCode, NodeId};
 
 use crate::apply::PendingImage;
@@ -81,6 +81,7 @@ impl PendingImage<'_> {
 
         self.emit(node, EventKind::BrokerRemoved, "it has no replicas left");
         self.image.history.remove_broker(node);
+        self.adopt_configured_defaults();
 
         let directories = &mut self.image.removed_directories;
         directories.push_back((directory, self.at.index));
@@ -97,7 +98,12 @@ impl PendingImage<'_> {
     ) -> Outcome {
         let refuse = |message| Outcome::refused(ErrorCode::InvalidConfig, message);
         let mut config = BTreeMap::clone(&self.image.config);
+        let mut defaults = self.image.topic_defaults.dynamic.clone();
         for key in unset {
+            if TopicDefaults::find(key).is_some() {
+                defaults.remove(key);
+                continue;
+            }
             if let Err(error) = ClusterSettings::check_name(key) {
                 return refuse(format!("{key}: {error}"));
             }
@@ -112,19 +118,27 @@ impl PendingImage<'_> {
             }
         }
 
-        config.extend(set.clone());
+        for (key, value) in set {
+            match TopicDefaults::find(key) {
+                Some(_) => defaults.insert(key.clone(), value.clone()),
+                None => config.insert(key.clone(), value.clone()),
+            };
+        }
         self.image.settings = match ClusterSettings::parse(&config) {
             Ok(settings) => settings,
             Err(error) => return refuse(error.to_string()),
         };
 
-        if config != *self.image.config {
+        if config != *self.image.config || defaults != self.image.topic_defaults.dynamic {
             self.image.config = config.into();
             self.end_grace_periods();
             let kind = EventKind::ClusterAltered(describe_settings(set, unset).into());
             self.emit(EventSubject::Cluster, kind, self.request_reason.clone());
         }
-        Outcome::Done
+        match self.set_dynamic_defaults(defaults) {
+            Ok(()) => Outcome::Done,
+            Err(refusal) => refusal,
+        }
     }
 }
 

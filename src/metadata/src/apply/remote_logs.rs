@@ -213,7 +213,7 @@ impl PendingImage<'_> {
             }
         }
 
-        if was_enabled && !new.settings.remote_storage && !new.settings.delete_on_disable {
+        if was_enabled && !new.settings.remote_storage && !new.accepts_deletion_of_remote_logs() {
             let logs = partitions_of(new).filter_map(|id| self.image.remote_log(&id));
             let size = ByteSize(logs.map(|log| log.size()).sum());
             return Err(refuse(format!(
@@ -281,6 +281,7 @@ impl PendingImage<'_> {
             uptime: self.image.cluster_uptime,
             deleted_at: self.time,
             is_restorable: is_restorable && !self.image.settings.store_grace.is_zero(),
+            defaults: self.image.topic_defaults.merged(),
         };
         let deleted = DeletedTopic {
             topic: topic.clone(),
@@ -338,7 +339,7 @@ impl PendingImage<'_> {
                 .replication_factor
                 .min(brokers.count() as u32),
             seed: restore.seed,
-            config: (*deleted.topic.config).clone(),
+            config: self.restored_overrides(&deleted),
             assignment: Vec::new(),
             tenant: restore.tenant.clone(),
         });

@@ -13,5 +13,6 @@ mod random;
 pub(crate) mod recovery;
 pub(crate) mod remote_logs;
 mod restores;
+pub(crate) mod topic_defaults;
 mod topics;
 pub(crate) mod transactions;

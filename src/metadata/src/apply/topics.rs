@@ -1,9 +1,11 @@
 //! Creates, changes and deletes topics, and allocates producer IDs and epochs.
 
+mod defaults;
+
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use quorate_config::{TopicSetting, TopicSettings};
+use quorate_config::{REMOTE_STORAGE, TopicSetting, TopicSettings};
 use quorate_types::{
     Bug, Durability, ErrorCode, NodeId, Offset, PartitionEpoch, PartitionId, ProducerEpoch,
     ProducerId, TopicId, TopicPartition, is_injected,
@@ -45,7 +47,7 @@ impl PendingImage<'_> {
             return Outcome::refused(ErrorCode::InvalidPartitions, message);
         }
 
-        let settings = match TopicSettings::parse(&create.config) {
+        let settings = match self.image.topic_defaults.resolve(&create.config) {
             Ok(settings) => settings,
             Err(error) => {
                 return Outcome::refused(ErrorCode::InvalidConfig, error.to_string());
@@ -283,13 +285,9 @@ impl PendingImage<'_> {
         }
     }
 
-    /// Changes a topic's settings, together with the registrations that depend on them.
-    ///
-    /// With `durability = page-cache`, acknowledged records are no longer known to be on disk (R17). If a lower
-    /// `min.insync.replicas` makes the ISR large enough, the ELR is cleared, because the ISR will acknowledge records that
-    /// the ELR lacks (KIP-966).
+    /// Changes a topic's overrides.
     pub(crate) fn alter_topic(&mut self, alter: &AlterTopic) -> Outcome {
-        let Some(old) = self.image.topics.get(&alter.topic_id) else {
+        let Some(old) = self.image.topics.get(&alter.topic_id).cloned() else {
             let message = format!("there is no topic {}", alter.topic_id);
             return Outcome::refused(ErrorCode::UnknownTopicId, message);
         };
@@ -308,42 +306,56 @@ impl PendingImage<'_> {
         }
 
         Arc::make_mut(&mut topic.config).extend(alter.set.clone());
-        topic.settings = match TopicSettings::parse(&topic.config) {
+        let resolved = if alter.unset.iter().any(|key| key == REMOTE_STORAGE) {
+            self.image.topic_defaults.resolve(&topic.config)
+        } else {
+            self.resolve_keeping_remote_logs(&mut topic)
+        };
+        topic.settings = match resolved {
             Ok(settings) => settings,
             Err(error) => {
                 return Outcome::refused(ErrorCode::InvalidConfig, error.to_string());
             }
         };
-        if topic == *old {
+        if topic == old {
             return Outcome::Done;
         }
 
         topic.tenant = owner_after_use(&topic.tenant, &alter.tenant);
         topic.changes += 1;
         let limits = self.image.check_topic_limits(&topic, &alter.tenant);
-        if let Err(refusal) = limits.and_then(|()| self.check_remote_storage(Some(old), &topic)) {
+        if let Err(refusal) = limits.and_then(|()| self.check_remote_storage(Some(&old), &topic)) {
             return refusal;
         }
 
-        let description = describe_settings(&alter.set, &alter.unset);
+        let kind = EventKind::TopicAltered(describe_settings(&alter.set, &alter.unset).into());
+        let subject = EventSubject::Topic(topic.id, topic.name.clone());
+        self.emit(subject, kind, self.request_reason.clone());
+        self.replace_settings(&old, topic);
+        Outcome::Done
+    }
+
+    /// Stores a topic whose settings have changed, together with the registrations that depend on them.
+    ///
+    /// With `durability = page-cache`, acknowledged records are no longer known to be on disk (R17). If a lower
+    /// `min.insync.replicas` makes the ISR large enough, the ELR is cleared, because the ISR will acknowledge records that
+    /// the ELR lacks (KIP-966).
+    fn replace_settings(&mut self, old: &Topic, topic: Topic) {
         let new_settings = topic.settings.clone();
         // A leader may propose that all acknowledged records are on disk (R17), or that tombstones below an offset may
         // be removed (R20). A proposal that was based on the old values of these two settings may no longer be true.
         let invalidates_proposals = new_settings.durability != old.settings.durability
             || new_settings.delete_retention_ms > old.settings.delete_retention_ms;
-        let kind = EventKind::TopicAltered(description.into());
-        let subject = EventSubject::Topic(topic.id, topic.name.clone());
         let partitions = (0..topic.partitions).map(PartitionId::new);
-        let ids = partitions.map(|number| TopicPartition::new(alter.topic_id, number));
+        let ids = partitions.map(|number| TopicPartition::new(old.id, number));
 
         if topic.settings.remote_storage {
             self.create_remote_logs(&topic);
         } else {
             let is_restorable = false;
-            self.retire_remote_logs(&old.clone(), is_restorable);
+            self.retire_remote_logs(old, is_restorable);
         }
         self.image.store_topic(topic);
-        self.emit(subject, kind, self.request_reason.clone());
 
         for id in ids {
             let Some(old) = self.image.partitions.get(&id).cloned() else {
@@ -370,7 +382,6 @@ impl PendingImage<'_> {
                 self.update_partition(id, new, Reason::Altered);
             }
         }
-        Outcome::Done
     }
 
     pub(crate) fn delete_topic(&mut self, topic_id: TopicId) -> Outcome {

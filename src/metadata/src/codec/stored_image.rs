@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use quorate_auth::{Security, Tenant};
-use quorate_config::{ClusterSettings, TopicSettings};
+use quorate_config::{ClusterSettings, TopicDefaults};
 use quorate_types::{
     ClusterId, DirectoryId, GroupEpoch, GroupShard, LeaderEpoch, NodeId, RaftIndex, Timestamp,
     TopicId, TopicName, TopicPartition,
@@ -49,6 +49,10 @@ pub(crate) struct StoredImage {
     upgrade_began: Option<Timestamp>,
     brokers: Vec<Broker>,
     topics: Vec<StoredTopic>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    dynamic_defaults: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    configured_defaults: BTreeMap<String, String>,
     partitions: Vec<(TopicPartition, Registration)>,
     origins: Vec<((NodeId, DirectoryId), OriginWindow)>,
     next_producer_id: u64,
@@ -122,7 +126,7 @@ impl StoredTopic {
         }
     }
 
-    fn load(self) -> Topic {
+    fn load(self, defaults: &TopicDefaults) -> Topic {
         Topic {
             id: self.id,
             name: self.name,
@@ -132,7 +136,7 @@ impl StoredTopic {
             replicas: self.replicas,
             changes: self.changes,
             // Parsing cannot fail, because settings are validated before they enter the image.
-            settings: TopicSettings::parse(&self.config).unwrap_or_default(),
+            settings: defaults.resolve(&self.config).unwrap_or_default(),
             config: Arc::new(self.config),
         }
     }
@@ -150,6 +154,8 @@ impl MetadataImage {
             upgrade_began: self.upgrade_began,
             brokers: self.brokers.values().cloned().collect(),
             topics: self.topics.values().map(StoredTopic::of).collect(),
+            dynamic_defaults: self.topic_defaults.dynamic.clone(),
+            configured_defaults: self.topic_defaults.configured.clone(),
             partitions: self
                 .partitions
                 .iter()
@@ -197,8 +203,14 @@ impl MetadataImage {
     }
 
     pub(crate) fn from_stored(stored: StoredImage) -> Self {
+        let topic_defaults = TopicDefaults {
+            dynamic: stored.dynamic_defaults,
+            configured: stored.configured_defaults,
+        };
         let topics = stored.topics.into_iter();
-        let topics: OrdMap<TopicId, Topic> = topics.map(|topic| (topic.id, topic.load())).collect();
+        let topics: OrdMap<TopicId, Topic> = topics
+            .map(|topic| (topic.id, topic.load(&topic_defaults)))
+            .collect();
         let moves = stored
             .partitions
             .iter()
@@ -211,7 +223,10 @@ impl MetadataImage {
             .deleted_topics
             .into_iter()
             .map(|(index, topic, remains)| {
-                let topic = topic.load();
+                let topic = topic.load(&TopicDefaults {
+                    configured: remains.defaults.clone(),
+                    ..TopicDefaults::default()
+                });
                 ((index, topic.id), Arc::new(DeletedTopic { topic, remains }))
             });
         let store = StoreState {
@@ -242,6 +257,7 @@ impl MetadataImage {
                 .collect(),
             topic_accounts: TopicAccounts::of(topics.values(), deleted_topics),
             topics,
+            topic_defaults: Arc::new(topic_defaults),
             store,
             partitions: stored
                 .partitions

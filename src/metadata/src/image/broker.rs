@@ -1,5 +1,7 @@
 //! A broker's registration in the image.
 
+mod settings;
+
 use std::collections::BTreeMap;
 
 use quorate_types::{BootId, BrokerEpoch, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
@@ -91,6 +93,12 @@ pub struct Broker {
     /// The addresses for Kafka clients, by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub listeners: BTreeMap<String, Endpoint>,
+    /// The defaults for topics in the node's configuration file (M35).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub topic_defaults: BTreeMap<String, String>,
+    /// The node's values of the settings that must be the same on all nodes (M35).
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shared_settings: BTreeMap<String, String>,
     /// The disk state that the broker last reported.
     #[serde(default, skip_serializing_if = "DiskState::has_space")]
     pub disk: DiskState,

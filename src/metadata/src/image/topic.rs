@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_auth::Tenant;
-use quorate_config::TopicSettings;
+use quorate_config::{REMOTE_STORAGE, TopicSettings};
 use quorate_types::{RaftIndex, TopicId, TopicName};
 
 /// A topic with its settings.
@@ -24,9 +24,18 @@ pub struct Topic {
     pub(crate) replicas: u64,
     /// The number of commands that have created or changed the topic. Each adds an event to its history.
     pub(crate) changes: u64,
-    /// The settings, including defaults.
+    /// The effective settings: `config`, and the defaults that the topic inherits (M34).
     pub settings: TopicSettings,
-    /// The settings that were set explicitly, by their Kafka names. They are in an `Arc` because a request clones the topic
+    /// The settings that override the defaults, by their Kafka names. They are in an `Arc` because a request clones the topic
     /// for each partition that it names, and a value can be 32 KiB long.
     pub config: Arc<BTreeMap<String, String>>,
+}
+
+impl Topic {
+    /// Whether the topic may have remote storage switched off, which deletes its remote logs (TS-25). Defaults alone never
+    /// allow that: at least one of the two settings must be the topic's own.
+    pub(crate) fn accepts_deletion_of_remote_logs(&self) -> bool {
+        let names = [REMOTE_STORAGE, "remote.log.delete.on.disable"];
+        self.settings.delete_on_disable && names.iter().any(|name| self.config.contains_key(*name))
+    }
 }

@@ -32,9 +32,11 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Quorum => print_quorum(global, &describe(&client).await?),
         ClusterCommand::Voters { nodes } => voters::run(global, &client, &nodes).await,
         ClusterCommand::Balance => balance::run(global, &client).await,
-        ClusterCommand::Set { settings, unset } => {
-            balance::set(global, &client, settings, unset).await
-        }
+        ClusterCommand::Set {
+            settings,
+            unset,
+            yes,
+        } => balance::set(global, &client, settings, unset, yes).await,
         ClusterCommand::Backup { file } => backup::run(global, &client, &file).await,
         ClusterCommand::Events { all: true, follow } => events::run(global, follow).await,
         ClusterCommand::Events { follow, .. } => incidents::run(global, &client, follow).await,

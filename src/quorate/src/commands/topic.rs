@@ -2,6 +2,7 @@
 
 pub(crate) mod args;
 mod deleted;
+pub(crate) mod settings;
 
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use serde_json::{Value, json};
 use crate::client::{client, client_failure, notice_outage};
 use crate::commands::latest::Latest;
 use crate::commands::topic::args::{AlterArgs, CreateArgs, DeleteRecordsArgs, TopicCommand};
+use crate::commands::topic::settings::{SettingsChange, settings_table, source};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::confirm::{confirm, records_of};
@@ -249,7 +251,15 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
         return Err(failure.hint("add --config KEY=VALUE, --unset KEY or --replication-factor N"));
     }
 
-    let topic = client(global)?
+    let client = client(global)?;
+    let change = SettingsChange {
+        topic: Some(&name),
+        set: &args.config,
+        unset: &args.unset,
+    };
+    change.confirm(&client, &what, args.yes).await?;
+
+    let topic = client
         .alter_topic(&name, args.config.iter().cloned().collect(), args.unset)
         .await
         .map_err(|error| client_failure(what, &error))?;
@@ -269,7 +279,14 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
 
 /// Returns a warning for each of the `requested` settings that has no effect on the topic.
 fn no_effect_warnings(topic: &v1::TopicDescription, requested: &[(String, String)]) -> Vec<String> {
-    let config = topic.config.clone().into_iter().collect();
+    let inherited = topic
+        .settings
+        .iter()
+        .filter(|setting| is_customized(setting));
+    let config = inherited
+        .map(|setting| (setting.name.clone(), setting.value.clone()))
+        .chain(topic.config.clone())
+        .collect();
     // A newer cluster may have settings that this version does not know.
     let Ok(settings) = TopicSettings::parse(&config) else {
         return Vec::new();
@@ -288,7 +305,12 @@ fn no_effect_warnings(topic: &v1::TopicDescription, requested: &[(String, String
         .collect()
 }
 
-/// Prints the settings that are set on the topic, or with `all`, every effective setting.
+/// Whether a setting is set on the topic or for the cluster.
+fn is_customized(setting: &v1::TopicSetting) -> bool {
+    setting.source() != v1::SettingSource::Default
+}
+
+/// Prints the settings that are set on the topic or for the cluster, or with `all`, every effective setting.
 fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
     // A caller without the DescribeConfigs permission receives at most one setting.
     if topic.settings.len() <= 1 {
@@ -301,7 +323,7 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
     let settings = topic
         .settings
         .iter()
-        .filter(|setting| all || setting.is_set);
+        .filter(|setting| all || is_customized(setting));
     let settings: Vec<v1::TopicSetting> = settings.cloned().collect();
     if settings.is_empty() {
         return output::line(
@@ -310,21 +332,7 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
         );
     }
 
-    let source = |setting: &v1::TopicSetting| {
-        if setting.has_no_effect {
-            "topic (has no effect)".to_owned()
-        } else if setting.is_set {
-            "topic".to_owned()
-        } else {
-            "default".to_owned()
-        }
-    };
-    let columns: [Column<v1::TopicSetting>; 3] = [
-        Column::words("SETTING", |setting| setting.name.clone()),
-        Column::words("VALUE", |setting| setting.value.clone()),
-        Column::words("SOURCE", source),
-    ];
-    output::line(output::table(&columns, &settings))
+    output::line(settings_table("SETTING", &settings))
 }
 
 /// Formats the time between two timestamps in milliseconds, such as `2 h 5 min`.
@@ -440,6 +448,7 @@ fn as_json(topic: &v1::TopicDescription) -> Value {
                 "name": setting.name,
                 "value": setting.value,
                 "is_set": setting.is_set,
+                "source": source(setting),
                 "has_no_effect": setting.has_no_effect,
             })
         }).collect::<Vec<_>>(),

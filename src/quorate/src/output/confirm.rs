@@ -15,13 +15,18 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Outcome {
     ask(question, yes, "nothing was deleted")
 }
 
-/// Like [`confirm`], for a change that deletes nothing.
+/// Like [`confirm`], for a change that is not itself a deletion.
 pub(crate) fn confirm_change(question: &str, yes: bool) -> Outcome {
     ask(question, yes, "nothing was changed")
 }
 
+/// Whether the user can be asked a question.
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
 fn ask(question: &str, yes: bool, declined_notice: &str) -> Outcome {
-    if yes || !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+    if yes || !is_interactive() {
         return Ok(());
     }
 

@@ -51,6 +51,20 @@ fn expiry_of(totals: &RemoteTotals, retention: Retention) -> Option<Timestamp> {
     ))
 }
 
+/// Whether retention keeps the object that ends at `totals`, in a partition that has received `total_bytes` so far.
+pub(crate) fn is_kept(
+    totals: &RemoteTotals,
+    retention: Retention,
+    time: Option<Timestamp>,
+    total_bytes: u64,
+) -> bool {
+    let is_old = expiry_of(totals, retention).is_some_and(|expiry| Some(expiry) < time);
+    let is_excess = retention
+        .bytes
+        .is_some_and(|limit| total_bytes.saturating_sub(totals.bytes) >= limit);
+    !is_old && !is_excess
+}
+
 impl RemoteCleaner {
     /// The head of the oldest object, if this leader has read it.
     pub fn oldest(&self) -> Option<&ObjectHead> {
@@ -104,13 +118,7 @@ impl RemoteCleaner {
         if remote.max_local_start() < state.view.log_end {
             total_bytes += host.reader().size_from(remote.max_local_start());
         }
-        let is_kept = move |totals: &RemoteTotals| {
-            let is_old = expiry_of(totals, retention).is_some_and(|expiry| Some(expiry) < time);
-            let is_excess = retention
-                .bytes
-                .is_some_and(|limit| total_bytes.saturating_sub(totals.bytes) >= limit);
-            !is_old && !is_excess
-        };
+        let is_kept = move |totals: &RemoteTotals| is_kept(totals, retention, time, total_bytes);
 
         let (start, next_expiry) = if remote.end() <= remote.start || !is_kept(&remote.stored) {
             expire_local_records(host, state, time)

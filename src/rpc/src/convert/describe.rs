@@ -2,7 +2,7 @@
 
 use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
-use quorate_config::{SettingValue, TopicSettings};
+use quorate_config::{EffectiveSetting, SettingSource, SettingValue};
 use quorate_gateway::Caller;
 use quorate_group::{QueueProblem, QueueProblemKind};
 use quorate_insight::{
@@ -59,15 +59,29 @@ pub(crate) fn topic(caller: &Caller, image: &MetadataImage, topic: &Topic) -> v1
             .filter(|(name, _)| is_shown(name))
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect(),
-        settings: TopicSettings::effective(&topic.config)
+        settings: image
+            .topic_defaults()
+            .effective(&topic.config)
+            .into_iter()
             .filter(|(setting, ..)| is_shown(setting.name))
-            .map(|(setting, value, is_set)| v1::TopicSetting {
-                name: setting.name.to_owned(),
-                value: value.to_owned(),
-                is_set,
-                has_no_effect: !setting.has_effect,
-            })
+            .map(topic_setting)
             .collect(),
+    }
+}
+
+pub(crate) fn topic_setting((setting, value, source): EffectiveSetting) -> v1::TopicSetting {
+    let proto_source = match source {
+        SettingSource::Topic => v1::SettingSource::Topic,
+        SettingSource::Dynamic => v1::SettingSource::Cluster,
+        SettingSource::Configured => v1::SettingSource::ConfigurationFile,
+        SettingSource::BuiltIn => v1::SettingSource::Default,
+    };
+    v1::TopicSetting {
+        name: setting.name.to_owned(),
+        value,
+        is_set: source == SettingSource::Topic,
+        has_no_effect: !setting.has_effect,
+        source: proto_source.into(),
     }
 }
 
@@ -102,6 +116,7 @@ pub(crate) fn log(log: &LogDescription) -> v1::PartitionLog {
         next_expiry_ms: log.next_expiry.map(Timestamp::millis),
         epoch_start_offset: log.epoch_start.to_signed(),
         remote: log.remote.map(remote_logs::log),
+        expired_before_offset: log.expired_before.map(Offset::to_signed),
     }
 }
 
@@ -116,6 +131,7 @@ pub(crate) fn log_from_proto(log: &v1::PartitionLog) -> Result<LogDescription, S
         next_expiry: log.next_expiry_ms.map(Timestamp::from_millis),
         epoch_start: offset(log.epoch_start_offset)?,
         remote: log.remote.and_then(remote_logs::log_from_proto),
+        expired_before: log.expired_before_offset.map(offset).transpose()?,
     })
 }
 

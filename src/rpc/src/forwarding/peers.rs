@@ -12,6 +12,7 @@ use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, OffsetPosition,
     PartitionTransaction,
 };
+use quorate_config::Retention;
 use quorate_gateway::{Forward, ForwardError, OffsetLookup, PartitionMetadata};
 use quorate_group::QueueStatus;
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
@@ -363,12 +364,17 @@ impl Forward for Peers {
         &self,
         to: &Endpoint,
         partition: &PartitionMetadata,
+        retention: Option<Retention>,
         client: &Login,
     ) -> Result<LogDescription, ForwardError> {
         let message = v1::DescribeLogRequest {
             topic: partition.topic.name.to_string(),
             topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
             partition: partition.id.partition.to_signed(),
+            retention: retention.map(|limits| v1::RetentionLimits {
+                ms: limits.ms,
+                bytes: limits.bytes,
+            }),
         };
         let call = self.call(to, DESCRIBE_LOG, message, NETWORK_TIMEOUT, client);
         describe::log_from_proto(&call.await?).map_err(malformed)

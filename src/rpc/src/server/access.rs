@@ -73,6 +73,7 @@ fn rule_of(path: &str) -> Option<MethodRule> {
         | "Transactions/List"
         | "Transactions/Abort"
         | "Admin/AlterTopic"
+        | "Admin/PreviewDeletions"
         | "Admin/DeleteRecords"
         | "Admin/ListTopics"
         | "Admin/DescribeTopic"

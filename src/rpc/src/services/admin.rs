@@ -159,6 +159,28 @@ impl Admin for GrpcServices {
         Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
     }
 
+    async fn preview_deletions(
+        &self,
+        request: Request<v1::PreviewDeletionsRequest>,
+    ) -> Result<Response<v1::PreviewDeletionsResponse>, Status> {
+        let caller = caller_of(&request)?;
+        let v1::PreviewDeletionsRequest { topic, set, unset } = request.into_inner();
+        let name = (!topic.is_empty()).then_some(topic.as_str());
+        let preview = caller
+            .topics()
+            .preview_deletions(name, set.into_iter().collect(), unset)
+            .await
+            .map_err(into_status)?;
+
+        Ok(Response::new(v1::PreviewDeletionsResponse {
+            deleted_records: preview.deleted_records,
+            compacted_records: preview.compacted_records,
+            uncounted_partitions: preview.uncounted_partitions,
+            topic_count: preview.topic_count,
+            topics: preview.topics.iter().map(ToString::to_string).collect(),
+        }))
+    }
+
     async fn add_partitions(
         &self,
         request: Request<v1::AddPartitionsRequest>,

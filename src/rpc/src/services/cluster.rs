@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::Stream;
 use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
+use quorate_config::Retention;
 use quorate_gateway::{Caller, LeadersVersion, Route, metadata_for_backup};
 use quorate_insight::ClusterHistory;
 use quorate_macros::boxed_methods;
@@ -296,7 +297,11 @@ impl Cluster for GrpcServices {
             return result.map(Response::new).map_err(into_status);
         }
 
-        let description = logs.describe_log(&partition).await;
+        let retention = message.retention.map(|limits| Retention {
+            ms: limits.ms,
+            bytes: limits.bytes,
+        });
+        let description = logs.describe_log(&partition, retention).await;
         Ok(Response::new(describe::log(
             &description.map_err(into_status)?,
         )))

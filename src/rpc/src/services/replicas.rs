@@ -12,6 +12,7 @@ use quorate_proto::v1::replicas_server::Replicas;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 use tonic::{Request, Response, Status};
 
+use crate::convert::describe;
 use crate::convert::describe::{broker_mark, nodes};
 use crate::convert::loads::load_to_proto;
 use crate::convert::status::{into_status, invalid_request};
@@ -308,8 +309,10 @@ impl Replicas for GrpcServices {
             })
         });
 
+        let topic_defaults = image.topic_defaults().all().map(describe::topic_setting);
         Ok(Response::new(v1::ClusterSettingsResponse {
             settings: settings.into_iter().chain(throttles).collect(),
+            topic_defaults: topic_defaults.collect(),
         }))
     }
 

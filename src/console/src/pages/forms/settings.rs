@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use maud::{Markup, html};
 use quorate_config::{
-    ConsoleMode, TopicSetting, TopicSettings, TopicValue, format_bytes, format_duration,
-    parse_bytes, parse_duration,
+    ConsoleMode, SettingSource, TopicSetting, TopicSettings, TopicValue, format_bytes,
+    format_duration, parse_bytes, parse_duration,
 };
 use quorate_metadata::Topic;
 use quorate_types::words::sentence;
@@ -29,7 +29,9 @@ pub(super) fn page(
     form: &Form,
 ) -> Result<Page, NotFound> {
     let topic = find(console, name)?;
-    let settings: Vec<_> = TopicSettings::effective(&topic.config).collect();
+    let image = console.caller().metadata();
+    let defaults = image.topic_defaults();
+    let settings = defaults.effective(&topic.config);
     let selection = settings
         .iter()
         .find(|(setting, ..)| url.get("change") == Some(setting.name));
@@ -40,14 +42,15 @@ pub(super) fn page(
         @match selection {
             Some((setting, value, _)) => (change(&topic, setting, value, url, form)),
             None => section.panel { div.scroll { table.set {
-                thead { tr { th { "Setting" } th { "Value" } th { "Description" } th {} } }
-                tbody { @for (setting, value, is_set) in &settings { tr {
+                thead { tr { th { "Setting" } th { "Value" } th { "Source" } th { "Description" } th {} } }
+                tbody { @for (setting, value, source) in &settings { tr {
                     td { span.m { (setting.name) } }
                     td.nb title=(value) {
                         @let text = setting_value(setting.name, &setting.kind, value);
-                        @if *is_set { b { (text) } } @else { (text) }
+                        @if *source == SettingSource::Topic { b { (text) } } @else { (text) }
                     }
-                    td.d { (with_code(&sentence(setting.help))) " Default: " (setting_value(setting.name, &setting.kind, setting.default)) "." }
+                    td.nb { (source.label()) }
+                    td.d { (with_code(&sentence(setting.help))) " Default: " (setting_value(setting.name, &setting.kind, defaults.get(setting).0)) "." }
                     td { @if may_change { a.act href=(url.with("change", Some(setting.name))) aria-label={ "Change " (setting.name) } { "Change" } } }
                 } } }
             } } }

@@ -1,5 +1,5 @@
-//! IncrementalAlterConfigs, which changes individual settings of topics and groups (G10) and broker throttles (OPS-30),
-//! and its predecessor AlterConfigs, which replaces all settings of a resource.
+//! IncrementalAlterConfigs, which changes individual settings of topics and groups (G10), broker throttles (OPS-30) and
+//! the defaults for topics (M34), and its predecessor AlterConfigs, which replaces all settings of a resource.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use kafka_protocol::messages::incremental_alter_configs_response::AlterConfigsRe
 use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResponse};
 use kafka_protocol::protocol::StrBytes;
 use quorate_auth::Operation;
-use quorate_config::{GroupSetting, Throttle, TopicSetting, list_items};
+use quorate_config::{GroupSetting, Throttle, TopicDefaults, TopicSetting, list_items};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
@@ -178,7 +178,7 @@ async fn alter(
     match alteration.kind {
         TOPIC => alter_topic(session, alteration, validate_only).await,
         GROUP => alter_group(session, alteration, validate_only).await,
-        BROKER => alter_throttles(session, alteration, validate_only).await,
+        BROKER => alter_broker(session, alteration, validate_only).await,
         other => Err(invalid_request(format!(
             "resources of type {other} have no settings in Quorate"
         ))),
@@ -209,7 +209,15 @@ async fn alter_topic(
         }
         let value = match change.operation {
             SET => change.value.unwrap_or_default().to_owned(),
-            _ => altered_list(&topic.config, change)?,
+            _ => {
+                let setting = TopicSetting::find(change.key).ok_or_else(not_a_list)?;
+                let values = session
+                    .caller
+                    .metadata()
+                    .topic_defaults()
+                    .complete(&topic.config);
+                altered_list(setting, setting.value_in(&values), change)?
+            }
         };
         unset.remove(change.key);
         set.insert(change.key.to_owned(), value);
@@ -228,16 +236,13 @@ async fn alter_topic(
 /// # Errors
 /// `INVALID_CONFIG` if the setting is not a list.
 fn altered_list(
-    config: &BTreeMap<String, String>,
+    setting: &TopicSetting,
+    current: &str,
     change: &Change<'_>,
 ) -> Result<String, RequestError> {
-    let setting = TopicSetting::find(change.key).filter(|setting| setting.kind.is_list());
-    let Some(setting) = setting else {
+    if !setting.kind.is_list() {
         return Err(not_a_list());
-    };
-    let current = config
-        .get(setting.name)
-        .map_or(setting.default, String::as_str);
+    }
     let items = change.value.unwrap_or_default();
 
     if change.operation == APPEND {
@@ -289,9 +294,9 @@ async fn alter_group(
         .await
 }
 
-/// Changes the throttles of a broker, or the cluster-wide defaults if the name is empty. Brokers have no other dynamic
-/// settings.
-async fn alter_throttles(
+/// Changes the throttles of a broker or, if the name is empty, the cluster-wide throttles and the defaults for topics.
+/// Brokers have no other dynamic settings.
+async fn alter_broker(
     session: &Session,
     alteration: &Alteration<'_>,
     validate_only: bool,
@@ -310,7 +315,37 @@ async fn alter_throttles(
     if alteration.replaces_all {
         unset.extend(Throttle::ALL.map(|throttle| throttle.key(broker)));
     }
+    if alteration.replaces_all && broker.is_none() {
+        // The defaults that have no name in Kafka stay, because the client can neither see nor repeat them.
+        let settings = TopicDefaults::settings().filter(|setting| setting.broker_name().is_some());
+        unset.extend(settings.map(|setting| setting.name.to_owned()));
+    }
     for change in &alteration.changes {
+        if broker.is_none()
+            && let Some(setting) = TopicSetting::find_by_broker_name(change.key)
+        {
+            let value = match change.operation {
+                DELETE => {
+                    unset.insert(setting.name.to_owned());
+                    continue;
+                }
+                SET => change.value.unwrap_or_default().to_owned(),
+                _ => {
+                    let image = session.caller.metadata();
+                    altered_list(setting, image.topic_defaults().get(setting).0, change)?
+                }
+            };
+            // Kafka refuses this value for brokers. It would empty every topic, and may have been meant as "no limit".
+            if setting.name == "retention.ms" && value.trim().parse() == Ok(0) {
+                return Err(invalid_request(
+                    "log.retention.ms must be at least 1, or -1 for no limit",
+                ));
+            }
+            unset.remove(setting.name);
+            set.insert(setting.name.to_owned(), value);
+            continue;
+        }
+
         match (Throttle::find(change.key), change.operation) {
             (Some(throttle), SET) => {
                 let rate = change.value.unwrap_or_default().trim();
@@ -328,8 +363,9 @@ async fn alter_throttles(
             (None, DELETE) => {}
             (None, _) => {
                 return Err(invalid_request(
-                    "only replication throttles can be changed through this API; set other broker settings in \
-                     the node's configuration file, environment or flags",
+                    "only replication throttles and, for all brokers together (--entity-default), defaults for topics \
+                     such as log.retention.ms can be changed through this API; set other broker settings in the \
+                     node's configuration file, environment or flags",
                 ));
             }
         }

@@ -233,7 +233,11 @@ fn describe(
 
     let partitions = topic.partitions.unwrap_or_default();
     let replicas = topic.replication_factor.unwrap_or_default();
-    let settings = topic_settings(&topic.config, replicas as usize);
+    let settings = topic_settings(
+        caller.metadata().topic_defaults(),
+        &topic.config,
+        replicas as usize,
+    );
     let configs = settings.map(|(setting, value, source)| {
         CreatableTopicConfigs::default()
             .with_name(text(setting.name))

@@ -7,7 +7,7 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use quorate_auth::{Operation, Resource};
-use quorate_config::{Throttle, TopicSetting, TopicSettings, TopicValue};
+use quorate_config::{SettingSource, Throttle, TopicDefaults, TopicSetting, TopicValue};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, GroupId, NodeId, PartitionId, RequestError, TopicPartition};
 
@@ -50,22 +50,70 @@ pub(crate) fn group_of(name: &str) -> Result<GroupId, RequestError> {
     GroupId::new(name).map_err(|why| RequestError::new(ErrorCode::InvalidRequest, why.to_string()))
 }
 
+fn config_source(source: SettingSource) -> i8 {
+    match source {
+        SettingSource::Topic => FROM_TOPIC,
+        SettingSource::Dynamic => FROM_ALL_BROKERS,
+        SettingSource::Configured => FROM_NODE,
+        SettingSource::BuiltIn => FROM_DEFAULTS,
+    }
+}
+
 /// Returns the settings of a topic with `replicas` replicas, each with its value and its source.
 pub(crate) fn topic_settings(
-    config: &BTreeMap<String, String>,
+    defaults: &TopicDefaults,
+    overrides: &BTreeMap<String, String>,
     replicas: usize,
-) -> impl Iterator<Item = (&'static TopicSetting, String, i8)> {
-    TopicSettings::listed_by_kafka(config).map(move |(setting, value, is_set)| {
-        if is_set {
-            return (setting, value.to_owned(), FROM_TOPIC);
-        }
-        let value = match (setting.name, value.parse::<usize>()) {
-            // If a topic has fewer replicas than the default minimum, the effective minimum is its replica count.
+) -> impl Iterator<Item = (&'static TopicSetting, String, i8)> + use<> {
+    let settings = defaults.listed_by_kafka(overrides).into_iter();
+    settings.map(move |(setting, value, source)| {
+        let value = match (setting.name, source, value.parse::<usize>()) {
+            // If a topic has fewer replicas than the built-in minimum, the effective minimum is its replica count.
             // Report that, because tools compare this setting with the size of the ISR.
-            ("min.insync.replicas", Ok(minimum)) => minimum.min(replicas).to_string(),
-            _ => value.to_owned(),
+            ("min.insync.replicas", SettingSource::BuiltIn, Ok(minimum)) => {
+                minimum.min(replicas).to_string()
+            }
+            _ => value,
         };
-        (setting, value, FROM_DEFAULTS)
+        (setting, value, config_source(source))
+    })
+}
+
+/// Returns the defaults of a setting in order of precedence, under the names of Kafka's broker settings (KIP-226).
+fn default_synonyms(
+    defaults: &TopicDefaults,
+    setting: &TopicSetting,
+) -> Vec<DescribeConfigsSynonym> {
+    let synonyms = defaults.layers(setting).filter_map(|(value, source)| {
+        let (name, value) = match (setting.name, source) {
+            // Kafka's built-in defaults for these settings are in other units, and it lists only the first.
+            ("retention.ms", SettingSource::BuiltIn) => ("log.retention.hours", "168"),
+            ("segment.ms" | "segment.jitter.ms" | "flush.ms", SettingSource::BuiltIn) => {
+                return None;
+            }
+            (_, SettingSource::BuiltIn) => (setting.broker_name()?, value),
+            (name, _) => (setting.broker_name().unwrap_or(name), value),
+        };
+        Some(synonym(name, value, config_source(source)))
+    });
+    synonyms.collect()
+}
+
+/// Returns the defaults for topics as Kafka's broker settings.
+fn broker_defaults(
+    defaults: &TopicDefaults,
+) -> impl Iterator<Item = DescribeConfigsResourceResult> {
+    TopicDefaults::settings().filter_map(|setting| {
+        let (value, source) = defaults.get(setting);
+        let entry = entry(
+            setting.broker_name()?,
+            value,
+            config_source(source),
+            setting.help,
+        )
+        .with_synonyms(default_synonyms(defaults, setting))
+        .with_config_type(value_type(&setting.kind));
+        Some(entry)
     })
 }
 
@@ -199,7 +247,17 @@ async fn settings(
     let me = session.gateway().me();
     let image = caller.metadata();
     match requested.kind {
-        BROKER if requested.name.is_empty() => Ok(throttles(image.config(), None).collect()),
+        BROKER if requested.name.is_empty() => {
+            // As in Kafka, this resource has only the dynamic defaults, even among the synonyms.
+            let mut entries: Vec<_> = broker_defaults(image.topic_defaults())
+                .filter(|entry| entry.config_source == FROM_ALL_BROKERS)
+                .collect();
+            for entry in &mut entries {
+                entry.synonyms.truncate(1);
+            }
+            entries.extend(throttles(image.config(), None));
+            Ok(entries)
+        }
         BROKER if requested.name == me.to_string() => {
             let static_settings = session.shared.broker_settings.iter().map(|setting| {
                 let source = if setting.is_set {
@@ -212,6 +270,7 @@ async fn settings(
                     .with_read_only(true)
             });
             Ok(static_settings
+                .chain(broker_defaults(image.topic_defaults()))
                 .chain(throttles(image.config(), Some(me)))
                 .collect())
         }
@@ -246,9 +305,18 @@ async fn settings_of_topic(
     let first_partition = image.partition(&TopicPartition::new(topic.id, PartitionId::ZERO));
     let replicas = first_partition.map_or(usize::MAX, |partition| partition.nodes_before().count());
 
-    let settings = topic_settings(&topic.config, replicas);
+    let defaults = image.topic_defaults();
+    let settings = topic_settings(defaults, &topic.config, replicas);
     let entries = settings.map(|(setting, value, source)| {
+        let mut synonyms = default_synonyms(defaults, setting);
+        if source == FROM_TOPIC {
+            synonyms.insert(0, synonym(setting.name, &value, source));
+        } else if source == FROM_DEFAULTS && value != defaults.get(setting).0 {
+            // The first synonym must be the value in effect, but this topic does not take the default as it is.
+            synonyms = vec![synonym(setting.name, &value, source)];
+        }
         entry(setting.name, &value, source, setting.help)
+            .with_synonyms(synonyms)
             .with_config_type(value_type(&setting.kind))
     });
     Ok(entries.collect())

@@ -169,6 +169,8 @@ fn expected_broker(node: NodeId, rack: Option<String>, level: u32) -> Broker {
         min_level: level,
         max_level: level,
         listeners: BTreeMap::new(),
+        topic_defaults: BTreeMap::new(),
+        shared_settings: BTreeMap::new(),
         disk: DiskState::default(),
         mark: BrokerMark::Stays,
         recovered_logs: 0,

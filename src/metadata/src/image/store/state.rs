@@ -1,7 +1,7 @@
 //! The state of the object store in the image: who can reach it, the remote logs, and the deleted topics that still have
 //! objects.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -55,6 +55,9 @@ pub struct TopicRemains {
     pub deleted_at: Timestamp,
     /// Whether the topic can be restored. Once this is false, it stays false, and the objects may be deleted.
     pub is_restorable: bool,
+    /// The cluster's defaults for topics at the deletion, other than the built-in ones.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub defaults: BTreeMap<String, String>,
 }
 
 impl DeletedTopic {

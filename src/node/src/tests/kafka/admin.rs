@@ -39,6 +39,7 @@ const APPEND: i8 = 2;
 const FROM_TOPIC: i8 = 1;
 const FROM_BROKER: i8 = 2;
 const FROM_ALL_BROKERS: i8 = 3;
+const FROM_NODE: i8 = 4;
 const FROM_DEFAULTS: i8 = 5;
 const FROM_GROUP: i8 = 8;
 
@@ -77,6 +78,7 @@ async fn describe(
         .with_configuration_keys(Some(Vec::new()));
     let request = DescribeConfigsRequest::default()
         .with_resources(vec![resource])
+        .with_include_synonyms(true)
         .with_include_documentation(true);
     let result = client.call(4, &request).await.results.remove(0);
     assert_eq!(result.error_code, 0, "{result:?}");
@@ -166,6 +168,89 @@ async fn topic_settings_read_back_as_they_were_written() {
             response.responses[0].partition_responses[0].error_code,
             expected
         );
+    }
+    stop(running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_inherit_the_defaults_of_all_brokers() {
+    const RETENTION: &str = "retention.ms";
+    const DEFAULT: &str = "log.retention.ms";
+    let root = tempfile::tempdir().unwrap();
+    let plan = plan(1);
+    let (reserved, at) = reserve_port("127.0.0.21");
+    drop(reserved);
+    let running = start_with(&plan, root.path(), |settings| {
+        settings.kafka_listeners = vec![listener(&at)];
+        settings.topic_defaults = [(RETENTION.to_owned(), "-1".to_owned())].into();
+    })
+    .await;
+    eventually("a topic", || create_of(&plan[0].1, 1, 1)).await;
+    let client = &mut KafkaClient::connect(&at).await;
+    let configured = Some(("-1", FROM_NODE));
+    assert_setting(client, TOPIC_T, RETENTION, configured).await;
+    assert_setting(client, BROKER_1, DEFAULT, configured).await;
+    assert_setting(client, ALL_BROKERS, DEFAULT, None).await;
+
+    let changes = [
+        (DEFAULT, SET, Some("5000")),
+        ("log.cleanup.policy", APPEND, Some("compact")),
+    ];
+    assert_eq!(alter(client, ALL_BROKERS, &changes).await, 0);
+    let dynamic = Some(("5000", FROM_ALL_BROKERS));
+    assert_setting(client, TOPIC_T, RETENTION, dynamic).await;
+    assert_setting(client, BROKER_1, DEFAULT, dynamic).await;
+    assert_setting(client, ALL_BROKERS, DEFAULT, dynamic).await;
+    let policy = Some(("delete,compact", FROM_ALL_BROKERS));
+    assert_setting(client, TOPIC_T, "cleanup.policy", policy).await;
+    for (key, value) in [
+        (DEFAULT, "3d"),
+        (DEFAULT, "0"),
+        ("log.retention.hours", "1"),
+    ] {
+        let code = alter(client, ALL_BROKERS, &[(key, SET, Some(value))]).await;
+        assert_eq!(code, INVALID_REQUEST, "{key}");
+    }
+
+    let topic = CreatableTopic::default()
+        .with_name(name("new"))
+        .with_num_partitions(1)
+        .with_replication_factor(1);
+    let request = CreateTopicsRequest::default().with_topics(vec![topic]);
+    let configs = client.call(7, &request).await.topics.remove(0).configs;
+    let mut configs = configs.unwrap().into_iter();
+    let entry = configs.find(|entry| &*entry.name == RETENTION).unwrap();
+    assert_eq!(
+        entry.value.as_deref().zip(Some(entry.config_source)),
+        dynamic
+    );
+
+    // Kafka 4.3 lists these synonyms.
+    assert_eq!(
+        alter(client, TOPIC_T, &[(RETENTION, SET, Some("7000"))]).await,
+        0
+    );
+    let settings = describe(client, TOPIC_T).await;
+    let synonyms = settings[RETENTION].synonyms.iter();
+    let synonyms = synonyms.map(|it| (&*it.name, it.value.as_deref().unwrap(), it.source));
+    assert_eq!(
+        synonyms.collect::<Vec<_>>(),
+        [
+            (RETENTION, "7000", FROM_TOPIC),
+            (DEFAULT, "5000", FROM_ALL_BROKERS),
+            (DEFAULT, "-1", FROM_NODE),
+            ("log.retention.hours", "168", FROM_DEFAULTS),
+        ]
+    );
+
+    // The older API removes whatever it does not name, which uncovers the next default.
+    for ((kind, name), expected) in [(TOPIC_T, dynamic), (ALL_BROKERS, configured)] {
+        let resource = alter_configs_request::AlterConfigsResource::default()
+            .with_resource_type(kind)
+            .with_resource_name(text(name));
+        let request = AlterConfigsRequest::default().with_resources(vec![resource]);
+        assert_eq!(client.call(2, &request).await.responses[0].error_code, 0);
+        assert_setting(client, TOPIC_T, RETENTION, expected).await;
     }
     stop(running).await;
 }

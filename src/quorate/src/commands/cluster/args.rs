@@ -38,19 +38,26 @@ pub enum ClusterCommand {
     /// moves
     #[command(after_help = "Example:\n  quorate cluster balance")]
     Balance,
-    /// Show or change cluster-wide settings; changes take effect within a second
+    /// Show or change cluster-wide settings and the defaults for topics; changes take effect within
+    /// a second
     #[command(after_help = "Examples:\n  \
         quorate cluster set\n  \
         quorate cluster set replace-after=30m move-bytes=200MiB\n  \
-        quorate cluster set --unset move-bytes")]
+        quorate cluster set --unset move-bytes\n  \
+        quorate cluster set retention.ms=30d\n\n\
+        A topic setting changes every topic that does not override it. If that would delete \
+        records at once, the command says how many and asks first.")]
     Set {
-        /// Settings to change: balance, max-partitions, move-bytes, replace-after, store-grace or
-        /// store-interval
+        /// Settings to change: balance, max-partitions, move-bytes, replace-after, store-grace,
+        /// store-interval, or any topic setting
         #[arg(value_parser = setting_pair, value_name = "KEY=VALUE")]
         settings: Vec<(String, String)>,
         /// Reset a setting to its default; can be repeated
         #[arg(long, value_name = "KEY")]
         unset: Vec<String>,
+        /// Apply a change that deletes records without asking; required outside of a terminal
+        #[arg(short = 'y', long)]
+        yes: bool,
     },
     /// Save the cluster's metadata (topics, offsets, users and ACLs, but no records) to a file
     #[command(after_help = "Example:\n  \

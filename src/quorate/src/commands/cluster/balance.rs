@@ -7,6 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::client::client_failure;
 use crate::commands::partition::moves;
+use crate::commands::topic::settings::{SettingsChange, settings_table};
 use crate::failure::Outcome;
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
@@ -103,6 +104,7 @@ pub(crate) async fn set(
     client: &Client,
     set: Vec<(String, String)>,
     unset: Vec<String>,
+    yes: bool,
 ) -> Outcome {
     let what = if set.is_empty() && unset.is_empty() {
         "cannot show the settings"
@@ -110,20 +112,31 @@ pub(crate) async fn set(
         "the settings were not changed"
     };
 
+    let change = SettingsChange {
+        topic: None,
+        set: &set,
+        unset: &unset,
+    };
+    change.confirm(client, what, yes).await?;
+
     let request = v1::ClusterSettingsRequest {
         set: set.into_iter().collect(),
         unset,
     };
     let response = client.cluster_settings(&request).await;
-    let settings = response
-        .map_err(|error| client_failure(what, &error))?
-        .settings;
+    let v1::ClusterSettingsResponse {
+        settings,
+        topic_defaults,
+    } = response.map_err(|error| client_failure(what, &error))?;
 
     if global.output == OutputFormat::Json {
         let values = settings
             .into_iter()
             .map(|setting| (setting.name, Value::from(setting.value)));
-        return output::json(&values.collect::<Map<_, _>>());
+        let defaults = topic_defaults
+            .into_iter()
+            .map(|setting| (setting.name, Value::from(setting.value)));
+        return output::json(&values.chain(defaults).collect::<Map<_, _>>());
     }
 
     let columns: [Column<v1::ClusterSetting>; 4] = [
@@ -134,7 +147,9 @@ pub(crate) async fn set(
         }),
         Column::words("MEANING", |setting| setting.help.clone()),
     ];
-    output::line(output::table(&columns, &settings))
+    output::line(output::table(&columns, &settings))?;
+    output::line("")?;
+    output::line(settings_table("DEFAULT FOR TOPICS", &topic_defaults))
 }
 
 #[cfg(test)]

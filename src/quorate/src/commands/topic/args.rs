@@ -157,9 +157,14 @@ pub struct AlterArgs {
     #[arg(long = "config", value_parser = config_pair, value_name = "KEY=VALUE")]
     pub config: Vec<(String, String)>,
 
-    /// Reset a setting to its default; can be repeated
+    /// Remove an override, so that the topic inherits the cluster's default; can be repeated
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
+
+    /// Skip the confirmation prompt for a change that deletes records, which appears only in a
+    /// terminal
+    #[arg(short = 'y', long)]
+    pub yes: bool,
 }
 
 /// `quorate topic delete-records`.
