@@ -59,8 +59,11 @@ impl Coordinator {
     /// groups that have neither members nor offsets. It runs whenever the cluster's uptime counter advances, which is every
     /// ten minutes, so a failed deletion is retried then.
     pub(super) fn delete_expired_groups(&mut self, cx: &Context<'_>, out: &mut Vec<Action>) {
-        let retention = self.timing.offsets_retention;
         let image = Arc::clone(&self.image);
+        let retention = self
+            .timing
+            .offsets_retention
+            .max(image.longest_offsets_retention());
         let idle = self.idle.iter();
         let expired_groups: Vec<GroupId> = idle
             .take_while(|(since, _)| {

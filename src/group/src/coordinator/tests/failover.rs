@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_metadata::{ClusterUptime, Command};
-use quorate_types::ErrorCode;
+use quorate_metadata::{ClusterUptime, Command, RegisterBroker};
+use quorate_types::{ErrorCode, NodeId};
 
 use crate::test_world::{World, group};
 use crate::{
@@ -169,5 +169,32 @@ fn an_empty_group_is_deleted_after_its_retention_in_uptime() {
     // Another coordinator continues the same count.
     world.fence_coordinator();
     world.apply(Command::CountUptime);
+    assert!(world.image.group(&group()).is_none());
+}
+
+#[test]
+fn one_node_with_a_short_retention_deletes_no_group() {
+    let timing = GroupTiming {
+        offsets_retention: ClusterUptime::STEP,
+        ..GroupTiming::default()
+    };
+    let mut world = World::new(2, timing);
+    let broker = world.image.brokers().values().next().unwrap().clone();
+    world.apply(Command::RegisterBroker(RegisterBroker {
+        shared_settings: [("offsets-retention".to_owned(), "30m".to_owned())].into(),
+        ..RegisterBroker::new(
+            NodeId::new(9),
+            broker.directory,
+            broker.incarnation,
+            broker.client,
+        )
+    }));
+    world.beat("a").unwrap();
+    world.pass(Duration::from_secs(11));
+
+    for _ in 0..4 {
+        assert!(world.image.group(&group()).is_some());
+        world.apply(Command::CountUptime);
+    }
     assert!(world.image.group(&group()).is_none());
 }
