@@ -1,9 +1,11 @@
-//! Changes every topic setting at random and in both directions, in every third run. Some changes happen while a node is
-//! down, and replicas learn of all of them late. The choices come from a random stream of their own.
+//! Changes every topic setting at random and in both directions, in every third run. Half of those runs also change the
+//! cluster's defaults (M34). Some changes happen while a node is down, and replicas learn of all of them late. The choices
+//! come from a random stream of their own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_config::TopicSettings;
 use quorate_log::LogOptions;
 use quorate_metadata::{AlterTopic, Command, Outcome, Registration, Tenant};
 use quorate_record::Batch;
@@ -16,7 +18,7 @@ use crate::checks::observed_batch::MAX_BATCH_BYTES;
 use crate::environment::clock::{ms, true_time};
 use crate::events::SimEvent;
 use crate::trace::note;
-use crate::workload::settings_plan::POLICY;
+use crate::workload::settings_plan::{ChangeTarget, POLICY};
 use crate::world::World;
 
 impl World {
@@ -36,6 +38,7 @@ impl World {
         let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
         let values = changes.draw_values();
         let victim = nodes.choose(&mut changes.rng).copied();
+        let target = changes.draw_target();
 
         if changes.rng.random_bool(0.1)
             && let Some(node) = victim
@@ -43,9 +46,33 @@ impl World {
             self.kill_for_a_while(node);
         }
         if let Some(topic_id) = topic_id {
-            self.alter_topic(topic_id, values, Vec::new());
+            match target {
+                ChangeTarget::Overrides => self.alter_topic(topic_id, values, Vec::new()),
+                ChangeTarget::Defaults => {
+                    // The topic first inherits the former defaults, so that their change is what reaches its replicas.
+                    self.alter_topic(topic_id, BTreeMap::new(), values.keys().cloned().collect());
+                    self.alter_defaults(values, Vec::new());
+                }
+                ChangeTarget::DefaultsRemoved => {
+                    self.alter_defaults(BTreeMap::new(), values.into_keys().collect());
+                }
+            }
         }
         self.schedule_setting_change();
+    }
+
+    fn alter_defaults(&mut self, set: BTreeMap<String, String>, unset: Vec<String>) {
+        note!(self, None, "defaults: {set:?}, built-in {unset:?}");
+        let outcome = self.apply_now(Command::AlterCluster { set, unset });
+        assert_eq!(outcome, Outcome::Done, "the defaults are valid");
+
+        // The checkers take a topic's effective settings from the image, so those must follow the defaults.
+        let image = self.quorum.latest();
+        for topic in image.topics().values() {
+            let mut values = image.topic_defaults().dynamic.clone();
+            values.extend(BTreeMap::clone(&topic.config));
+            assert_eq!(TopicSettings::parse(&values).as_ref(), Ok(&topic.settings));
+        }
     }
 
     /// Often stops compaction soon after the tombstone horizon has passed a replica that is away. That replica must still
@@ -123,8 +150,11 @@ impl World {
         }
 
         let topic_ids: Vec<TopicId> = self.topics.iter().map(|topic| topic.id).collect();
+        let limits = ["max.message.bytes", "message.timestamp.after.max.ms"];
+        if !self.quorum.latest().topic_defaults().dynamic.is_empty() {
+            self.alter_defaults(BTreeMap::new(), limits.map(str::to_owned).into());
+        }
         for topic_id in topic_ids {
-            let limits = ["max.message.bytes", "message.timestamp.after.max.ms"];
             self.alter_topic(topic_id, BTreeMap::new(), limits.map(str::to_owned).into());
         }
     }

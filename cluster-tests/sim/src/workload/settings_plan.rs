@@ -39,6 +39,17 @@ pub(crate) fn has_setting_changes(seed: u64) -> bool {
     seed % 3 == 2
 }
 
+/// What a random change applies to.
+#[derive(Clone, Copy)]
+pub(crate) enum ChangeTarget {
+    /// The overrides of one topic.
+    Overrides,
+    /// The cluster's defaults. One topic loses its overrides of the same settings.
+    Defaults,
+    /// The cluster's defaults, which return to the built-in ones.
+    DefaultsRemoved,
+}
+
 /// How a run changes settings.
 pub(crate) struct SettingChanges {
     pub(crate) rng: StdRng,
@@ -51,6 +62,8 @@ pub(crate) struct SettingChanges {
     pub(crate) waits_for_heartbeats: bool,
     /// The longest time between two random changes, in milliseconds.
     pub(crate) longest_pause_ms: u64,
+    /// Some changes are made to the cluster's defaults.
+    changes_defaults: bool,
 }
 
 impl SettingChanges {
@@ -84,11 +97,23 @@ impl SettingChanges {
 
         Some(Self {
             longest_pause_ms: if is_calm { 400 } else { 70 },
+            changes_defaults: seed % 2 == 1,
             may_compact,
             may_elect_uncleanly: rng.random_bool(0.3),
             waits_for_heartbeats: rng.random_bool(0.3),
             rng,
         })
+    }
+
+    pub(crate) fn draw_target(&mut self) -> ChangeTarget {
+        if !self.changes_defaults {
+            return ChangeTarget::Overrides;
+        }
+        match self.rng.random_range(0..10) {
+            0 => ChangeTarget::DefaultsRemoved,
+            1..5 => ChangeTarget::Defaults,
+            _ => ChangeTarget::Overrides,
+        }
     }
 
     /// One to three settings with new values.
