@@ -5,6 +5,7 @@ mod moves;
 mod remote_logs;
 mod reports;
 mod security;
+mod topic_defaults;
 mod transactions;
 
 use std::collections::BTreeMap;
@@ -183,6 +184,7 @@ pub(crate) fn script<'a>(apply: impl FnMut(Step, LogId) -> MetadataImage + 'a) {
     group_settings(&mut life);
     queue(&mut life);
     remote_logs::remote_logs(&mut life);
+    topic_defaults::topic_defaults(&mut life);
 }
 
 fn brokers_and_topics(life: &mut Life) {
