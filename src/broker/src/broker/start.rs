@@ -158,13 +158,10 @@ impl Broker {
             tokio::spawn(metadata.instrument(info_span!("metadata"))),
         ];
 
+        let cache_bytes = config.remote_bytes / 2;
         let broker = Self {
             inner: Arc::new(BrokerInner {
-                remote_cache: RemoteCache::new(
-                    config.store.clone(),
-                    config.remote_bytes / 2,
-                    cancel.clone(),
-                ),
+                remote_cache: RemoteCache::new(config.store.clone(), cache_bytes, cancel.clone()),
                 remote_changes: RemoteChanges::new(quorum.clone()),
                 remote_lookups: WorkQueue::new(MAX_REMOTE_LOOKUPS),
                 store: config.store,
