@@ -100,6 +100,20 @@ pub fn network_of(address: IpAddr) -> IpNet {
     IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 }).trunc()
 }
 
+/// The number of networks that [`networks_of`] returns.
+pub const NETWORK_LEVELS: usize = 4;
+
+/// The first addresses of the ever smaller networks around an address, any of which one client may control: the /8, /16
+/// and /24, or the /32, /48 and /64, and last the address itself.
+pub fn networks_of(address: IpAddr) -> [IpAddr; NETWORK_LEVELS] {
+    let address = address.to_canonical();
+    let lengths = match address {
+        IpAddr::V4(_) => [8, 16, 24, 32],
+        IpAddr::V6(_) => [32, 48, 64, 128],
+    };
+    lengths.map(|length| IpNet::new_assert(address, length).network())
+}
+
 /// Whether a caller has a loopback, private or link-local address, or is in the same network as the `local` address to
 /// which it connected (SEC-5).
 pub fn is_nearby(caller: IpAddr, local: IpAddr) -> bool {

@@ -10,6 +10,7 @@ use quorate_types::{ErrorCode, RequestError};
 
 use crate::caller::Caller;
 use crate::gateway::Gateway;
+use crate::security::audit::DEFERRED_INTERVAL;
 
 /// The interval at which a node checks for logins that are no longer valid.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -125,13 +126,17 @@ impl CallerConnection<'_> {
     }
 }
 
-/// Closes the connections and streams whose logins are no longer valid. Runs until it is dropped.
+/// Closes the connections and streams whose logins are no longer valid, and writes the deferred lines of the audit log.
+/// Runs until it is dropped.
 #[boxed]
 pub async fn sweep_logins(gateway: Gateway) {
-    let mut ticks = aligned_interval(SWEEP_INTERVAL);
+    let mut sweeps = aligned_interval(SWEEP_INTERVAL);
+    let mut audit_ticks = aligned_interval(DEFERRED_INTERVAL);
+    let access = gateway.access();
     loop {
-        ticks.tick().await;
-        let logins = &gateway.access().open_logins;
-        logins.sweep(|| gateway.security(), gateway.time());
+        tokio::select! {
+            _ = sweeps.tick() => access.open_logins.sweep(|| gateway.security(), gateway.time()),
+            _ = audit_ticks.tick() => access.audit.log_deferred(),
+        }
     }
 }

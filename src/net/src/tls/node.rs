@@ -1,5 +1,6 @@
 //! A node's certificates, and the cluster's TLS policy for its connections.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use quorate_auth::{CertificateRole, Fingerprint, Mode};
+use quorate_auth::{CertificateRole, Fingerprint, Mode, fair_share, networks_of};
 use quorate_types::{Endpoint, Timestamp};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
@@ -356,20 +357,20 @@ impl NodeTls {
             .remove(&from)
             .map_or(1, |failure| failure.count + 1);
 
-        if failures.len() >= MAX_FAILED
-            && let Some(oldest) = failures
-                .iter()
-                .min_by_key(|(_, failure)| failure.last)
-                .map(|(host, _)| *host)
-        {
-            failures.remove(&oldest);
+        if failures.len() >= MAX_FAILED {
+            let mut entries: Vec<_> = std::mem::take(&mut *failures)
+                .into_iter()
+                .map(|(host, failure)| (networks_of(host).to_vec(), (host, failure)))
+                .collect();
+            entries.sort_by_key(|(_, (_, failure))| Reverse(failure.last));
+            failures.extend(fair_share(entries, MAX_FAILED * 3 / 4));
         }
 
         let last = Timestamp::now();
         failures.insert(from, FailedHandshake { why, count, last });
     }
 
-    /// The 100 addresses whose handshakes failed most recently.
+    /// Up to 100 addresses whose handshakes failed recently. Each network gets a fair share of them (SEC-28).
     pub fn failed_handshakes(&self) -> BTreeMap<IpAddr, FailedHandshake> {
         self.failed.lock().clone()
     }
