@@ -4,7 +4,11 @@ const FORMS: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the path of a directory"
 
 /// Validates a location. The result has no trailing slash, and is an absolute path unless it names a bucket.
 pub(crate) fn check(value: &str) -> Result<String, String> {
+    let value = value.trim();
     match value.split_once("://") {
+        _ if value.contains(char::is_control) => {
+            Err("must not contain a line break or another control character".to_owned())
+        }
         Some((_, rest)) if rest.contains(['@', '?']) => Err(
             "must not contain credentials or options; set the environment variables AWS_ACCESS_KEY_ID, \
              AWS_SECRET_ACCESS_KEY and AWS_REGION instead"
@@ -81,6 +85,7 @@ mod tests {
             ("s3://minio:9000/logs", "AWS_ENDPOINT_URL"),
             ("s3://", "the name of a bucket"),
             ("s3://logs/a//b", "the prefix"),
+            ("s3://logs/a\nb", "line break"),
         ] {
             let why = check(value).unwrap_err();
             assert!(why.contains(expected), "{value}: {why}");

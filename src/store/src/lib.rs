@@ -9,6 +9,7 @@ mod failures;
 mod lanes;
 mod metrics;
 mod store;
+mod variables;
 
 pub use failures::{FailingRequest, STORE_OPERATIONS};
 pub use metrics::describe as describe_metrics;

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
-use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -29,6 +28,7 @@ use crate::connector::ProgressConnector;
 use crate::failures::{FailingRequest, Failures};
 use crate::lanes::{LaneKind, Lanes, Progress};
 use crate::metrics::{record_bytes, record_request};
+use crate::variables::Variables;
 
 /// The time after which a request that has failed is no longer repeated.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -98,20 +98,15 @@ fn connect(location: &str) -> object_store::Result<Client> {
         max_retries: 2,
         retry_timeout: RETRY_TIMEOUT,
     };
-    let mut builder = AmazonS3Builder::from_env()
+    let variables = Variables::read(std::env::vars_os())?;
+    let builder = variables
+        .builder()
         .with_bucket_name(bucket)
         .with_http_connector(ProgressConnector)
         .with_retry(retry);
-    // An operator who names an endpoint without TLS should not need a second variable to confirm it.
-    let endpoints = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"].map(std::env::var);
-    if endpoints
-        .iter()
-        .flatten()
-        .any(|url| url.starts_with("http:"))
-    {
-        builder = builder.with_allow_http(true);
-    }
-    Ok(Arc::new(PrefixStore::new(builder.build()?, prefix)))
+    let client = builder.build();
+    let client = client.map_err(|error| variables.explain(error, bucket))?;
+    Ok(Arc::new(PrefixStore::new(client, prefix)))
 }
 
 /// The text of the first XML element with this name.
