@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::MachineLock;
 use nix::fcntl::{FcntlArg, fcntl};
+use nix::sys::signal::Signal;
 use nix::sys::socket::{Shutdown, shutdown};
 use quorate_net::free_ports;
 use tempfile::TempDir;
@@ -124,9 +125,13 @@ fn runs(mut command: Command) -> Process {
     panic!("the node did not start: {said}");
 }
 
-fn terminate(node: &Process) {
+fn send(node: &Process, signal: Signal) {
     let pid = nix::unistd::Pid::from_raw(i32::try_from(node.0.id()).unwrap());
-    nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGTERM).unwrap();
+    nix::sys::signal::kill(pid, signal).unwrap();
+}
+
+fn terminate(node: &Process) {
+    send(node, Signal::SIGTERM);
 }
 
 /// SIGTERM, and its clean end.
@@ -429,6 +434,65 @@ fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
         reader.join().unwrap();
     }
     stop(runs(node.command(&[])));
+}
+
+#[test]
+fn signals_that_reload_other_servers_do_not_end_a_node_even_while_it_reads_its_settings() {
+    let _machine = MachineLock::shared();
+    let root = TempDir::new().unwrap();
+    let config = root.path().join("quorate.toml");
+    nix::unistd::mkfifo(&config, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let node = Node::new(&root.path().join("data"), "127.0.0.5");
+    let mut command = node.command(&[("config", config.to_str())]);
+    let mut process = Process(command.stderr(Stdio::null()).spawn().unwrap());
+    let send_all = |process: &Process| {
+        for signal in [
+            Signal::SIGHUP,
+            Signal::SIGUSR1,
+            Signal::SIGUSR2,
+            Signal::SIGQUIT,
+        ] {
+            send(process, signal);
+        }
+    };
+
+    // This returns when the node has opened the file, which it then reads until the file is closed.
+    let settings = File::create(&config).unwrap();
+    send_all(&process);
+    drop(settings);
+
+    let deadline = Instant::now() + SOON;
+    while !is_ready(&node.flags["listen"]) {
+        assert_eq!(process.0.try_wait().unwrap(), None);
+        assert!(Instant::now() < deadline, "the node is not ready");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    send_all(&process);
+    stop(process);
+}
+
+#[test]
+fn a_duplicate_exits_with_the_status_that_systemd_does_not_retry() {
+    let _machine = MachineLock::shared();
+    let root = TempDir::new().unwrap();
+    let original = Node::new(&root.path().join("original"), "127.0.0.5");
+    let process = runs(original.command(&[]));
+
+    let duplicate = Node::new(&root.path().join("duplicate"), "127.0.0.5");
+    let change = [
+        ("controllers", Some(&*original.flags["controllers"])),
+        (
+            "internal-advertise",
+            Some(&*duplicate.flags["internal-listen"]),
+        ),
+    ];
+    expect(
+        "a duplicate",
+        duplicate.command(&change),
+        2,
+        &["duplicate node id"],
+    );
+    stop(process);
 }
 
 #[test]

@@ -36,6 +36,9 @@ pub enum NodeError {
         /// The reason, or an empty string if it is unknown.
         reason: String,
     },
+    /// Another process runs under this node's ID (M32).
+    #[error("{0}")]
+    Duplicate(String),
     /// The node was asked to stop, and a component did not close in time.
     #[error("{part} could not be closed: {reason}. The logs will be checked at the next start")]
     NotClosed {

@@ -337,6 +337,7 @@ impl Node {
     /// Runs until `stop` is canceled, and then shuts down cleanly. Returns early if a component fails.
     ///
     /// # Errors
+    /// [`NodeError::Duplicate`] if another process has its ID.
     /// [`NodeError::Died`] if a component fails, and [`NodeError::NotClosed`] if one hangs during the shutdown. Any other
     /// error means that the node had to restart under a new directory id and could not.
     pub fn run(self, stop: CancellationToken) -> BoxFuture<'static, Result<(), NodeError>> {
@@ -415,6 +416,9 @@ impl Node {
         tokio::select! {
             changed = failure.wait_for(Option::is_some) => {
                 let reason = changed.ok().and_then(|failure| failure.clone());
+                if self.quorum.handle.is_duplicate() {
+                    return NodeError::Duplicate(reason.unwrap_or_default());
+                }
                 died("the metadata quorum", reason.unwrap_or_default())
             }
             reason = self.broker.wait_for_failure() => died("the partition service", reason),

@@ -31,6 +31,7 @@ use crate::failure::{Failure, Outcome};
 use crate::global_args::Global;
 use crate::logging::writer::LogWriter;
 use crate::logging::{LOG_FLUSH_TIMEOUT, Logging};
+use crate::server::ignored_signals::BlockedSignals;
 
 pub use crate::dev::local_cluster::{LocalCluster, LocalClusterOptions};
 pub use crate::dev::local_node::NodeState;
@@ -39,9 +40,13 @@ pub use crate::dev::node_plan::{NodePlan, controllers};
 /// Runs the command line. The exit code is 0 on success, 2 for invalid usage, 3 for a conditional write that
 /// conflicts, and 1 for any other failure.
 pub fn main() -> ExitCode {
+    let signals = BlockedSignals::block();
     completion::exit_if_completion_request(cli::command);
     let cli = cli::parse();
     let is_node = matches!(cli.command, Command::Server(_));
+    if !is_node {
+        signals.unblock();
+    }
 
     let mut log = match LogWriter::start(io::stderr()) {
         Ok(log) => log,

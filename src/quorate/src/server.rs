@@ -1,6 +1,7 @@
 //! `quorate server`: runs one node until a signal stops it.
 
 pub(crate) mod args;
+pub(crate) mod ignored_signals;
 mod stop_signal;
 
 use std::io::Read;
@@ -20,6 +21,7 @@ use crate::logging::writer::LogWriter;
 use crate::logging::{LOG_FLUSH_TIMEOUT, Logging};
 use crate::output;
 use crate::server::args::ServerArgs;
+use crate::server::ignored_signals::log_ignored_signals;
 use crate::server::stop_signal::stop_signal;
 
 /// The open files that a node needs in addition to connections: logs, the metadata store and listeners.
@@ -205,6 +207,7 @@ pub(crate) async fn run(
     let id = settings.node_id;
     let what = format!("node {id} failed");
     let stop = stop_signal(log.clone())?;
+    log_ignored_signals();
     raise_file_limit(settings.max_connections);
     let advertised = [
         ("advertise", settings.advertise.clone()),
@@ -248,6 +251,8 @@ pub(crate) async fn run(
         NodeError::NotClosed { .. } => {
             Failure::new(format!("node {id} did not stop cleanly"), error)
         }
+        // A supervisor must not restart it, or it would take over as soon as the other process restarts (M32).
+        NodeError::Duplicate(_) => Failure::usage(&what, error),
         _ => Failure::new(&what, error),
     })
 }

@@ -1,8 +1,9 @@
 //! Ctrl-C and SIGTERM for commands. The first signal asks a command to stop cleanly, and the second aborts it.
+//! SIGHUP, which a closing terminal sends, also asks it to stop, unless it runs under `nohup`.
 
-use std::io;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 
@@ -15,27 +16,54 @@ const DEBOUNCE: Duration = Duration::from_millis(250);
 pub(crate) struct Stop {
     terminated: Signal,
     interrupted: Signal,
+    hangup: Option<Signal>,
+}
+
+fn listen(kind: SignalKind) -> Result<Signal, Failure> {
+    signal(kind).map_err(|error| Failure::new("cannot install the Ctrl-C handler", error))
+}
+
+/// Whether this process was started with SIGHUP ignored. A handler would override that.
+fn is_hangup_ignored() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    // SIGHUP is signal 1, and therefore the lowest bit.
+    mask.is_none_or(|mask| mask & 1 == 1)
 }
 
 impl Stop {
     pub(crate) fn new() -> Result<Self, Failure> {
-        let to_failure =
-            |error: io::Error| Failure::new("cannot install the Ctrl-C handler", error);
+        let mut stop = Self::without_hangup()?;
+        if !is_hangup_ignored() {
+            stop.hangup = Some(listen(SignalKind::hangup())?);
+        }
+        Ok(stop)
+    }
+
+    /// Like [`Self::new`], for a process that outlives its terminal.
+    pub(crate) fn without_hangup() -> Result<Self, Failure> {
         Ok(Self {
-            terminated: signal(SignalKind::terminate()).map_err(to_failure)?,
-            interrupted: signal(SignalKind::interrupt()).map_err(to_failure)?,
+            terminated: listen(SignalKind::terminate())?,
+            interrupted: listen(SignalKind::interrupt())?,
+            hangup: None,
         })
     }
 
     pub(crate) async fn wait(&mut self) {
+        let hangup = OptionFuture::from(self.hangup.as_mut().map(Signal::recv));
         tokio::select! {
             _ = self.terminated.recv() => {}
             _ = self.interrupted.recv() => {}
+            Some(_) = hangup => {}
         }
     }
 
     /// Waits for another signal after [`Self::wait`] has returned.
     pub(crate) async fn wait_again(&mut self) {
+        // Both the shell and the kernel may report the same closed terminal.
+        self.hangup = None;
+
         let debounce = sleep(DEBOUNCE);
         tokio::pin!(debounce);
         loop {

@@ -255,6 +255,7 @@ impl Core {
     /// Stops participating because another process is running as this node (M32).
     pub(crate) fn stop_as_duplicate(&self, reason: String) {
         self.peers.admission.set_admitted(false);
+        self.peers.admission.is_duplicate.store(true, Relaxed);
         self.fail(reason);
     }
 

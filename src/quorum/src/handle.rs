@@ -150,6 +150,12 @@ impl QuorumHandle {
         self.core.failure.subscribe()
     }
 
+    /// Whether the [`Self::failure`] is that another process runs under this node's ID (M32).
+    pub fn is_duplicate(&self) -> bool {
+        let admission = &self.core.peers.admission;
+        admission.is_duplicate.load(Relaxed)
+    }
+
     /// Watches for the explanation that this node was removed from the cluster and must stop (OPS-43).
     pub fn removal(&self) -> watch::Receiver<Option<String>> {
         self.core.removal.subscribe()

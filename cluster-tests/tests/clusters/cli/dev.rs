@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use quorate_net::free_ports;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 use crate::BINARY;
@@ -155,6 +157,16 @@ async fn clusters_beside_each_other_are_told_apart() {
     second.has_stopped().await;
 }
 
+/// Reads the output until the cluster is ready, and returns its data directory.
+async fn data_when_ready(lines: &mut Lines<BufReader<ChildStdout>>) -> PathBuf {
+    let mut line = lines.next_line().await.unwrap().unwrap();
+    let data = line.split_whitespace().nth(1).unwrap().to_owned();
+    while !line.starts_with("ready") {
+        line = lines.next_line().await.unwrap().unwrap();
+    }
+    PathBuf::from(data)
+}
+
 #[tokio::test]
 async fn the_next_one_removes_what_a_killed_one_has_left() {
     let notes = TempDir::new().unwrap();
@@ -162,17 +174,33 @@ async fn the_next_one_removes_what_a_killed_one_has_left() {
     let mut command = dev(notes.path(), &["--nodes", "1", "--base-port", &port]);
     let mut process = command.spawn().unwrap();
     let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-    let ready = async {
-        let mut line = lines.next_line().await.unwrap().unwrap();
-        let data = line.split_whitespace().nth(1).unwrap().to_owned();
-        while !line.starts_with("ready") {
-            line = lines.next_line().await.unwrap().unwrap();
-        }
-        PathBuf::from(data)
-    };
-    let data = timeout(BOUND, ready).await.unwrap();
+    let data = timeout(BOUND, data_when_ready(&mut lines)).await.unwrap();
     assert!(data.join("node-1").exists());
     process.kill().await.unwrap();
     refused(dev(notes.path(), &["stop"]), &["no running `quorate dev`"]).await;
+    assert!(!data.exists());
+}
+
+#[tokio::test]
+async fn a_closed_terminal_stops_it_and_removes_its_data() {
+    let notes = TempDir::new().unwrap();
+    let port = base_port().to_string();
+    // The tests themselves may run under `nohup`.
+    let mut process = Command::new("env")
+        .args(["--default-signal=HUP", BINARY, "dev", "--nodes", "1"])
+        .args(["--base-port", &port])
+        .env("TMPDIR", notes.path())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+    let data = timeout(BOUND, data_when_ready(&mut lines)).await.unwrap();
+
+    let pid = Pid::from_raw(i32::try_from(process.id().unwrap()).unwrap());
+    kill(pid, Signal::SIGHUP).unwrap();
+    let status = timeout(BOUND, process.wait()).await.unwrap().unwrap();
+    assert!(status.success(), "{status}");
     assert!(!data.exists());
 }

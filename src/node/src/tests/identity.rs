@@ -6,6 +6,7 @@ use quorate_quorum::ConflictKind;
 use quorate_types::{Endpoint, NodeId};
 use tokio::time::timeout;
 
+use crate::NodeError;
 use crate::tests::{
     DEADLINE, Running, create_of, eventually, plan, produce, read, start_some, stop, url,
 };
@@ -46,7 +47,9 @@ async fn second_processes_of_the_only_controller_and_of_a_broker_stop() {
     let other_root = tempfile::tempdir().unwrap();
     for duplicate in start_some(controllers, &plan(2), other_root.path(), |_| {}).await {
         let ended = timeout(DEADLINE, duplicate.task).await.unwrap().unwrap();
-        let why = ended.unwrap_err().to_string();
+        let Err(NodeError::Duplicate(why)) = ended else {
+            panic!("{ended:?}");
+        };
         assert!(why.contains("duplicate node id"), "{why}");
     }
 

@@ -31,7 +31,7 @@ pub(crate) fn stop_signal(log: LogWriter) -> Result<CancellationToken, Failure> 
     let signal_runtime = signal_runtime.map_err(to_failure)?;
     let mut signals = {
         let _guard = signal_runtime.enter();
-        Stop::new()?
+        Stop::without_hangup()?
     };
 
     let stop = CancellationToken::new();

@@ -2,8 +2,9 @@
 //! check-in, in which the other members confirm that no other process is running with the same node id. Until then, it
 //! sends and accepts no Raft RPCs and proposes nothing.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,8 +23,10 @@ pub(crate) struct AdmissionState {
     admitted: watch::Sender<bool>,
     /// The broker epoch of this process, once an image has shown it.
     pub(crate) epoch: OnceLock<BrokerEpoch>,
-    /// Additional addresses to contact at the next check-in.
-    contacts: Mutex<BTreeSet<String>>,
+    /// Set when this process must stop because another one runs as its node.
+    pub(crate) is_duplicate: AtomicBool,
+    /// Additional addresses to contact at the next check-in, each with the node that is expected there.
+    contacts: Mutex<BTreeMap<String, NodeId>>,
     /// Notified when this process may have been replaced or removed from the quorum.
     pub(crate) recheck_needed: Notify,
 }
