@@ -81,6 +81,7 @@ impl Client {
             Resend::Forbidden => ATTEMPT_TIMEOUT,
         };
 
+        self.choose_cluster().await?;
         loop {
             let mut failures = FailedAttempts::default();
             for node in self.nodes() {

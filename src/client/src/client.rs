@@ -8,13 +8,14 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use quorate_macros::boxed;
-use quorate_net::Connector;
+use quorate_net::{Connector, Transport};
 use quorate_types::{Endpoint, ErrorCode, Isolation, PartitionId, ProducerEpoch, ProducerId};
 use quorate_wire::{ErrorInfo, NO_FORWARD, was_not_sent};
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
 use crate::address_fallback::{AddressFallback, Route};
+use crate::cluster_id::BoundCluster;
 use crate::credentials::{Channel, Credentials};
 use crate::error::ClientError;
 use crate::foreign_server;
@@ -49,6 +50,7 @@ struct ClientInner {
     bootstrap: Vec<Endpoint>,
     options: ClientOptions,
     credentials: Credentials,
+    cluster: Arc<BoundCluster>,
     connector: Connector,
     metadata_cache: MetadataCache,
     rotation: AtomicUsize,
@@ -58,6 +60,9 @@ struct ClientInner {
 }
 
 /// A client of one cluster. Clones are cheap and share connections and metadata.
+///
+/// A client stays with the cluster that it reaches first. If its addresses later lead to another cluster, including a
+/// recovery of the first one, calls fail with [`ClientError::Unreachable`].
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
@@ -173,12 +178,15 @@ impl Client {
             ));
         }
 
+        let cluster = Arc::new(BoundCluster::new(credentials.cluster()));
+        let connector = Connector::new(credentials.transport.clone(), options.connect_timeout);
         Ok(Self {
             isolation: Isolation::Committed,
             inner: Arc::new(ClientInner {
                 bootstrap,
                 options,
-                connector: Connector::new(credentials.transport.clone(), options.connect_timeout),
+                connector: connector.expecting(cluster.clone()),
+                cluster,
                 credentials,
                 metadata_cache: MetadataCache::default(),
                 rotation: AtomicUsize::new(0),
@@ -201,6 +209,27 @@ impl Client {
     /// The isolation level in its protobuf encoding.
     pub(crate) fn isolation(&self) -> i32 {
         quorate_wire::isolation_to_proto(self.isolation)
+    }
+
+    pub(crate) fn bootstrap(&self) -> &[Endpoint] {
+        &self.inner.bootstrap
+    }
+
+    /// See [`BoundCluster::choose`].
+    #[boxed]
+    pub(crate) async fn choose_cluster(&self) -> Result<(), ClientError> {
+        let limit = self.options().connect_timeout;
+        self.bound_cluster()
+            .choose(self.bootstrap(), self.transport(), limit)
+            .await
+    }
+
+    pub(crate) fn bound_cluster(&self) -> &BoundCluster {
+        &self.inner.cluster
+    }
+
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.inner.credentials.transport
     }
 
     pub(crate) fn options(&self) -> &ClientOptions {
@@ -284,10 +313,12 @@ impl Client {
         self.metadata_cache().newest.borrow().clone()
     }
 
-    /// The connection to a node. It is opened by the first call, and opened again after it breaks.
+    /// The connection to a node. It is opened by the first call, and opened again after it breaks or
+    /// another process has responded.
     pub(crate) fn channel(&self, node: &Endpoint) -> Result<Channel, ClientError> {
         let credentials = &self.inner.credentials;
-        match self.inner.connector.channel(credentials.address(node)) {
+        let id = self.metadata().node_at(node);
+        match self.inner.connector.channel(credentials.address(node), id) {
             Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
             Err(error) => Err(ClientError::Invalid(format!("{node}: {error}"))),
         }
@@ -301,8 +332,10 @@ impl Client {
     #[boxed]
     pub async fn connect(&self, node: &Endpoint, limit: Duration) -> Result<Channel, ClientError> {
         let credentials = &self.inner.credentials;
-        let connector = Connector::new(credentials.transport.clone(), limit);
-        match connector.connect(credentials.address(node)).await {
+        let connector = Connector::new(credentials.transport.clone(), limit)
+            .expecting(self.inner.cluster.clone());
+        let id = self.metadata().node_at(node);
+        match connector.connect(credentials.address(node), id).await {
             Ok(channel) => Ok(Channel::new(channel, credentials.clone())),
             Err(error) => Err(ClientError::Connection(format!("{node}: {error}"))),
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use quorate_auth::Login;
 use quorate_net::Transport;
 use quorate_net::tls::{ClientFolder, NodeTls};
-use quorate_types::Endpoint;
+use quorate_types::{ClusterId, Endpoint};
 use quorate_wire::FORWARDED_LOGIN;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::service::Interceptor;
@@ -20,7 +20,7 @@ use crate::error::ClientError;
 const TLS_DIR_VARIABLE: &str = "QUORATE_TLS_DIR";
 
 /// A connection to a node that attaches the client's credentials to every call.
-pub type Channel = InterceptedService<tonic::transport::Channel, Credentials>;
+pub type Channel = InterceptedService<quorate_net::Channel, Credentials>;
 
 /// The credentials with which a client connects. The default uses neither TLS nor authentication. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -32,6 +32,8 @@ pub struct Credentials {
 /// The state of a client that a node uses to call other nodes on behalf of one of its callers.
 #[derive(Debug)]
 struct Delegation {
+    /// The cluster of the node that calls.
+    cluster: Option<ClusterId>,
     /// The header that identifies the caller.
     login: BinaryMetadataValue,
     /// The internal address for each advertised address.
@@ -69,16 +71,23 @@ impl Credentials {
     /// each address that is advertised to clients to the same node's internal address.
     pub fn on_behalf_of(
         tls: &NodeTls,
+        cluster: Option<ClusterId>,
         login: &Login,
         internal: BTreeMap<Endpoint, Endpoint>,
     ) -> Self {
         Self {
             transport: Transport::Node(tls.clone()),
             delegation: Some(Arc::new(Delegation {
+                cluster,
                 login: quorate_wire::encode_forwarded_login(login),
                 internal_addresses: internal,
             })),
         }
+    }
+
+    /// The cluster that these credentials are for, if they say so.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.delegation.as_ref()?.cluster
     }
 
     /// The address to call for a node.

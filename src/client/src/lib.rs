@@ -88,6 +88,7 @@ mod admin;
 mod append;
 mod backoff;
 mod client;
+mod cluster_id;
 mod consumer;
 mod credentials;
 mod error;

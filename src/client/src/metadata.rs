@@ -106,6 +106,15 @@ impl Metadata {
         Some((endpoint.clone(), info.leader_epoch))
     }
 
+    /// The node that advertises an address. `None` if none does, or if several do.
+    pub(crate) fn node_at(&self, address: &Endpoint) -> Option<NodeId> {
+        let mut brokers = self.brokers.iter().filter(|(_, other)| *other == address);
+        match (brokers.next(), brokers.next()) {
+            (Some((node, _)), None) => Some(*node),
+            _ => None,
+        }
+    }
+
     /// The version of this metadata. A node that receives it in a request waits for newer leaders before it responds.
     pub(crate) fn leaders_version(&self) -> v1::LeadersVersion {
         let (_, applied_index) = self.version;

@@ -105,6 +105,7 @@ impl Console {
         let internal = nodes().map(|broker| (broker.client.clone(), broker.internal.clone()));
         let credentials = Credentials::on_behalf_of(
             &self.gateway().config().tls,
+            image.cluster_id(),
             self.caller.login(),
             internal.collect(),
         );

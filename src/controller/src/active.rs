@@ -32,8 +32,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Checks which process, if any, answers at an address.
 #[async_trait]
 pub trait Prober: Send + Sync + 'static {
-    /// Probes an address. Implementations must return within a few seconds.
-    async fn probe(&self, to: &Endpoint) -> ProbeResult;
+    /// Probes the address of `node`. Implementations must return within a few seconds.
+    async fn probe(&self, node: NodeId, to: &Endpoint) -> ProbeResult;
 }
 
 /// The result of a task that the loop has spawned. The number of tasks is bounded by the number of brokers.
@@ -300,7 +300,7 @@ impl Controller {
             Action::Probe(probe) => {
                 let prober = Arc::clone(&self.prober);
                 tokio::spawn(async move {
-                    let result = prober.probe(&probe.endpoint).await;
+                    let result = prober.probe(probe.node, &probe.endpoint).await;
                     let _ = results.send(TaskResult::Probed(probe, result));
                 });
             }

@@ -1,6 +1,7 @@
 //! A connection to another process, with or without TLS.
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
+use crate::connector::dial::dial;
 use crate::peer::Peer;
 use crate::tls::explain;
 
@@ -55,13 +57,6 @@ pub enum Reached {
     Refused,
     /// The attempt timed out, or the address is unreachable.
     Silent,
-}
-
-pub(crate) async fn dial(to: &Endpoint) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect((to.host.as_str(), to.port)).await?;
-    // Ignore a failure, which only increases latency.
-    let _result = stream.set_nodelay(true);
-    Ok(stream)
 }
 
 impl Conn {
@@ -121,13 +116,20 @@ impl Conn {
 
     /// Enables TCP keepalive. The first probe is sent after the connection has been `idle`, and then every `interval`.
     pub fn keep_alive(&self, idle: Duration, interval: Duration) {
-        let stream = match &self.socket {
-            Socket::Plain(stream) => stream,
-            Socket::Tls(encrypted) => encrypted.get_ref().0,
-        };
         let keepalive = TcpKeepalive::new().with_time(idle).with_interval(interval);
         // Ignore a failure. A dead connection is then closed by the idle timeout instead.
-        let _result = SockRef::from(stream).set_tcp_keepalive(&keepalive);
+        let _result = SockRef::from(self.tcp()).set_tcp_keepalive(&keepalive);
+    }
+
+    pub(crate) fn peer_address(&self) -> io::Result<SocketAddr> {
+        self.tcp().peer_addr()
+    }
+
+    fn tcp(&self) -> &TcpStream {
+        match &self.socket {
+            Socket::Plain(stream) => stream,
+            Socket::Tls(encrypted) => encrypted.get_ref().0,
+        }
     }
 
     /// Registers the socket with the current Tokio runtime instead of the previous one.

@@ -1,16 +1,21 @@
 //! The HTTP/2 settings of gRPC clients and servers, and the [`Connector`] that opens gRPC connections to nodes.
 
+pub(crate) mod channel;
+pub(crate) mod dial;
+pub(crate) mod identity;
+
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use quorate_types::Endpoint;
-use tonic::transport::{Channel, Error, Server};
-use tower::util::BoxService;
+use quorate_types::{ClusterId, Endpoint, NodeId};
+use tonic::transport::{Error, Server};
+use tower::ServiceExt;
 
-use crate::conn::Conn;
+use crate::connector::channel::{Channel, Dialer, ExpectedCluster, Link};
+use crate::connector::dial::DialHistory;
+use crate::connector::identity::{NodeIdentity, RECEIVER, RESPONDER};
 use crate::tls::NodeTls;
 use crate::transport::Transport;
 
@@ -53,7 +58,8 @@ pub fn web_address(node: &Endpoint, is_encrypted: bool) -> String {
 pub struct Connector {
     transport: Transport,
     connect_timeout: Duration,
-    channels: Mutex<BTreeMap<Endpoint, Channel>>,
+    cluster: Option<Arc<dyn ExpectedCluster>>,
+    links: Mutex<BTreeMap<Endpoint, Arc<Link>>>,
 }
 
 impl Connector {
@@ -62,7 +68,8 @@ impl Connector {
         Self {
             transport,
             connect_timeout,
-            channels: Mutex::default(),
+            cluster: None,
+            links: Mutex::default(),
         }
     }
 
@@ -71,50 +78,67 @@ impl Connector {
         Self::new(Transport::Node(tls.clone()), CONNECT_TIMEOUT)
     }
 
-    /// Returns the shared channel to an address. It connects on the first call, and reconnects after a failure.
+    /// Makes all calls name the node and the cluster that they are meant for. Without this, any process may respond.
+    #[must_use]
+    pub fn expecting(self, cluster: Arc<dyn ExpectedCluster>) -> Self {
+        Self {
+            cluster: Some(cluster),
+            ..self
+        }
+    }
+
+    /// Returns a channel on the shared connection to an address, at which `node` is expected, or any node if that is
+    /// `None`. It connects on the first call, and reconnects after a failure.
     ///
     /// # Errors
     /// The host is not valid in a URI.
-    pub fn channel(&self, to: &Endpoint) -> Result<Channel, Error> {
-        let mut channels = self.channels.lock();
-        if let Some(channel) = channels.get(to) {
-            return Ok(channel.clone());
-        }
-
-        let channel = endpoint(to)?.connect_with_connector_lazy(self.opener(to));
-        channels.insert(to.clone(), channel.clone());
-        Ok(channel)
+    pub fn channel(&self, to: &Endpoint, node: Option<NodeId>) -> Result<Channel, Error> {
+        Ok(Channel {
+            link: self.shared_link(to)?,
+            node,
+            cluster: self.cluster.clone(),
+        })
     }
 
-    /// Opens a dedicated connection, which runs on the caller's runtime.
+    /// Like [`Self::channel`], but opens a dedicated connection, which runs on the caller's runtime.
     ///
     /// # Errors
     /// The host is not valid in a URI, or the connection fails or times out.
-    pub async fn connect(&self, to: &Endpoint) -> Result<Channel, Error> {
-        endpoint(to)?.connect_with_connector(self.opener(to)).await
+    pub async fn connect(&self, to: &Endpoint, node: Option<NodeId>) -> Result<Channel, Error> {
+        let dialer = Arc::clone(&self.shared_link(to)?.dialer);
+        Ok(Channel {
+            link: Arc::new(Link::connect(dialer).await?),
+            node,
+            cluster: self.cluster.clone(),
+        })
     }
 
-    fn opener(&self, to: &Endpoint) -> BoxService<http::Uri, TokioIo<Conn>, std::io::Error> {
-        let transport = self.transport.clone();
-        let address = to.clone();
-        let limit = self.connect_timeout;
+    /// Asks the node at a client address for its cluster, which needs no login. Returns `None` if no node of any cluster
+    /// responds. The caller must limit the time.
+    pub async fn cluster_at(&self, to: &Endpoint) -> Option<ClusterId> {
+        let request = http::Request::get("/healthz")
+            .header(RECEIVER, NodeIdentity::default().to_header())
+            .body(tonic::body::Body::empty());
+        let channel = self.connect(to, None).await.ok()?;
+        let response = channel.oneshot(request.ok()?).await.ok()?;
+        NodeIdentity::from_header(response.headers(), RESPONDER)?.cluster
+    }
 
-        BoxService::new(tower::service_fn(move |_uri| {
-            let transport = transport.clone();
-            let address = address.clone();
-            async move {
-                // If a call is dropped while the channel connects, the channel passes the result of that attempt to the
-                // next call, however much later that call comes. A refusal may therefore be outdated because the node
-                // has restarted since, so retry it once.
-                let result = match transport.open(&address, limit).await {
-                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                        transport.open(&address, limit).await
-                    }
-                    result => result,
-                };
-                result.map(TokioIo::new)
-            }
-        }))
+    fn shared_link(&self, to: &Endpoint) -> Result<Arc<Link>, Error> {
+        let mut links = self.links.lock();
+        if let Some(link) = links.get(to) {
+            return Ok(Arc::clone(link));
+        }
+
+        let link = Arc::new(Link::lazy(Arc::new(Dialer {
+            to: to.clone(),
+            settings: endpoint(to)?,
+            transport: self.transport.clone(),
+            connect_timeout: self.connect_timeout,
+            history: DialHistory::default(),
+        })));
+        links.insert(to.clone(), Arc::clone(&link));
+        Ok(link)
     }
 }
 
@@ -151,7 +175,8 @@ mod tests {
         let connector = Connector::new(Transport::Plaintext, Duration::from_secs(60));
 
         // A channel stops polling the attempt when its call is dropped.
-        let mut attempt = connector.opener(&node).call(http::Uri::default());
+        let dialer = Arc::clone(&connector.shared_link(&node).unwrap().dialer);
+        let mut attempt = dialer.opener(&Arc::default()).call(http::Uri::default());
         assert!((&mut attempt).now_or_never().is_none());
         let _listener = socket.listen(1).unwrap();
 

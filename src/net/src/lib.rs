@@ -26,6 +26,8 @@ mod transport;
 
 pub use conn::{BYTES_BEFORE_LOGIN, Conn, Reached};
 pub use connection::{Connection, ConnectionLimits};
+pub use connector::channel::{Channel, ExpectedCluster};
+pub use connector::identity::{MISDIRECTED, NodeIdentity, RECEIVER, RESPONDER};
 pub use connector::{CONNECTION_WINDOW, Connector, MESSAGE_BYTES, tune_server, web_address};
 pub use handshake::Handshakes;
 pub use incoming::{Accepted, Incoming};

@@ -135,11 +135,10 @@ mod tests {
     use http_body_util::{BodyExt, Full};
     use quorate_types::Endpoint;
     use tokio::net::TcpListener;
-    use tonic::transport::Channel;
 
     use super::*;
     use crate::tls::NodeTls;
-    use crate::{ConnectionLimits, Connector, Handshakes, accept};
+    use crate::{Channel, ConnectionLimits, Connector, Handshakes, accept};
 
     fn runtime_named(name: &str) -> tokio::runtime::Runtime {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
@@ -182,7 +181,7 @@ mod tests {
         let (release, blocked) = std::sync::mpsc::channel::<()>();
         client.block_on(async {
             let connector = Connector::between_nodes(&NodeTls::default());
-            let channel = connector.connect(&address).await.unwrap();
+            let channel = connector.connect(&address, None).await.unwrap();
             assert_eq!(call(&channel, "/stay").await, "first");
             assert_eq!(call(&channel, "/move").await, "second");
             first.spawn(async move { blocked.recv() });

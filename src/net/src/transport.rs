@@ -17,7 +17,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::conn::{Conn, dial};
+use crate::conn::Conn;
+use crate::connector::dial::{DialHistory, connect, dial};
 use crate::tls::{
     CertificateRejected, ClientFolder, NodeTls, chain_fingerprints, explain, web_client,
 };
@@ -70,8 +71,13 @@ async fn encrypt(
 
 impl Transport {
     /// Opens a connection. `limit` applies only to the TCP connect, not to the TLS handshake.
-    pub(crate) async fn open(&self, to: &Endpoint, limit: Duration) -> io::Result<Conn> {
-        let stream = timeout(limit, dial(to)).await??;
+    pub(crate) async fn open(
+        &self,
+        to: &Endpoint,
+        history: &DialHistory,
+        limit: Duration,
+    ) -> io::Result<Conn> {
+        let stream = timeout(limit, history.dial(to)).await??;
         match self {
             Self::Plaintext => Ok(Conn::plain(stream)),
             Self::Client(folder) => encrypt(stream, to, folder.config())
@@ -81,11 +87,13 @@ impl Transport {
             // In TLS 1.3, the client's handshake succeeds before the server has verified the client's certificate. So
             // while plaintext is still allowed, a probe is needed to find out whether TLS works.
             Self::Node(tls) if tls.may_fall_back(to) => {
+                let address = stream.peer_addr()?;
                 // Check again after the probe, because the mode may have changed or another probe may have succeeded.
                 if tls.probe_on(stream, to).await.is_err() && tls.may_fall_back(to) {
-                    return tls.without_tls(timeout(limit, dial(to)).await??, to);
+                    return tls.without_tls(timeout(limit, connect(address)).await??, to);
                 }
-                tls.with_tls(timeout(limit, dial(to)).await??, to).await
+                tls.with_tls(timeout(limit, connect(address)).await??, to)
+                    .await
             }
             Self::Node(tls) => tls.with_tls(stream, to).await,
         }

@@ -305,7 +305,7 @@ impl Gauges {
         let name = "quorate_identity_conflicts";
         out.gauge(
             name,
-            "Recent conflicts with a duplicate node id or with nodes of another cluster, by kind",
+            "Recent conflicts with a duplicate node id, nodes of another cluster or wrong addresses, by kind",
         );
 
         let conflicts = self.quorum.conflicts();

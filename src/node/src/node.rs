@@ -153,7 +153,7 @@ fn gateway_and_insight(
         config.confirm_interval = interval;
     }
 
-    let peers = Arc::new(Peers::new(quorum.clone(), &tls.tls));
+    let peers = Arc::new(Peers::new(quorum.clone()));
     let gateway = Gateway::new(me, broker.clone(), quorum.clone(), peers.clone(), config);
 
     let security_report = {
@@ -208,7 +208,7 @@ impl Node {
         tls_manager.apply(&handle.image());
 
         let timing = LivenessTiming::new(settings.broker_session_timeout);
-        let prober = Arc::new(TcpProber::new(tls));
+        let prober = Arc::new(TcpProber::new(handle.clone()));
         let (controller, controller_task) =
             quorate_controller::start(handle.clone(), prober, timing, cancel.child_token());
 
@@ -221,8 +221,8 @@ impl Node {
             broker_config(&settings, store.clone()),
             Arc::clone(&directory),
             handle.clone(),
-            Arc::new(ReplicationLink::new(me, handle.clone(), tls)),
-            Arc::new(ControlLink::new(handle.clone(), tls)),
+            Arc::new(ReplicationLink::new(me, handle.clone())),
+            Arc::new(ControlLink::new(&handle)),
         )?;
         tls.set_clock(broker.cluster_clock());
 
@@ -255,6 +255,7 @@ impl Node {
         let (server, kafka_connections) =
             kafka::server(gateway.clone(), &settings, kafka_listeners);
         let services = ClientServices {
+            quorum: quorum.handle.clone(),
             grpc: grpc.clone(),
             console,
             kafka: kafka_connections,

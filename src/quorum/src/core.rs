@@ -24,6 +24,7 @@ use crate::config::QuorumConfig;
 use crate::ids::{Metrics, Proposal, RaftId, TypeConfig, Vote};
 use crate::in_flight::InFlightProposals;
 use crate::network::peers::Peers;
+use crate::network::pulse_senders::PulseSenders;
 use crate::store::log_store::WriteStall;
 use crate::store::state_machine::Raft;
 use crate::view::View;
@@ -107,6 +108,7 @@ pub(crate) struct Core {
     pub(crate) calls: TaskTracker,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) leader: watch::Sender<Option<Leader>>,
+    pub(crate) pulse_senders: PulseSenders,
     /// Set to the reason when this node must stop.
     pub(crate) failure: watch::Sender<Option<String>>,
     /// Set to an explanation when this node was removed from the cluster (OPS-43).
@@ -185,6 +187,7 @@ impl Core {
             calls: TaskTracker::new(),
             leadership: watch::Sender::new(Leadership::default()),
             leader: watch::Sender::new(None),
+            pulse_senders: PulseSenders::default(),
             failure: watch::Sender::new(None),
             removal: watch::Sender::new(None),
             new_directory_id: watch::Sender::new(None),

@@ -81,7 +81,7 @@ async fn wait_for_disconnect(core: &Core, leader: Option<&Leader>) {
     let request = proto::HoldRequest {
         sender: Some(to_proto(core.me())),
     };
-    let Ok(mut client) = core.peers.client(&leader.address) else {
+    let Ok(mut client) = core.peers.client(Some(leader.id.node), &leader.address) else {
         return std::future::pending().await;
     };
 
@@ -106,7 +106,8 @@ async fn replace_vanished(core: &Core, leader: &Leader) {
 }
 
 async fn replace_if_gone(core: &Core, leader: &Leader) {
-    if !process_is_gone(&leader.address).await {
+    let is_connected = || core.pulse_senders.contains(leader.id.node);
+    if !process_is_gone(&leader.address, is_connected).await {
         return;
     }
 

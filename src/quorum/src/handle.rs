@@ -139,6 +139,11 @@ impl QuorumHandle {
         self.core.view.hash_at(index)
     }
 
+    /// Whether a process of `node` has a pulse stream to this node open, which it would have closed by exiting.
+    pub fn is_connected_to(&self, node: NodeId) -> bool {
+        self.core.pulse_senders.contains(node)
+    }
+
     /// Reports that this node must stop ([`Self::failure`]). Only the first reason is kept.
     pub fn fail(&self, reason: String) {
         self.core.fail(reason);

@@ -51,7 +51,7 @@ pub(crate) async fn ask_controllers(config: &QuorumConfig, peers: &Peers) -> Con
         .iter()
         .filter(|(node, _)| *node != config.node);
     join_all(others.map(|(node, endpoint)| async {
-        let identity = peers.identify(&endpoint.to_string()).await;
+        let identity = peers.identify(*node, &endpoint.to_string()).await;
         (*node, endpoint.clone(), identity.ok())
     }))
     .await
@@ -70,8 +70,11 @@ pub(crate) fn find_foreign_controller(
     let mut foreign: Vec<_> = answers
         .iter()
         .filter_map(|(node, endpoint, identity)| {
-            let theirs = identity.as_ref()?.cluster?;
-            let is_foreign = theirs != ours && !former.contains(&theirs);
+            let identity = identity.as_ref()?;
+            let theirs = identity.cluster?;
+            // Another node ID shows that the address is wrong, and not this node's directory.
+            let is_foreign =
+                identity.id.node == *node && theirs != ours && !former.contains(&theirs);
             is_foreign.then(|| (theirs, format!("controller {node} at {endpoint}")))
         })
         .collect();
@@ -362,13 +365,14 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
     let voters = membership
         .voter_ids()
         .filter(|id| *id != core.me())
-        .map(|voter| core.peers.address_of(voter, ""));
-    let mut addresses: VecDeque<String> = leader.map(|leader| leader.address).into_iter().collect();
-    addresses.extend(controllers.map(|(_, endpoint)| endpoint.to_string()));
+        .map(|voter| (Some(voter.node), core.peers.address_of(voter, "")));
+    let mut addresses =
+        VecDeque::from_iter(leader.map(|leader| (Some(leader.id.node), leader.address)));
+    addresses.extend(controllers.map(|(node, endpoint)| (Some(*node), endpoint.to_string())));
     addresses.extend(voters);
 
     let mut visited = BTreeSet::new();
-    while let Some(address) = addresses.pop_front() {
+    while let Some((node, address)) = addresses.pop_front() {
         if !visited.insert(address.clone()) {
             continue;
         }
@@ -384,7 +388,7 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
                 .map(|(node, address)| (node.get(), address.clone()))
                 .collect(),
         };
-        let Ok(mut client) = core.peers.client(&address) else {
+        let Ok(mut client) = core.peers.client(node, &address) else {
             continue;
         };
         match within(JOIN_TIMEOUT, client.join(request)).await {
@@ -396,7 +400,7 @@ pub(crate) async fn join(core: &Core, id: RaftId) -> bool {
                 }
                 match reply.leader_address {
                     None => return true,
-                    Some(leader) => addresses.push_front(leader),
+                    Some(leader) => addresses.push_front((None, leader)),
                 }
             }
             Err(status) => tracing::debug!(%address, %status, "the join request failed"),

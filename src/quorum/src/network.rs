@@ -7,6 +7,7 @@ mod addresses;
 pub(crate) mod append_stream;
 pub(crate) mod peers;
 pub(crate) mod pulse_exchange;
+pub(crate) mod pulse_senders;
 pub(crate) mod service;
 
 use std::time::Duration;
@@ -100,7 +101,7 @@ impl PeerConnection {
         permission.map_err(|status| unreachable(&status))?;
 
         let sending = async {
-            let client = self.peers.client(&address)?;
+            let client = self.peers.client(Some(self.target.node), &address)?;
             within(limit, call(client, self.request(payload))).await
         };
         self.on_reply(&address, sending.await.map(Response::into_inner))
@@ -132,7 +133,7 @@ impl PeerConnection {
             Code::DataLoss => peers.age.mark_older(status.message().to_owned()),
             // The receiver knows another process or data directory for this node id.
             Code::AlreadyExists => {
-                peers.admission.add_contact(address);
+                peers.admission.add_contact(self.target.node, address);
                 peers.admission.recheck_needed.notify_one();
             }
             _ if is_recovered(status) => {
@@ -168,7 +169,7 @@ impl PeerConnection {
         let chunks = futures::stream::iter([first]).chain(data_chunks);
 
         let address = self.peers.address_of(self.target, &self.registered);
-        let mut client = self.peers.client(&address)?;
+        let mut client = self.peers.client(Some(self.target.node), &address)?;
         let reply = within(SNAPSHOT_TIMEOUT, client.install_snapshot(chunks)).await?;
         codec::from_json(&reply.into_inner().payload)
             .map_err(|error| Status::internal(error.to_string()))
@@ -190,7 +191,9 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let address = self.peers.address_of(self.target, &self.registered);
         let sending = async {
             self.peers.check_can_participate().await?;
-            let append = self.appender.append(&self.peers, &address, message);
+            let append = self
+                .appender
+                .append(&self.peers, self.target.node, &address, message);
             within(APPEND_TIMEOUT, append).await
         };
         let reply = sending.await;

@@ -146,7 +146,11 @@ async fn check_voters(core: &Core) -> Vec<VoterCheck> {
                 missing_voter: Some(voter.node.get()),
                 ..core.peers.identify_request()
             };
-            match core.peers.identify_with(&address, request).await {
+            match core
+                .peers
+                .identify_with(voter.node, &address, request)
+                .await
+            {
                 Ok(identity)
                     if core
                         .peers

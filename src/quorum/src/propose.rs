@@ -201,7 +201,7 @@ impl Core {
             sender_process: Some(self.peers.process()),
         };
 
-        let mut client = self.peers.client(&target.address)?;
+        let mut client = self.peers.client(Some(target.id.node), &target.address)?;
         let reply = client.propose(request).await?.into_inner();
         Ok(match reply.result {
             Some(propose_reply::Result::Outcomes(outcomes)) => WriteResult::Applied {
@@ -276,7 +276,10 @@ impl Core {
             _ => status.to_string(),
         };
 
-        let mut client = self.peers.client(&target.address).map_err(describe)?;
+        let mut client = self
+            .peers
+            .client(Some(target.id.node), &target.address)
+            .map_err(describe)?;
         let reply = client.read_index(request).await.map_err(describe)?;
         Ok(RaftIndex::new(reply.into_inner().index))
     }

@@ -21,9 +21,9 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use parking_lot::Mutex;
 use prost::Message;
+use quorate_net::Channel;
 use quorate_net::MESSAGE_BYTES;
 use quorate_proto::{Counted, decode_message};
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tower::ServiceExt;
 
@@ -137,8 +137,7 @@ where
         .expect("the method is a valid path");
     request.headers_mut().extend(metadata.into_headers());
 
-    let result = channel.oneshot(request).await;
-    let response = result.map_err(|error| Status::from_error(error.into()))?;
+    let response = channel.oneshot(request).await?;
     check_status(response.headers())?;
     if !response.status().is_success() {
         let message = format!("the node responded with HTTP status {}", response.status());

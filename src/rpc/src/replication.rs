@@ -25,7 +25,6 @@ use quorate_broker::{
 };
 use quorate_log::Copied;
 use quorate_macros::boxed_methods;
-use quorate_net::tls::NodeTls;
 use quorate_net::{Connector, MESSAGE_BYTES, RuntimeChoice};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::replication_client::ReplicationClient;
@@ -299,17 +298,17 @@ pub struct ReplicationLink {
 
 impl ReplicationLink {
     /// Creates a link that opens streams as this node.
-    pub fn new(me: Identity, quorum: QuorumHandle, tls: &NodeTls) -> Self {
+    pub fn new(me: Identity, quorum: QuorumHandle) -> Self {
         Self {
             me,
+            connector: Arc::new(quorum.new_connector()),
             quorum,
-            connector: Arc::new(Connector::between_nodes(tls)),
         }
     }
 
     /// Opens a dedicated connection for this stream, which is driven by the caller's runtime.
     async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, String> {
-        let channel = self.connector.connect(endpoint).await;
+        let channel = self.connector.connect(endpoint, Some(to)).await;
         let channel = channel.map_err(|error| error.to_string())?;
 
         let (outgoing, mut queue) = mpsc::channel(FOLLOWER_QUEUE);
@@ -337,7 +336,9 @@ impl ReplicationLink {
             .map_err(|error| error.to_string())?;
 
         let response = channel.oneshot(request).await;
-        let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
+        let (head, body) = response
+            .map_err(|status| status.message().to_owned())?
+            .into_parts();
         if let Some(status) = Status::from_header_map(&head.headers) {
             return Err(status.message().to_owned());
         }
@@ -369,7 +370,7 @@ impl ReplicationTransport for ReplicationLink {
         range: Range<Offset>,
     ) -> Result<Copied, TransportError> {
         let transport_error = |reason: String| TransportError { to: from, reason };
-        let channel = self.connector.channel(endpoint);
+        let channel = self.connector.channel(endpoint, Some(from));
         let channel = channel.map_err(|error| transport_error(error.to_string()))?;
         let mut client = ReplicationClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
         let request = copy_request(hello(self.me, from, &self.quorum), partition, range);

@@ -4,7 +4,7 @@ pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod body;
 mod calls;
-pub(crate) mod cluster_check;
+mod receiver_check;
 mod windows;
 
 use std::convert::Infallible;
@@ -54,7 +54,7 @@ use crate::replication::ReplicationService;
 use crate::server::access::with_access_control;
 use crate::server::admission::{Admission, AdmissionLimits, with_limit_before_login};
 use crate::server::calls::with_call_metrics;
-use crate::server::cluster_check::with_cluster_check;
+use crate::server::receiver_check::{CheckedPort, with_receiver_check};
 use crate::server::windows::{WINDOWS, WindowBudget, stream_window};
 use crate::services::GrpcServices;
 use crate::services::control::ControllerService;
@@ -231,6 +231,8 @@ async fn dispatch_connections(
 
 /// The services on the port for clients.
 pub struct ClientServices {
+    /// Supplies the cluster id, which a client may ask for.
+    pub quorum: QuorumHandle,
     /// The gRPC services.
     pub grpc: GrpcServices,
     /// The console and the other HTTP endpoints.
@@ -259,6 +261,7 @@ pub async fn serve_clients(
     let router = client_services(&services.grpc, &port, Arc::clone(&admission))
         .merge(http_api::router(services.grpc.clone(), admission))
         .merge(console_and_health);
+    let router = with_receiver_check(router, CheckedPort::Clients, services.quorum);
 
     let gateway = services.grpc.gateway().clone();
     let handshakes = Handshakes::with_clients(gateway.config().tls.clone());
@@ -335,11 +338,10 @@ pub async fn serve_nodes(
         .prepare()
         .into_axum_router()
         .reset_fallback();
-    let router = with_cluster_check(
-        client_routes.merge(with_message_streams(node_routes)),
-        services.quorum,
-    );
-    let router = router.merge(services.replication.router());
+    let router = client_routes
+        .merge(with_message_streams(node_routes))
+        .merge(services.replication.router());
+    let router = with_receiver_check(router, CheckedPort::internal(&settings), services.quorum);
 
     let handshakes = Handshakes::with_nodes(services.grpc.gateway().config().tls.clone());
     let incoming = accept(listener, port.name, port.connections, handshakes, None);

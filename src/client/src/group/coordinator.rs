@@ -100,6 +100,8 @@ impl Coordinator {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.client.choose_cluster().await?;
+
         let route = match target {
             Some(coordinator) => self.client.route_to(coordinator),
             None => {

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_macros::boxed;
-use quorate_net::MESSAGE_BYTES;
+use quorate_net::{ExpectedCluster, MESSAGE_BYTES};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
@@ -127,6 +127,8 @@ impl Client {
         newer_than: Option<v1::LeadersVersion>,
     ) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
+            self.choose_cluster().await?;
+
             let mut nodes = self.nodes().into_iter();
             let ask = |node| self.ask_node(node, newer_than);
             let concurrency = if newer_than.is_some() { 2 } else { 1 };
@@ -194,6 +196,15 @@ impl Client {
             .map_err(|_| ClientError::Connection(format!("{node}: no response in time")))?
             .map_err(|status| node_error(node, status))?
             .into_inner();
+
+        // The request may have been sent before a concurrent one bound the client to a cluster.
+        if let Some(cluster) = self.bound_cluster().id()
+            && !response.cluster_id.is_empty()
+            && response.cluster_id != cluster.to_string()
+        {
+            let message = format!("{node}: it does not belong to cluster {cluster}");
+            return Err(ClientError::Unreachable(message));
+        }
 
         let responder = NodeId::new(response.node_id);
         let mut metadata = Metadata::from_proto(response);

@@ -52,6 +52,8 @@ impl ProducerIds {
     }
 
     async fn request_id(&self) -> Result<(ProducerId, ProducerEpoch), ClientError> {
+        self.client.choose_cluster().await?;
+
         let mut last_error = ClientError::Connection("no node address is known".into());
         for node in self.client.nodes() {
             let mut client = ProducerClient::new(self.client.channel(&node)?);

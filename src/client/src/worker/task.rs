@@ -111,6 +111,8 @@ async fn join(
     requests: mpsc::Receiver<v1::WorkRequest>,
     shared: &SharedWorkerState,
 ) -> Result<Streaming<v1::WorkResponse>, ClientError> {
+    client.choose_cluster().await?;
+
     let mut groups =
         GroupsClient::new(client.channel(node)?).max_decoding_message_size(MESSAGE_BYTES);
     let open = async {

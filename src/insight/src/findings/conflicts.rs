@@ -15,7 +15,9 @@ impl Evidence<'_> {
                 }
                 ConflictKind::ForeignMember => (Severity::Critical, Subject::Node(conflict.node)),
                 ConflictKind::ForeignCaller => (Severity::Warning, Subject::Cluster),
-                ConflictKind::DuplicateNode => (Severity::Warning, Subject::Node(conflict.node)),
+                ConflictKind::DuplicateNode | ConflictKind::WrongAddress => {
+                    (Severity::Warning, Subject::Node(conflict.node))
+                }
             };
 
             let what = conflict.headline();

@@ -53,7 +53,7 @@ pub struct FailedHandshake {
 }
 
 /// A node's validated certificates, and the TLS configurations built from them.
-pub(crate) struct NodeIdentity {
+pub(crate) struct NodeCertificates {
     /// The certificate that this node presents to other nodes.
     pub(crate) own: Certificate,
     /// The certificate that this node presents to clients.
@@ -110,7 +110,7 @@ impl ClusterState for KnownCluster {
 struct FolderState {
     /// The files from which `identity` was built.
     files: Option<Files>,
-    identity: Option<Arc<NodeIdentity>>,
+    identity: Option<Arc<NodeCertificates>>,
     /// The reason why the files that are now in the directory are not in use.
     problem: Option<FolderError>,
 }
@@ -177,7 +177,7 @@ impl NodeTls {
         Ok(true)
     }
 
-    fn parse(&self, files: &Files) -> Result<NodeIdentity, FolderError> {
+    fn parse(&self, files: &Files) -> Result<NodeCertificates, FolderError> {
         let missing = |name| files.error(name, "it is missing");
         let identity = files
             .identity([CERTIFICATE_FILE, KEY_FILE])?
@@ -232,7 +232,7 @@ impl NodeTls {
             return Err(files.error(name, "it has expired"));
         }
 
-        Ok(NodeIdentity {
+        Ok(NodeCertificates {
             for_clients: verifier.for_clients().server(for_clients),
             for_nodes: verifier.server(Arc::clone(&identity)),
             dialing: verifier.client(identity),
@@ -243,7 +243,7 @@ impl NodeTls {
         })
     }
 
-    pub(crate) fn identity(&self) -> Option<Arc<NodeIdentity>> {
+    pub(crate) fn identity(&self) -> Option<Arc<NodeCertificates>> {
         self.folder.lock().identity.clone()
     }
 

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tonic::transport::server::Connected;
 
 use super::*;
+use crate::connector::dial::DialHistory;
 use crate::{Conn, ConnectionLimits, Handshakes, Transport, accept};
 
 use CertificateRole::{Admin, Client, Node};
@@ -105,7 +106,9 @@ async fn serve(handshakes: Handshakes) -> Endpoint {
 /// What the port takes a caller for, or why there is no connection.
 async fn call(transport: &Transport, port: &Endpoint) -> Result<(char, Conn), String> {
     let exchange = async {
-        let mut conn = transport.open(port, PATIENCE).await?;
+        let mut conn = transport
+            .open(port, &DialHistory::default(), PATIENCE)
+            .await?;
         conn.write_all(b"G").await?;
         Ok((conn.read_u8().await?.into(), conn))
     };

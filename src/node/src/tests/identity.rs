@@ -1,5 +1,7 @@
 //! Nodes in one process that meet a second process with their id (M32), or a node of another cluster (M33).
 
+mod addresses;
+
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_quorum::ConflictKind;

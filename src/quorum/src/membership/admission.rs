@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_types::BrokerEpoch;
+use quorate_types::{BrokerEpoch, NodeId};
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tonic::Status;
@@ -62,18 +62,18 @@ impl AdmissionState {
 
     /// Adds a member to contact at the next check-in: one that called this process before it was admitted, or that
     /// rejected a call in favor of another process.
-    pub(crate) fn add_contact(&self, address: &str) {
+    pub(crate) fn add_contact(&self, node: NodeId, address: &str) {
         let mut contacts = self.contacts.lock();
         if contacts.len() < MAX_CONTACTS {
-            contacts.insert(address.to_owned());
+            contacts.insert(address.to_owned(), node);
         }
     }
 
-    pub(crate) fn contacts(&self) -> BTreeSet<String> {
+    pub(crate) fn contacts(&self) -> BTreeMap<String, NodeId> {
         self.contacts.lock().clone()
     }
 
-    pub(crate) fn take_contacts(&self) -> BTreeSet<String> {
+    pub(crate) fn take_contacts(&self) -> BTreeMap<String, NodeId> {
         std::mem::take(&mut self.contacts.lock())
     }
 }

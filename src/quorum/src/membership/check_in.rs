@@ -166,25 +166,32 @@ fn locations(core: &Core, candidate: &Candidate) -> BTreeSet<Location> {
 }
 
 /// Checks whether a process of the candidate's node is running at `address`.
-async fn probe_address(core: &Core, address: &str, request: &proto::CheckInRequest) -> Sighting {
+async fn probe_address(
+    core: &Core,
+    node: NodeId,
+    address: &str,
+    request: &proto::CheckInRequest,
+) -> Sighting {
     let identify = proto::IdentifyRequest {
         candidate: Some(request.clone()),
         ..core.peers.identify_request()
     };
-    let mut response = core.peers.identify_with(address, identify.clone()).await;
+    let mut response = core
+        .peers
+        .identify_with(node, address, identify.clone())
+        .await;
     // Retry once, because a cached connection may have belonged to an earlier process at this address.
     if matches!(&response, Err(status) if status.code() != Code::DeadlineExceeded) {
-        response = core.peers.identify_with(address, identify).await;
+        response = core.peers.identify_with(node, address, identify).await;
     }
 
-    let node = request.sender.as_ref().map(|id| NodeId::new(id.node_id));
     match response {
         Ok(identity) => {
             let is_foreign = match (identity.cluster, core.peers.cluster()) {
                 (Some(theirs), Some(ours)) => theirs != ours,
                 _ => false,
             };
-            if is_foreign || Some(identity.id.node) != node {
+            if is_foreign || identity.id.node != node {
                 return Sighting::Absent;
             }
             Sighting::Process {
@@ -238,7 +245,7 @@ async fn decide(
         .collect();
     let is_self = is_this_process(core, candidate);
     let calls = addresses.into_iter().map(|address| async move {
-        let sighting = match probe_address(core, &address, request).await {
+        let sighting = match probe_address(core, candidate.node, &address, request).await {
             // Some networks do not let a machine reach its own advertised address.
             Sighting::Hangs if is_self && address == candidate.address => Sighting::Absent,
             sighting => sighting,
@@ -337,10 +344,11 @@ async fn own_request(core: &Core, has_waited: bool) -> Option<proto::CheckInRequ
 
 async fn ask(
     core: &Core,
+    node: NodeId,
     address: &str,
     request: &proto::CheckInRequest,
 ) -> Result<proto::CheckInReply, Status> {
-    let mut client = core.peers.client(address)?;
+    let mut client = core.peers.client(Some(node), address)?;
     match within(CHECK_IN_TIMEOUT, client.check_in(request.clone())).await {
         Ok(reply) => Ok(reply.into_inner()),
         // A node of a cluster that has been recovered must never be admitted (OPS-31).
@@ -352,14 +360,15 @@ async fn ask(
     }
 }
 
-/// Returns the known addresses of all other nodes, and whether any of those nodes is a voter.
-fn other_nodes(core: &Core) -> (BTreeSet<String>, bool) {
+/// Returns the known addresses of all other nodes, each with the node that is expected there, and whether any of those
+/// nodes is a voter.
+fn other_nodes(core: &Core) -> (BTreeMap<String, NodeId>, bool) {
     let me = core.config.node;
     let membership = core.metrics().membership_config;
     let mut addresses = core.peers.admission.contacts();
     for (id, peer) in membership.nodes().filter(|(id, _)| id.node != me) {
-        addresses.insert(peer.address.clone());
-        addresses.insert(core.peers.address_of(*id, &peer.address));
+        addresses.insert(peer.address.clone(), id.node);
+        addresses.insert(core.peers.address_of(*id, &peer.address), id.node);
     }
 
     let controllers = core.config.controllers.iter();
@@ -367,7 +376,7 @@ fn other_nodes(core: &Core) -> (BTreeSet<String>, bool) {
     addresses.extend(
         other_controllers
             .iter()
-            .map(|(_, endpoint)| endpoint.to_string()),
+            .map(|(node, endpoint)| (endpoint.to_string(), *node)),
     );
 
     let has_other_voters = match membership.voter_ids().next() {
@@ -386,9 +395,9 @@ pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
     let (addresses, has_other_voters) = other_nodes(core);
 
     let mut calls = FuturesUnordered::new();
-    for address in &addresses {
+    for (address, node) in &addresses {
         let is_remote = true;
-        let call = ask(core, address, request);
+        let call = ask(core, *node, address, request);
         calls.push(call.map(move |reply| (reply, is_remote)).boxed());
     }
     let is_remote = false;
@@ -450,6 +459,11 @@ pub(crate) async fn check_in_again(core: &Core) {
     if !addresses.is_empty()
         && let Some(request) = own_request(core, has_waited).await
     {
-        join_all(addresses.iter().map(|address| ask(core, address, &request))).await;
+        join_all(
+            addresses
+                .iter()
+                .map(|(address, node)| ask(core, *node, address, &request)),
+        )
+        .await;
     }
 }

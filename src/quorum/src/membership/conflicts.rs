@@ -8,13 +8,16 @@ use parking_lot::Mutex;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 
-/// Bounds memory use and logging, however many identities callers claim.
+/// Bounds memory use and logging, however many identities callers claim. It applies to each kind, so that a flood of
+/// one kind hides no other.
 const MAX_CONFLICTS: usize = 64;
 /// How long a one-time conflict is kept. The rejected process stops, so this must be long enough for an operator to
 /// notice.
 const ATTEMPT_LIFETIME: Duration = Duration::from_secs(60);
 /// How long an ongoing conflict is kept. It is observed again every few seconds for as long as it lasts.
 const CONDITION_LIFETIME: Duration = Duration::from_secs(10);
+/// A wrong address is reported only after this long, because it is normal for a moment after a node has moved.
+const WRONG_ADDRESS_DELAY: Duration = Duration::from_secs(2);
 
 /// The kinds of [`Conflict`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,15 +31,18 @@ pub enum ConflictKind {
     ForeignCaller,
     /// A second process was started with the id of a running node.
     DuplicateNode,
+    /// The address of a node leads to another process (M3).
+    WrongAddress,
 }
 
 impl ConflictKind {
     /// All kinds.
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 5] = [
         Self::SecondCluster,
         Self::ForeignMember,
         Self::ForeignCaller,
         Self::DuplicateNode,
+        Self::WrongAddress,
     ];
 
     /// The name in metrics.
@@ -46,12 +52,13 @@ impl ConflictKind {
             Self::ForeignMember => "foreign-member",
             Self::ForeignCaller => "foreign-caller",
             Self::DuplicateNode => "duplicate-node",
+            Self::WrongAddress => "wrong-address",
         }
     }
 
     fn lifetime(self) -> Duration {
         match self {
-            Self::SecondCluster | Self::ForeignMember => CONDITION_LIFETIME,
+            Self::SecondCluster | Self::ForeignMember | Self::WrongAddress => CONDITION_LIFETIME,
             Self::ForeignCaller | Self::DuplicateNode => ATTEMPT_LIFETIME,
         }
     }
@@ -83,6 +90,9 @@ impl Conflict {
             ConflictKind::DuplicateNode => {
                 format!("A second process with the id of node {node} was refused")
             }
+            ConflictKind::WrongAddress => {
+                format!("The address of node {node} leads to another process")
+            }
         }
     }
 
@@ -105,6 +115,10 @@ impl Conflict {
                 "Give that process an unused --node-id and an empty data directory. To replace node {node}, \
                  stop it first."
             ),
+            ConflictKind::WrongAddress => format!(
+                "If node {node} has just moved, wait until DNS has its new address. Otherwise correct its DNS \
+                 record, or use the name in its --internal-advertise in --controllers."
+            ),
         }
     }
 
@@ -114,35 +128,57 @@ impl Conflict {
     }
 }
 
-/// The current conflicts, each with the time at which it was last seen.
+struct TrackedConflict {
+    conflict: Conflict,
+    first_seen: Instant,
+    last_seen: Instant,
+    is_reported: bool,
+}
+
+impl TrackedConflict {
+    fn is_current(&self) -> bool {
+        self.last_seen.elapsed() < self.conflict.kind.lifetime()
+    }
+}
+
+/// The current conflicts.
 #[derive(Default)]
-pub(crate) struct Conflicts(Mutex<BTreeMap<(ConflictKind, NodeId), (Conflict, Instant)>>);
+pub(crate) struct Conflicts(Mutex<BTreeMap<(ConflictKind, NodeId), TrackedConflict>>);
 
 impl Conflicts {
     /// Records a conflict, and logs it unless it is already known.
     pub(crate) fn note(&self, kind: ConflictKind, node: NodeId, why: String) {
         let mut conflicts = self.0.lock();
-        conflicts.retain(|(kind, _), (_, last_seen)| last_seen.elapsed() < kind.lifetime());
+        conflicts.retain(|_, tracked| tracked.is_current());
 
-        if let Some((conflict, last_seen)) = conflicts.get_mut(&(kind, node)) {
-            conflict.why = why;
-            *last_seen = Instant::now();
+        let same_kind = conflicts.keys().filter(|(other, _)| *other == kind);
+        if same_kind.count() >= MAX_CONFLICTS && !conflicts.contains_key(&(kind, node)) {
             return;
         }
 
-        // `SecondCluster` is exempt from the limit, because there is at most one and readiness depends on it.
-        if conflicts.len() >= MAX_CONFLICTS && kind != ConflictKind::SecondCluster {
-            return;
-        }
+        let now = Instant::now();
+        let tracked = conflicts
+            .entry((kind, node))
+            .or_insert_with(|| TrackedConflict {
+                conflict: Conflict {
+                    kind,
+                    node,
+                    since: Timestamp::now(),
+                    why: String::new(),
+                },
+                first_seen: now,
+                last_seen: now,
+                is_reported: false,
+            });
+        tracked.conflict.why = why;
+        tracked.last_seen = now;
 
-        let conflict = Conflict {
-            kind,
-            node,
-            since: Timestamp::now(),
-            why,
-        };
-        tracing::warn!(conflict = kind.name(), "{}", conflict.describe());
-        conflicts.insert((kind, node), (conflict, Instant::now()));
+        let is_due =
+            kind != ConflictKind::WrongAddress || now >= tracked.first_seen + WRONG_ADDRESS_DELAY;
+        if is_due && !tracked.is_reported {
+            tracked.is_reported = true;
+            tracing::warn!(conflict = kind.name(), "{}", tracked.conflict.describe());
+        }
     }
 
     /// Forgets a conflict that is known to be over.
@@ -155,8 +191,8 @@ impl Conflicts {
         let conflicts = self.0.lock();
         conflicts
             .values()
-            .filter(|(conflict, last_seen)| last_seen.elapsed() < conflict.kind.lifetime())
-            .map(|(conflict, _)| conflict.clone())
+            .filter(|tracked| tracked.is_reported && tracked.is_current())
+            .map(|tracked| tracked.conflict.clone())
             .collect()
     }
 }

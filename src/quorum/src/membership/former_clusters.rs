@@ -63,8 +63,10 @@ pub(crate) async fn stop_when_recovered(core: Arc<Core>) {
 
             let membership = core.metrics().membership_config;
             let others = membership.nodes().filter(|(id, _)| **id != core.me());
-            let addresses: Vec<String> = others.map(|(_, peer)| peer.address.clone()).collect();
-            join_all(addresses.iter().map(|address| core.peers.identify(address))).await;
+            let calls: Vec<_> = others
+                .map(|(id, peer)| core.peers.identify(id.node, &peer.address))
+                .collect();
+            join_all(calls).await;
         }
     };
 

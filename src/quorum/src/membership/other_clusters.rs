@@ -4,6 +4,7 @@
 //! a second cluster at the same address, where the remaining nodes continue to call it.
 
 use quorate_metadata::ClusterUptime;
+use quorate_net::Connector;
 use quorate_types::{ClusterId, NodeId};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
@@ -135,6 +136,12 @@ impl QuorumHandle {
         self.core.peers.cluster()
     }
 
+    /// Creates a connector with connections of its own, for calls to other nodes of this cluster. It records a
+    /// [`Conflict`] if another process responds at a node's address.
+    pub fn new_connector(&self) -> Connector {
+        self.core.peers.new_connector()
+    }
+
     /// Checks that a calling node belongs to this node's cluster, and records a [`Conflict`] if it does not.
     ///
     /// # Errors
@@ -144,7 +151,7 @@ impl QuorumHandle {
         result.map_err(|refusal| refusal.message().to_owned())
     }
 
-    /// The recent conflicts with duplicate processes and other clusters, sorted by kind. There are about 64 at most.
+    /// The recent conflicts with duplicate processes and other clusters, sorted by kind. There are at most 64 of each kind.
     pub fn conflicts(&self) -> Vec<Conflict> {
         self.core.peers.conflicts.current()
     }

@@ -43,7 +43,11 @@ pub(crate) fn describe(rejections: &[(NodeId, &str)]) -> Option<String> {
 /// Returns an explanation if some controllers accept this node's connections only to close them.
 async fn explain_missing_certificate(core: &Core, answers: &ControllerAnswers) -> Option<String> {
     let calls = answers.iter().map(|(node, endpoint, _)| async move {
-        let status = core.peers.identify(&endpoint.to_string()).await.err()?;
+        let status = core
+            .peers
+            .identify(*node, &endpoint.to_string())
+            .await
+            .err()?;
         // A failure to connect is `Unavailable`, and a frozen node causes that or `DeadlineExceeded`.
         let is_closed = matches!(
             status.code(),

@@ -48,7 +48,8 @@ async fn ask_voters(core: &Core) -> Option<Status> {
         .filter(|id| *id != core.me())
         .collect();
     for voter in &voters {
-        let mut client = core.peers.client(&core.peers.address_of(*voter, "")).ok()?;
+        let address = core.peers.address_of(*voter, "");
+        let mut client = core.peers.client(Some(voter.node), &address).ok()?;
         match within(ASK_TIMEOUT, client.read_index(core.read_index_request())).await {
             Ok(_) => return None,
             Err(status) if status.code() == Code::NotFound => return Some(status),

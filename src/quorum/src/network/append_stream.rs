@@ -3,6 +3,7 @@
 
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use quorate_proto::internal::{RaftReply, RaftRequest};
+use quorate_types::NodeId;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,7 @@ impl Appender {
     pub(crate) async fn append(
         &mut self,
         peers: &Peers,
+        node: NodeId,
         address: &str,
         request: RaftRequest,
     ) -> Result<RaftReply, Status> {
@@ -38,7 +40,7 @@ impl Appender {
             return self.receive(stream).await;
         }
 
-        let stream = AppendStream::open(peers, address, request).await?;
+        let stream = AppendStream::open(peers, node, address, request).await?;
         self.receive(stream).await
     }
 
@@ -51,10 +53,16 @@ impl Appender {
 }
 
 impl AppendStream {
-    async fn open(peers: &Peers, address: &str, first: RaftRequest) -> Result<Self, Status> {
+    async fn open(
+        peers: &Peers,
+        node: NodeId,
+        address: &str,
+        first: RaftRequest,
+    ) -> Result<Self, Status> {
         let (requests, queued) = mpsc::channel(1);
         let messages = futures::stream::iter([first]).chain(ReceiverStream::new(queued));
-        let response = peers.client(address)?.append_stream(messages).await?;
+        let mut client = peers.client(Some(node), address)?;
+        let response = client.append_stream(messages).await?;
         Ok(Self {
             address: address.to_owned(),
             requests,

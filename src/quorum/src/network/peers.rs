@@ -12,18 +12,17 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use quorate_metadata::MetadataImage;
-use quorate_net::{Conn, Connector, Reached};
+use quorate_net::{Channel, Conn, Connector, ExpectedCluster, Reached};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::raft_client::RaftClient;
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId};
 use tokio::sync::{Notify, watch};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::config::QuorumConfig;
 use crate::ids::{Membership, Metrics, RaftId, Vote};
 use crate::membership::admission::AdmissionState;
-use crate::membership::conflicts::Conflicts;
+use crate::membership::conflicts::{ConflictKind, Conflicts};
 use crate::membership::directory_age::DirectoryAge;
 use crate::network::addresses::Addresses;
 use crate::view::View;
@@ -57,6 +56,7 @@ pub(crate) struct Peers {
     addresses: Arc<Mutex<Addresses>>,
     /// Set while this node is the leader.
     progress: Arc<Mutex<Option<MatchedIndexes>>>,
+    own_cluster: Arc<OwnCluster>,
     connector: Arc<Connector>,
     /// The members whose last call failed. A failure is logged only when a member enters this set.
     silent: Arc<Mutex<BTreeSet<RaftId>>>,
@@ -64,6 +64,31 @@ pub(crate) struct Peers {
     pub(crate) call_failed: Arc<Notify>,
     /// Set to an explanation when another node reports that this node's cluster was recovered (OPS-31).
     pub(crate) recovered: watch::Sender<Option<String>>,
+}
+
+/// The cluster that this node's calls are meant for.
+struct OwnCluster {
+    view: Arc<View>,
+    /// The ID in the data directory.
+    stored_id: Option<ClusterId>,
+    conflicts: Arc<Conflicts>,
+}
+
+impl std::fmt::Debug for OwnCluster {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.id().fmt(f)
+    }
+}
+
+impl ExpectedCluster for OwnCluster {
+    fn id(&self) -> Option<ClusterId> {
+        self.view.image().cluster_id().or(self.stored_id)
+    }
+
+    fn on_wrong_address(&self, node: NodeId, why: String) {
+        self.conflicts
+            .note(ConflictKind::WrongAddress, node, why + ".");
+    }
 }
 
 /// The last log index that each member has acknowledged to the leader with this vote.
@@ -92,14 +117,23 @@ pub(crate) struct Identity {
 
 impl Peers {
     pub(crate) fn new(config: QuorumConfig, view: Arc<View>) -> Self {
+        let conflicts = Arc::<Conflicts>::default();
+        let own_cluster = Arc::new(OwnCluster {
+            view: Arc::clone(&view),
+            stored_id: config.cluster_id,
+            conflicts: Arc::clone(&conflicts),
+        });
+        let connector = Connector::between_nodes(&config.tls).expecting(own_cluster.clone());
+
         Self {
             me: config.raft_id(),
             age: Arc::new(DirectoryAge::new(config.seen)),
-            connector: Arc::new(Connector::between_nodes(&config.tls)),
+            own_cluster,
+            connector: Arc::new(connector),
             config: Arc::new(config),
             view,
             admission: Arc::default(),
-            conflicts: Arc::default(),
+            conflicts,
             addresses: Arc::default(),
             progress: Arc::default(),
             silent: Arc::default(),
@@ -118,7 +152,12 @@ impl Peers {
 
     /// The cluster that this node belongs to. `None` until a new cluster has its id.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.view.image().cluster_id().or(self.config.cluster_id)
+        self.own_cluster.id()
+    }
+
+    /// Creates a connector with connections of its own, for calls to other nodes of this cluster.
+    pub(crate) fn new_connector(&self) -> Connector {
+        Connector::between_nodes(&self.config.tls).expecting(self.own_cluster.clone())
     }
 
     pub(crate) fn cluster_bytes(&self) -> Option<Bytes> {
@@ -218,7 +257,7 @@ impl Peers {
         };
 
         let probe = |(member, address): (RaftId, String)| async move {
-            let identity = self.identify(&address).await;
+            let identity = self.identify(member.node, &address).await;
             let is_there = identity.is_ok_and(|identity| identity.id == member);
             is_there && self.note_address(member, &address)
         };
@@ -226,13 +265,13 @@ impl Peers {
         join_all(probes).await.contains(&true)
     }
 
-    /// A client for the member at `address`. Connects on the first call.
-    pub(crate) fn client(&self, address: &str) -> Result<Client, Status> {
+    /// A client for `address`, at which `node` is expected if it is known. Connects on the first call.
+    pub(crate) fn client(&self, node: Option<NodeId>, address: &str) -> Result<Client, Status> {
         let invalid = |why: &dyn Display| Status::invalid_argument(format!("{address}: {why}"));
         let endpoint: Endpoint = address.parse().map_err(|why| invalid(&why))?;
         let channel = self
             .connector
-            .channel(&endpoint)
+            .channel(&endpoint, node)
             .map_err(|why| invalid(&why))?;
         Ok(RaftClient::new(channel)
             .max_decoding_message_size(MESSAGE_BYTES)
@@ -266,9 +305,10 @@ impl Peers {
         self.silent.lock().retain(is_member);
     }
 
-    /// Asks the member at `address` for its id and state.
-    pub(crate) async fn identify(&self, address: &str) -> Result<Identity, Status> {
-        self.identify_with(address, self.identify_request()).await
+    /// Asks the member at `address` for its id and state. It may be another one than the expected `node`.
+    pub(crate) async fn identify(&self, node: NodeId, address: &str) -> Result<Identity, Status> {
+        self.identify_with(node, address, self.identify_request())
+            .await
     }
 
     /// An `Identify` request that carries only this node's id and cluster.
@@ -283,10 +323,11 @@ impl Peers {
     /// Like [`Self::identify`], with a custom request that can include the reason for asking.
     pub(crate) async fn identify_with(
         &self,
+        node: NodeId,
         address: &str,
         request: proto::IdentifyRequest,
     ) -> Result<Identity, Status> {
-        let mut client = self.client(address)?;
+        let mut client = self.client(Some(node), address)?;
         let call = client.identify(request);
         let reply = within(IDENTIFY_TIMEOUT, call).await?.into_inner();
 
@@ -355,8 +396,8 @@ pub(crate) async fn within<T>(
 
 /// Whether the process at `address` is gone, which two consecutive refused connections prove. A timeout proves
 /// nothing. An exiting process may break its connections before it closes its listener, so this probes up to
-/// [`MAX_PROBES`] times.
-pub(crate) async fn process_is_gone(address: &str) -> bool {
+/// [`MAX_PROBES`] times. A process that `is_connected` to this node is not gone, whatever its address says.
+pub(crate) async fn process_is_gone(address: &str, is_connected: impl Fn() -> bool) -> bool {
     let Ok(endpoint) = address.parse() else {
         return false;
     };
@@ -364,7 +405,7 @@ pub(crate) async fn process_is_gone(address: &str) -> bool {
     let mut refusals = 0;
     for _ in 0..MAX_PROBES {
         match Conn::probe(&endpoint, PROBE_TIMEOUT).await {
-            Reached::Refused if refusals == 1 => return true,
+            Reached::Refused if refusals > 0 && !is_connected() => return true,
             Reached::Refused => refusals += 1,
             Reached::Accepted => refusals = 0,
             Reached::Silent => return false,

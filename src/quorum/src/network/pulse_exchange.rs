@@ -42,7 +42,7 @@ struct Link {
 
 /// Sends pulses until the member is stopped.
 pub(crate) async fn exchange_pulses(core: Arc<Core>) {
-    let connector = Connector::between_nodes(&core.config.tls);
+    let connector = core.peers.new_connector();
     let mut links = BTreeMap::<NodeId, Link>::new();
     let mut leadership = core.leadership.subscribe();
     let mut images = core.view.images();
@@ -155,7 +155,7 @@ fn open(core: &Core, connector: &Connector, to: &Broker) -> Link {
     // This cannot fail, because the queue is empty.
     let _sent = pulses.try_send(first);
 
-    let channel = connector.channel(&to.internal);
+    let channel = connector.channel(&to.internal, Some(node));
     let call = async move {
         if let Ok(connection) = channel {
             let mut client = RaftClient::new(connection);
@@ -199,6 +199,7 @@ pub(crate) async fn receive(
         return Err(Status::failed_precondition(why));
     }
 
+    let mut registration = None;
     while let Some(message) = messages.message().await? {
         let pulse = decode(message);
         let reports_silence = !pulse.silent.is_empty();
@@ -211,6 +212,7 @@ pub(crate) async fn receive(
                 return Err(Status::failed_precondition(why));
             }
         }
+        registration.get_or_insert_with(|| core.pulse_senders.register(from));
         if reports_silence {
             update_vanished_leader(core);
         }

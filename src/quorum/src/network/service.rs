@@ -94,7 +94,9 @@ impl RaftService {
 
         if !peers.admission.is_admitted() {
             // After all nodes have moved, the caller may be the only member that this process can find.
-            peers.admission.add_contact(&request.sender_address);
+            peers
+                .admission
+                .add_contact(sender.node, &request.sender_address);
             peers.admission.wait_until_admitted().await?;
         }
         refuse_other_process(&self.core, sender.node, request.sender_process)?;

@@ -63,7 +63,7 @@ impl Remote {
     }
 
     fn client(&self, address: &Endpoint) -> Result<Client, Status> {
-        let channel = self.0.channel(address);
+        let channel = self.0.channel(address, None);
         let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
         Ok(RaftClient::new(channel))
     }

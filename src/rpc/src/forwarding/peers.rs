@@ -1,7 +1,6 @@
 //! The client side of calls to other nodes, both for forwarded requests and for this node's own.
 
 use std::collections::BTreeSet;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -18,8 +17,7 @@ use quorate_group::QueueStatus;
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
 use quorate_macros::boxed_methods;
 use quorate_metadata::{BrokerState, MetadataImage};
-use quorate_net::tls::NodeTls;
-use quorate_net::{Connector, MESSAGE_BYTES};
+use quorate_net::{Channel, Connector, MESSAGE_BYTES};
 use quorate_proto::{internal, v1};
 use quorate_quorum::{QuorumDescription, QuorumHandle};
 use quorate_record::Batch;
@@ -32,7 +30,6 @@ use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_prost::ProstCodec;
 
@@ -42,7 +39,6 @@ use crate::convert::open_transactions::partitions_of;
 use crate::convert::queues::partition_status_from_proto;
 use crate::convert::status::from_status;
 use crate::messages::{self, Messages, WORKER_SESSION};
-use crate::server::cluster_check::ClusterHeader;
 
 /// The methods that nodes also call on their own behalf.
 pub(crate) const FETCH: &str = "/quorate.v1.Consumer/Fetch";
@@ -66,7 +62,6 @@ type Addresses = BTreeSet<Endpoint>;
 /// Connections to the internal addresses of other nodes, for the requests of clients.
 pub struct Peers {
     quorum: QuorumHandle,
-    cluster_header: OnceLock<ClusterHeader>,
     connector: Connector,
     /// Separate connections for the sessions of workers, so that they cannot use up the streams for other requests.
     session_connector: Connector,
@@ -91,8 +86,7 @@ fn saturating_u32(number: usize) -> u32 {
 }
 
 /// Marks a request as forwarded on behalf of a client. The receiving node must not forward it again.
-pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluster: ClusterHeader) {
-    cluster.add_to(request);
+pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login) {
     let metadata = request.metadata_mut();
     metadata.insert(FORWARDED, MetadataValue::from_static("1"));
     metadata.insert_bin(
@@ -104,11 +98,6 @@ pub(crate) fn mark_forwarded<T>(request: &mut Request<T>, client: &Login, cluste
 /// Converts the status of a failed call to another node.
 pub(crate) fn forward_error(status: &Status) -> ForwardError {
     match from_status(status) {
-        // Another cluster is using that address, so for the client the intended node is down.
-        Some(error) if error.code == ErrorCode::InconsistentClusterId => ForwardError::Unanswered {
-            was_sent: false,
-            why: error.message,
-        },
         Some(error) => ForwardError::Refused(error.into()),
         None => ForwardError::Unanswered {
             was_sent: !was_not_sent(status),
@@ -127,7 +116,7 @@ fn serving(image: &MetadataImage) -> Addresses {
 impl Peers {
     /// Creates the pool without connecting to any node. It follows the images of `quorum` to learn which nodes are
     /// fenced.
-    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
+    pub fn new(quorum: QuorumHandle) -> Self {
         let mut images = quorum.images();
         let (sender, receiver) = watch::channel(Addresses::default());
         let (leaders_sender, leader_changes) = watch::channel(());
@@ -154,25 +143,23 @@ impl Peers {
         };
 
         Self {
+            connector: quorum.new_connector(),
+            session_connector: quorum.new_connector(),
             quorum,
-            cluster_header: OnceLock::new(),
-            connector: Connector::between_nodes(tls),
-            session_connector: Connector::between_nodes(tls),
             leader_changes,
             serving: receiver,
             _image_watcher: AbortOnDropHandle::new(tokio::spawn(follow)),
         }
     }
 
-    /// Returns the header with this node's cluster ID. It is cached, because the ID never changes once it is known.
-    pub(crate) fn cluster_header(&self) -> ClusterHeader {
-        if self.cluster_header.get().is_none() && self.quorum.cluster().is_none() {
-            return ClusterHeader::default();
-        }
-        let header = self
-            .cluster_header
-            .get_or_init(|| ClusterHeader::new(&self.quorum));
-        header.clone()
+    /// The node that is expected at an address. A fenced node may have left its address to another one.
+    fn node_at(&self, address: &Endpoint) -> Option<NodeId> {
+        let image = self.quorum.image();
+        let brokers = image.brokers().values();
+        let broker = brokers
+            .filter(|broker| broker.internal == *address)
+            .max_by_key(|broker| (broker.state != BrokerState::Fenced, broker.epoch));
+        broker.map(|broker| broker.node)
     }
 
     /// Resolves when the node goes from active to fenced. A fenced node may never respond, and other nodes have taken
@@ -207,9 +194,9 @@ impl Peers {
     where
         S: Stream<Item = internal::WorkerSessionRequest> + Send + 'static,
     {
-        let channel = self.session_connector.channel(to);
+        let channel = self.session_connector.channel(to, self.node_at(to));
         let mut request = Request::new(requests.boxed());
-        mark_forwarded(&mut request, client, self.cluster_header());
+        mark_forwarded(&mut request, client);
         async move {
             let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
             messages::call(channel, WORKER_SESSION, request).await
@@ -219,11 +206,33 @@ impl Peers {
     /// The connection to a node, which is opened on first use.
     pub(crate) fn channel(&self, to: &Endpoint) -> Result<Channel, ForwardError> {
         self.connector
-            .channel(to)
+            .channel(to, self.node_at(to))
             .map_err(|error| ForwardError::Unanswered {
                 was_sent: false,
                 why: error.to_string(),
             })
+    }
+
+    /// Like [`Self::call`], for a request about `node` itself, which the successor at its address must not answer.
+    pub(crate) async fn call_node<M: Message + 'static, R: Message + Default + 'static>(
+        &self,
+        node: NodeId,
+        to: &Endpoint,
+        method: &'static str,
+        message: M,
+        client: &Login,
+    ) -> Result<R, RequestError> {
+        let result = match self.node_at(to) {
+            Some(successor) if successor != node => Err(ForwardError::Unanswered {
+                was_sent: false,
+                why: format!("its address {to} now belongs to node {successor}"),
+            }),
+            _ => {
+                self.call(to, method, message, NETWORK_TIMEOUT, client)
+                    .await
+            }
+        };
+        result.map_err(|error| error.into_node_error(node))
     }
 
     /// Calls a unary method on another node. The call fails after `timeout`, or as soon as the node is fenced.
@@ -243,7 +252,7 @@ impl Peers {
         })?;
 
         let mut request = Request::new(message);
-        mark_forwarded(&mut request, client, self.cluster_header());
+        mark_forwarded(&mut request, client);
         request.set_timeout(timeout);
         let path = PathAndQuery::from_static(method);
 
@@ -461,9 +470,8 @@ impl OtherNodes for Peers {
     ) -> Result<NodeReport, RequestError> {
         let message = v1::DescribeNodeRequest::default();
         let login = &Login::node();
-        let call = self.call(endpoint, DESCRIBE_NODE, message, NETWORK_TIMEOUT, login);
-        let description = call.await.map_err(|error| error.into_node_error(node))?;
-        Ok(describe::node_from_proto(description))
+        let call = self.call_node(node, endpoint, DESCRIBE_NODE, message, login);
+        Ok(describe::node_from_proto(call.await?))
     }
 
     async fn read_history(
@@ -474,9 +482,8 @@ impl OtherNodes for Peers {
     ) -> Result<HistoryPart, RequestError> {
         let message = history::request(query);
         let login = &Login::node();
-        let call = self.call(endpoint, READ_HISTORY, message, NETWORK_TIMEOUT, login);
-        let response = call.await.map_err(|error| error.into_node_error(node))?;
-        Ok(history::part(response))
+        let call = self.call_node(node, endpoint, READ_HISTORY, message, login);
+        Ok(history::part(call.await?))
     }
 }
 

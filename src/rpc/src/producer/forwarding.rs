@@ -15,7 +15,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use quorate_auth::{Login, Tenant};
 use quorate_gateway::{Caller, Retry};
-use quorate_net::SharedPermit;
+use quorate_net::{Channel, SharedPermit};
 use quorate_proto::v1;
 use quorate_types::{Endpoint, ErrorCode};
 use quorate_wire::{ErrorInfo, FORWARDED_TENANT};
@@ -23,12 +23,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use crate::forwarding::peers::{NODE_FENCED, Peers, forward_error, mark_forwarded};
 use crate::messages::{self, Messages, PRODUCE_STREAM};
-use crate::server::cluster_check::ClusterHeader;
 
 /// The capacity of the channels between tasks. The memory of the requests in them is already reserved.
 const QUEUE: usize = 64;
@@ -63,7 +61,6 @@ struct StreamContext {
     requested_by: Login,
     /// The tenant that the leader should charge, if the login does not determine it.
     charged_to: Option<Tenant>,
-    cluster: ClusterHeader,
     /// Resolves when the leader is fenced.
     fenced: BoxFuture<'static, ()>,
 }
@@ -152,7 +149,6 @@ impl ProduceForwarder {
         let context = StreamContext {
             requested_by: caller.login().clone(),
             charged_to,
-            cluster: peers.cluster_header(),
             fenced: peers.fenced(&leader).boxed(),
         };
         self.queue(leader, channel, context, request).await;
@@ -196,7 +192,7 @@ impl LeaderForwarder {
     /// Runs until there is nothing more to forward, or until the leader is fenced.
     async fn run(mut self, channel: Channel, context: StreamContext) {
         let status = tokio::select! {
-            status = self.forward_requests(channel, &context.requested_by, context.charged_to.as_ref(), context.cluster) => status,
+            status = self.forward_requests(channel, &context.requested_by, context.charged_to.as_ref()) => status,
             () = context.fenced => Status::unavailable(NODE_FENCED),
         };
 
@@ -221,14 +217,13 @@ impl LeaderForwarder {
         channel: Channel,
         requested_by: &Login,
         charged_to: Option<&Tenant>,
-        cluster: ClusterHeader,
     ) -> Status {
         let (outgoing, receiver) =
             mpsc::channel::<(v1::ProduceStreamRequest, RequestMemory)>(QUEUE);
         // Once a request is taken from this stream, it is in the connection's buffers.
         let stream = ReceiverStream::new(receiver).map(|(request, _memory)| request);
         let mut request = Request::new(stream.boxed());
-        mark_forwarded(&mut request, requested_by, cluster);
+        mark_forwarded(&mut request, requested_by);
         if let Some(tenant) = charged_to {
             let value = quorate_wire::encode_forwarded_tenant(tenant);
             request.metadata_mut().insert_bin(FORWARDED_TENANT, value);
@@ -362,7 +357,8 @@ async fn next_response(
 #[cfg(test)]
 mod tests {
     use quorate_auth::Tenant;
-    use quorate_net::SharedLimit;
+    use quorate_net::tls::NodeTls;
+    use quorate_net::{Connector, SharedLimit};
 
     use super::*;
 
@@ -370,12 +366,9 @@ mod tests {
     async fn requests_that_a_silent_leader_was_not_sent_are_refused_in_time() {
         // Accepts connections and never answers.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = format!("http://{}", listener.local_addr().unwrap());
-        let channel = Channel::from_shared(address).unwrap().connect_lazy();
-        let leader = Endpoint {
-            host: "leader".to_owned(),
-            port: 1,
-        };
+        let leader: Endpoint = listener.local_addr().unwrap().to_string().parse().unwrap();
+        let connector = Connector::between_nodes(&NodeTls::default());
+        let channel = connector.channel(&leader, None).unwrap();
         let memory = SharedLimit::new(100);
         let forwarder = ProduceForwarder::default();
         let mut results = Vec::new();
@@ -391,7 +384,6 @@ mod tests {
             let context = StreamContext {
                 requested_by: Login::node(),
                 charged_to: None,
-                cluster: ClusterHeader::default(),
                 fenced: std::future::pending().boxed(),
             };
             let queued = forwarder.queue(leader.clone(), channel.clone(), context, request);

@@ -337,17 +337,14 @@ impl Cluster for GrpcServices {
                 let code = ErrorCode::BrokerIdNotRegistered;
                 return Err(to_status(&ErrorInfo::new(code, message)));
             };
-            let call = self.peers().call(
+            let call = self.peers().call_node(
+                node,
                 &broker.internal,
                 LOG_LEVEL,
                 request.into_inner(),
-                NETWORK_TIMEOUT,
                 caller.login(),
             );
-            let result = call
-                .await
-                .map_err(|error| into_status(error.into_node_error(node)));
-            return result.map(Response::new);
+            return call.await.map(Response::new).map_err(into_status);
         }
 
         let error_status = |code, why: String| to_status(&ErrorInfo::new(code, why));

@@ -10,7 +10,6 @@ use quorate_broker::{
 };
 use quorate_controller::{ControllerHandle, ProbeResult, Prober};
 use quorate_macros::boxed_methods;
-use quorate_net::tls::NodeTls;
 use quorate_net::{Conn, Connector, Reached};
 use quorate_proto::internal as proto;
 use quorate_proto::internal::controller_client::ControllerClient;
@@ -24,8 +23,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-
-use crate::server::cluster_check::ClusterHeader;
 
 /// A probe takes three round trips, and nodes may be far apart.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -152,15 +149,14 @@ impl Controller for ControllerService {
 
 /// Opens sessions with the controller, on a connection that carries nothing else.
 pub struct ControlLink {
-    quorum: QuorumHandle,
     connector: Connector,
 }
 
 impl ControlLink {
     /// Creates a link that connects with this node's certificate, if it has one.
-    pub fn new(quorum: QuorumHandle, tls: &NodeTls) -> Self {
-        let connector = Connector::between_nodes(tls);
-        Self { quorum, connector }
+    pub fn new(quorum: &QuorumHandle) -> Self {
+        let connector = quorum.new_connector();
+        Self { connector }
     }
 }
 
@@ -174,13 +170,12 @@ impl ControllerLink for ControlLink {
         let transport_error = |reason: String| TransportError { to, reason };
         let channel = self
             .connector
-            .channel(endpoint)
+            .channel(endpoint, Some(to))
             .map_err(|error| transport_error(error.to_string()))?;
 
         let (outgoing, mut heartbeats) = mpsc::channel::<Heartbeat>(QUEUE_LENGTH);
         let (to_connection, requests) = mpsc::channel(QUEUE_LENGTH);
-        let mut request = Request::new(ReceiverStream::new(requests));
-        ClusterHeader::new(&self.quorum).add_to(&mut request);
+        let request = Request::new(ReceiverStream::new(requests));
         let mut client = ControllerClient::new(channel);
         let answer = timeout(OPEN_TIMEOUT, client.session(request))
             .await
@@ -260,15 +255,15 @@ fn from_proto(answer: proto::HeartbeatAnswer) -> HeartbeatReply {
 }
 
 /// Checks whether a process answers at a node's internal address.
-#[derive(Debug)]
 pub struct TcpProber {
+    quorum: QuorumHandle,
     connector: Connector,
 }
 
 #[boxed_methods]
 impl Prober for TcpProber {
-    async fn probe(&self, to: &Endpoint) -> ProbeResult {
-        match timeout(PROBE_TIMEOUT, self.identify(to)).await {
+    async fn probe(&self, node: NodeId, to: &Endpoint) -> ProbeResult {
+        match timeout(PROBE_TIMEOUT, self.identify(node, to)).await {
             Ok(result) => result,
             Err(_) => ProbeResult::Silent,
         }
@@ -277,20 +272,22 @@ impl Prober for TcpProber {
 
 impl TcpProber {
     /// Creates a prober that connects with this node's certificate, if it has one.
-    pub fn new(tls: &NodeTls) -> Self {
-        let connector = Connector::between_nodes(tls);
-        Self { connector }
+    pub fn new(quorum: QuorumHandle) -> Self {
+        let connector = quorum.new_connector();
+        Self { quorum, connector }
     }
 
-    async fn identify(&self, to: &Endpoint) -> ProbeResult {
+    async fn identify(&self, node: NodeId, to: &Endpoint) -> ProbeResult {
         match Conn::probe(to, PROBE_TIMEOUT).await {
             Reached::Accepted => {}
+            // The process is still there, so it is the address that is wrong.
+            Reached::Refused if self.quorum.is_connected_to(node) => return ProbeResult::Silent,
             Reached::Refused => return ProbeResult::Refused,
             Reached::Silent => return ProbeResult::Silent,
         }
 
         // Use a new connection, because an error on an existing one may come from the node's previous process.
-        let Ok(channel) = self.connector.connect(to).await else {
+        let Ok(channel) = self.connector.connect(to, Some(node)).await else {
             return ProbeResult::Silent;
         };
         let mut client = RaftClient::new(channel);
