@@ -329,10 +329,14 @@ impl ProducerStates {
     }
 
     /// The state for a replica whose log starts at `start`: each producer's remembered batches below that offset (TS-18).
-    /// No transaction is open in it, because the replica learns of a transaction from the records that it copies.
+    /// No transaction is open in it, because the replica learns of a transaction from the records that it copies. It also
+    /// has the [end of the records](Self::records_end), in case the replica copies none.
     #[must_use]
     pub fn below(&self, start: Offset) -> Self {
-        let mut states = Self::default();
+        let mut states = Self {
+            records_end: self.records_end.min(start),
+            ..Self::default()
+        };
         for producer in self.producers.values() {
             let mut entry = ProducerEntry::new(producer.key);
             let batches = producer.batches.iter();
@@ -346,16 +350,19 @@ impl ProducerStates {
         states
     }
 
-    /// Whether `other` has a producer that is unknown here.
+    /// Whether `other` has a producer or an end of the records that is unknown here.
     pub fn lacks_any_of(&self, other: &Self) -> bool {
-        other
-            .producers
-            .keys()
-            .any(|id| !self.producers.contains_key(id))
+        let mut ids = other.producers.keys();
+        (self.records_end == Offset::ZERO && other.records_end > Offset::ZERO)
+            || ids.any(|id| !self.producers.contains_key(id))
     }
 
-    /// Adds the producers of `other` that are unknown here, up to the limit on their number.
+    /// Adds the producers of `other` that are unknown here, up to the limit on their number. Also adopts its end of the
+    /// records if none is known here.
     pub fn add_unknown(&mut self, other: &Self) {
+        if self.records_end == Offset::ZERO {
+            self.records_end = other.records_end;
+        }
         for (id, producer) in &other.producers {
             if self.producers.len() < PRODUCERS_MAX && !self.producers.contains_key(id) {
                 self.insert(producer.clone());
@@ -391,7 +398,7 @@ impl ProducerStates {
     }
 
     /// The offset after the last record that is neither a marker nor part of an aborted or open transaction; 0 if there
-    /// was none. A consumer that has reached it has no lag (TX-7).
+    /// was none, or if the log has started empty and has seen none. A consumer that has reached it has no lag (TX-7).
     pub fn records_end(&self) -> Offset {
         self.records_end
     }

@@ -518,7 +518,7 @@ fn restart_with_producers<D: Dir>(
 ) -> Result<(), LogError> {
     let producers = log.producers().below(start);
     log.truncate_fully_and_start_at(start)?;
-    if producers.is_empty() {
+    if !log.producers().lacks_any_of(&producers) {
         return Ok(());
     }
     log.add_producers(&producers)

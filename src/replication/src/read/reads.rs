@@ -110,7 +110,11 @@ impl<D: Dir> Replica<D> {
             } else {
                 log.last_stable().max(log_start).min(log.high_watermark())
             },
-            records_end: log.producers().records_end(),
+            records_end: match log.producers().records_end() {
+                // A log that has started empty at the remote end must assume that the objects end with a record (TS-20).
+                Offset::ZERO => local_start,
+                end => end,
+            },
             has_markers: log.producers().markers_end() > log.start().batch,
             unclean: registration.and_then(|registration| {
                 Some((

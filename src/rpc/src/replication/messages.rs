@@ -256,7 +256,7 @@ pub(crate) fn leader_to_proto(message: ToFollower) -> proto::LeaderMessage {
             log_start_offset: accepted.log_start.batch.get(),
             clean_end: accepted.clean_end.get(),
             remote_end: accepted.remote_end.get(),
-            producers: if accepted.producers.is_empty() {
+            producers: if *accepted.producers == ProducerStates::default() {
                 Bytes::new()
             } else {
                 accepted.producers.encode().into()
