@@ -1,6 +1,7 @@
 //! The web console, in a real browser against three real nodes. `.ci/console` installs Chromium and runs all of it.
 
 mod browser;
+mod copies;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

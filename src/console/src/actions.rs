@@ -12,10 +12,10 @@ use axum::extract::{Extension, Path};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::html;
+use percent_encoding::percent_decode;
 use quorate_client::ProducerRecord;
 use quorate_gateway::{NewTopic, TopicKey};
 use quorate_metadata::Topic;
-use quorate_record::RecordHeader;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
 
 use crate::address::{PageUrl, segment};
@@ -78,30 +78,10 @@ async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormE
 
 async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
-
-    let lines = form
-        .get("headers")
-        .unwrap_or_default()
-        .lines()
-        .filter(|line| !line.trim().is_empty());
-    let headers = lines.map(|line| {
-        let (name, value) = line
-            .split_once(':')
-            .ok_or(FormError::at("headers", "enter each header as name: value"))?;
-        Ok(RecordHeader {
-            key: name.trim().to_owned(),
-            value: Some(value.trim().to_owned().into()),
-        })
-    });
-    let headers = headers.collect::<Result<Vec<_>, FormError>>()?;
-
-    let key = form.get("key").map(str::as_bytes);
-    // Browsers submit line breaks as CRLF.
-    let text = form.get("value").unwrap_or_default().replace("\r\n", "\n");
-    let is_tombstone = form.get("deletes").is_some();
-    let value = (!is_tombstone).then_some(text.as_bytes());
+    let record = forms::submitted_record(form)?;
 
     let partition = number(form, "partition")?.map(PartitionId::new);
+    let partition = partition.or(record.partition);
     if let Some(partition) = partition {
         let topics = console.caller().topics();
         topics
@@ -110,11 +90,11 @@ async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError>
     }
 
     let record = ProducerRecord {
-        key,
-        value,
-        headers: &headers,
+        key: record.key.as_deref(),
+        value: record.value.as_deref(),
+        headers: &record.headers,
         partition,
-        timestamp: None,
+        timestamp: record.timestamp,
     };
     let client = console.client()?;
     let name = topic.name.as_str();
@@ -301,6 +281,9 @@ pub(crate) async fn act(
 ) -> Response {
     let form = PageUrl::parse(&format!("?{}", String::from_utf8_lossy(&body)));
     let result = match action.as_str() {
+        _ if percent_decode(&body).decode_utf8().is_err() => {
+            Err("the form is not UTF-8 text".into())
+        }
         "create-topic" => create_topic(&console, &form).await,
         "produce" => produce(&console, &form).await,
         "alter-topic" => alter_topic(&console, &form).await,

@@ -169,6 +169,11 @@ impl<'de> Visitor<'de> for HeaderVisitor {
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "key" => key = Some(field(&mut map, &name, "a string")?),
+                "key_base64" => {
+                    return Err(A::Error::custom(
+                        "a header whose name is not UTF-8 cannot be written; remove its key_base64 to use its key instead",
+                    ));
+                }
                 "value" | "value_base64" => read_bytes(&mut map, &name, &mut value)?,
                 _ => return Err(unknown_field(&name, "header")),
             }
@@ -226,6 +231,23 @@ mod tests {
                 assert_eq!(read.partition, Some(PartitionId::new(3)));
             }
         }
+    }
+
+    #[test]
+    fn a_header_name_that_is_not_text_is_not_silently_replaced() {
+        // A name of one byte, and a null value.
+        let headers = crate::Headers::from_checked([2, 0xff, 1].as_slice().into(), 1);
+        let record = Record {
+            offset: Offset::ZERO,
+            timestamp: Timestamp::default(),
+            key: None,
+            value: None,
+            headers,
+        };
+        let object = record_as_json("t", 0, &record);
+        assert_eq!(object["headers"][0]["key_base64"], "/w==");
+        let why = from_json(object.to_string().as_bytes()).unwrap_err();
+        assert!(why.contains("is not UTF-8"), "{why}");
     }
 
     #[test]

@@ -145,6 +145,17 @@ impl Headers {
         })
     }
 
+    /// The names as they are stored, which need not be UTF-8.
+    pub(crate) fn raw_names(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let mut rest = self.encoded.clone();
+        (0..self.count).map(move |_| {
+            let mut field = || take_field(&mut rest).expect("the headers are well formed");
+            let name = field().unwrap_or_default();
+            let _value = field();
+            name
+        })
+    }
+
     /// Decodes all headers.
     pub fn to_vec(&self) -> Vec<RecordHeader> {
         self.iter().collect()

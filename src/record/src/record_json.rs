@@ -35,9 +35,14 @@ pub fn put_record(object: &mut Map<String, Value>, record: &Record) {
     put_bytes(object, "key", record.key.as_deref());
     put_bytes(object, "value", record.value.as_deref());
 
-    let headers = record.headers.iter().map(|header| {
+    let headers = record.headers.iter().zip(record.headers.raw_names());
+    let headers = headers.map(|(header, name)| {
         let mut entry = Map::new();
         entry.insert("key".to_owned(), json!(header.key));
+        if name != header.key {
+            // `key` has replacement characters. This field keeps it from being written back that way.
+            put_bytes(&mut entry, "key", Some(&name));
+        }
         put_bytes(&mut entry, "value", header.value.as_deref());
         Value::Object(entry)
     });

@@ -2,16 +2,15 @@
 
 pub(super) mod group_settings;
 mod offsets;
+mod produce;
 mod settings;
 
 use maud::{Markup, html};
 use quorate_gateway::TopicKey;
 use quorate_metadata::{MetadataImage, Topic};
-use quorate_record::Record;
 use quorate_types::words::counted;
 use quorate_types::{GroupId, PartitionId};
 
-use super::messages::record;
 use super::topic_frame::{TopicTab, frame};
 use super::{NotFound, check_permission};
 use crate::address::{PageUrl, segment};
@@ -20,6 +19,7 @@ use crate::form::Form;
 use crate::format::error_sentence;
 use crate::layout::{Page, Regions, Tab, heading, truncated};
 
+pub(crate) use self::produce::submitted_record;
 pub(crate) use self::settings::enables_unclean_election;
 
 /// Renders the form page at a URL.
@@ -31,7 +31,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl, form: &Form) -> Resul
 
     match segments[..] {
         ["create-topic"] => Ok(create_topic(form)),
-        ["topics", topic, "produce"] => produce(console, topic, form).await,
+        ["topics", topic, "produce"] => produce::page(console, topic, form).await,
         ["topics", topic, "partitions"] => add_partitions(console, topic, form),
         ["topics", topic, "delete"] => delete_topic(console, topic, form).await,
         ["topics", topic, "records"] => offsets::delete_records(console, topic, form).await,
@@ -121,67 +121,6 @@ fn create_topic(form: &Form) -> Page {
         (post(form, &change, &fields))
     };
     static_page("Create a topic".to_owned(), Tab::Topics, body)
-}
-
-/// Renders the form that produces a record, which may be prefilled from an existing record.
-async fn produce(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
-    let topic = find(console, name)?;
-    let original = match form.get("copy").and_then(record::parse_position) {
-        Some((partition, offset)) => {
-            let result = record::read(console, &topic, partition, offset).await;
-            result.map_err(|reason| {
-                NotFound(format!(
-                    "The record to copy cannot be read right now: {reason}."
-                ))
-            })?
-        }
-        None => None,
-    };
-
-    let is_too_large = original.as_ref().is_some_and(|record| !fits_form(record));
-    let original = original.filter(fits_form);
-    let is_binary = original
-        .iter()
-        .flat_map(|record| [&record.key, &record.value])
-        .flatten()
-        .any(|bytes| std::str::from_utf8(bytes).is_err());
-    let has_no_value = original
-        .as_ref()
-        .is_some_and(|record| record.value.is_none());
-    let is_tombstone = has_no_value || form.get("deletes").is_some();
-
-    let text =
-        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let key = text(original.as_ref().and_then(|record| record.key.as_deref()));
-    let value = text(original.as_ref().and_then(|record| record.value.as_deref()));
-    let original_headers = original.iter().flat_map(|record| record.headers.iter());
-    let lines =
-        original_headers.map(|header| format!("{}: {}", header.key, text(header.value.as_deref())));
-    let headers = lines.collect::<Vec<_>>().join("\n");
-
-    let fields = html! {
-        (topic_fields(&topic))
-        @if is_too_large { p.q { "The record is too large to copy into this form." } }
-        (form.field("key", "Key", &html! { input name="key" value=(form.value("key", &key)) placeholder="optional"; }))
-        (form.field("value", "Value", &html! { textarea name="value" rows="8" { (form.value("value", &value)) } }))
-        label.check { input type="checkbox" name="deletes" checked[is_tombstone]; " Tombstone (a null value, which deletes the key from a compacted topic)" }
-        (form.field("headers", "Headers, one per line", &html! { textarea name="headers" rows="2" placeholder="source: checkout" { (form.value("headers", &headers)) } }))
-        (form.field("partition", "Partition", &html! { input name="partition" type="number" min="0" max=(topic.partitions - 1) value=(form.value("partition", "")) placeholder="chosen automatically"; }))
-    };
-
-    let change = Change {
-        action: "produce",
-        button: "Produce",
-        is_dangerous: false,
-        command: &format!("echo VALUE | quorate produce {name}"),
-    };
-
-    let body = html! {
-        (frame(console, &topic, TopicTab::None))
-        @if is_binary { p.bad { "The original record contains binary data, which this form cannot reproduce exactly." } }
-        (post(form, &change, &fields))
-    };
-    Ok(static_page(format!("{name}: produce"), Tab::Topics, body))
 }
 
 fn add_partitions(console: &Console, name: &str, form: &Form) -> Result<Page, NotFound> {
@@ -312,14 +251,4 @@ fn delete_group(console: &Console, name: &str, form: &Form) -> Result<Page, NotF
         (post(form, &change, &fields))
     };
     Ok(static_page(format!("{name}: delete"), Tab::Groups, body))
-}
-
-/// Whether a record is small enough to be edited. HTML escaping makes its text up to six times as large (SEC-35).
-fn fits_form(record: &Record) -> bool {
-    const MAX_BYTES: usize = 2 << 20;
-    const MAX_HEADERS: usize = 10_000;
-
-    let fields = record.key.iter().chain(&record.value);
-    let bytes = fields.map(|field| field.len()).sum::<usize>() + record.headers.encoded_len();
-    bytes <= MAX_BYTES && record.headers.len() <= MAX_HEADERS
 }

@@ -138,7 +138,18 @@ fn views(value: &[u8]) -> Vec<(&'static str, String)> {
         views.push(("Text", preview(value, MAX_SHOWN)));
     }
 
-    views.push(("Hex", hex(prefix)));
+    let mut dump = hex(prefix);
+    if prefix.len() < value.len() {
+        dump.push('…');
+    }
+    // A browser hides or drops control characters, such as those that frame an Avro record.
+    let is_binary = |byte: &u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    let position = if prefix.iter().any(is_binary) {
+        0
+    } else {
+        views.len()
+    };
+    views.insert(position, ("Hex", dump));
     views
 }
 
@@ -194,7 +205,8 @@ pub(super) async fn selected(console: &Console, topic: &Topic, url: &PageUrl) ->
                     nav.tabs aria-label="Shown as" { @for (other, _) in &views {
                         a href=(url.with("as", Some(other))) aria-current=[(other == name).then_some("true")] { (other) }
                     } }
-                    pre { (text) }
+                    // HTML drops a line break that directly follows `<pre>`.
+                    pre { "\n" (text) }
                 }
             }
             a.btn href=(copy_link) { "Edit and produce again" }
@@ -232,6 +244,7 @@ mod tests {
         assert_eq!(names(b"{\"a\":1}"), ["JSON", "Text", "Hex"]);
         assert_eq!(names(b"{oops"), ["Text", "Hex"]);
         assert_eq!(names(&[0xff]), ["Hex"]);
+        assert_eq!(names(b"\0\0\0\0\x01"), ["Hex", "Text"]);
         assert_eq!(
             parse_position("3-17"),
             Some((PartitionId::new(3), Offset::new(17)))
