@@ -232,7 +232,8 @@ def check_dashboard(cluster, prometheus):
     # One side of an `or` can name a metric that does not exist without making the result empty.
     expressions = queries + [rule["query"] for rule in prometheus.rules()]
     names = set(re.findall(r"\b(?:quorate|process)_\w+", " ".join(expressions)))
-    unknown = names - set(prometheus.get("label/__name__/values"))
+    # A metric that is declared may have no series in a healthy cluster.
+    unknown = names - set(prometheus.get("label/__name__/values")) - set(prometheus.get("metadata"))
     assert not unknown, f"no node serves {unknown}"
     print(f"all {len(queries)} queries of {len(panels)} panels return data, and all {len(names)} metrics exist")
 

@@ -144,6 +144,20 @@ tests:
           - labels: '{alertname="QuorateConsumerLagGrowing", severity="warning", job="quorate", group="slow", topic="t"}'
             value: 1
 
+  - name: records expire unread, and again two hours later
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="a"}', values: 1x140 }
+      - { series: 'quorate_group_expired_records{job="quorate", instance="a", group="g", topic="t"}', values: _x10 500x119 700x10 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 9m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: &expired
+          - { labels: '{alertname="QuorateRecordsExpiredUnread", severity="warning", job="quorate", group="g", topic="t"}', value: 1 }
+      - { expr: *firing, eval_time: 72m, exp_samples: [] }
+      - { expr: *firing, eval_time: 131m, exp_samples: *expired }
+
   - name: uploads stop, while another topic only waits for its interval
     interval: 1m
     input_series:

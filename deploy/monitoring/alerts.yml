@@ -107,6 +107,21 @@ groups:
           summary: Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }}, and its lag is growing.
           runbook: deploy/operations.md#consumer-groups
 
+      # A group has no series until its first loss, so the second part treats a missing value as 0.
+      - alert: QuorateRecordsExpiredUnread
+        expr: |
+          max by (job, group, topic) (quorate_group_expired_records)
+            > (
+              max by (job, group, topic) (max_over_time(quorate_group_expired_records[1h] offset 1h))
+              or
+              0 * max by (job, group, topic) (quorate_group_expired_records)
+            )
+        labels:
+          severity: warning
+        annotations:
+          summary: Records of {{ $labels.topic }} were deleted before group {{ $labels.group }} had processed them.
+          runbook: deploy/troubleshooting.md#records-expired-unread
+
       - alert: QuorateUploadsBehind
         expr: max by (job, topic) (quorate_upload_lag_seconds >= on (job, instance) group_left quorate_upload_lag_limit_seconds)
         for: 2m

@@ -3,4 +3,5 @@
 mod damage;
 mod full_disk;
 mod power_loss;
+mod slow;
 mod wiped;

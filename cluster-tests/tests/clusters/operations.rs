@@ -1,6 +1,7 @@
 //! What operators do to a cluster: restarts, changes of the voters, upgrades and recovery.
 
 mod certificates;
+mod expired_records;
 mod monitoring;
 mod queue_monitoring;
 mod recorded_data;

@@ -42,6 +42,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::calls::{FetchError, ListedOffset, OffsetPosition};
 use crate::clock::{Clock, ControllerContact};
+use crate::disk::flush_times::FlushTimes;
 use crate::disk::pressure::DiskPressure;
 use crate::disk::scrubber::ScrubConfig;
 use crate::fetch::budget::FetchBudget;
@@ -123,6 +124,7 @@ struct BrokerInner {
     memory_wait: metrics::Histogram,
     fetch_metrics: FetchMetrics,
     totals: Arc<TotalCounters>,
+    flush_times: Arc<FlushTimes>,
     fetch_budget: FetchBudget,
     groups: Groups,
     transaction_changes: Arc<TransactionChanges>,
@@ -287,6 +289,11 @@ impl Broker {
     pub fn log_directory(&self) -> (&Path, Option<Space>) {
         let directory = &self.inner.directory;
         (directory.root(), directory.space().measure())
+    }
+
+    /// The median duration of the latest flushes. `None` if there were fewer than three in the last minute.
+    pub fn flush_time(&self) -> Option<Duration> {
+        self.inner.flush_times.median(self.inner.clock.now())
     }
 
     /// This broker's traffic counters since it started.

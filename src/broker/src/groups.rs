@@ -1,6 +1,7 @@
 //! The API of the consumer groups that this node coordinates: heartbeats, offset commits and deletions. The metadata image
 //! determines which groups those are.
 
+pub(crate) mod expiries;
 pub(crate) mod offset_commits;
 mod runner;
 

@@ -1,5 +1,7 @@
 //! Counts of replicas and partitions by state. They are computed once per metadata change, not once per request.
 
+pub(crate) mod catch_ups;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -17,8 +19,17 @@ pub struct NodeCounts {
     pub replicas: u32,
     /// Replicas that are not in sync.
     pub out_of_sync: u32,
+    /// Replicas that moves have added and that are not in sync yet. They do not count as `out_of_sync`.
+    pub copies: u32,
     /// The partitions that it leads, by their state.
     pub led: PartitionCounts,
+}
+
+impl NodeCounts {
+    /// The replicas that have yet to join their ISRs, for any reason.
+    pub(crate) fn outside_isr(&self) -> u32 {
+        self.out_of_sync + self.copies
+    }
 }
 
 /// Partition counts by state. A partition can be in several of these states at once.
@@ -104,6 +115,7 @@ impl ClusterCounts {
                 node_counts.leads += u32::from(leader_of(registration, down) == Some(replica.node));
                 node_counts.out_of_sync +=
                     u32::from(!is_in_sync && !registration.is_added_copy(replica.node));
+                node_counts.copies += u32::from(registration.is_added_copy(replica.node));
             }
 
             if registration.leader.is_none() && registration.election.is_none() {

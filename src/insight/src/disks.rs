@@ -102,6 +102,8 @@ mod tests {
                 disk: (*disk).to_owned(),
                 logs_per_hour: *logs_per_hour,
                 used_per_hour: *used_per_hour,
+                directory: String::new(),
+                flush_time: None,
             };
             let report = NodeReport {
                 security: quorate_auth::SecurityReport::default(),

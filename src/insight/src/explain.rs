@@ -213,7 +213,7 @@ fn replication_advice(
     if !running.is_empty() {
         let names = nodes(running, "and");
         advice.push(format!(
-            "wait for {names} to catch up; if a node makes no progress, check its log"
+            "wait for {names} to catch up; if a node makes no progress, `quorate cluster status` says what to check"
         ));
     }
     advice

@@ -4,10 +4,12 @@
 mod clocks;
 mod conflicts;
 mod disks;
+mod expired;
 mod moves;
 mod pulses;
 mod queues;
 mod recovery;
+mod replicas;
 mod security;
 mod settings;
 mod store;
@@ -86,6 +88,7 @@ struct Evidence<'a> {
     quorum: &'a QuorumDescription,
     missing: Option<MissingNodes>,
     reports: &'a BTreeMap<NodeId, NodeReport>,
+    stuck_nodes: &'a BTreeMap<NodeId, replicas::StuckNode>,
     now: Timestamp,
     findings: Vec<Finding>,
 }
@@ -281,7 +284,8 @@ impl Evidence<'_> {
             "The number of in-sync replicas is below min.insync.replicas in {}.",
             topics_in_words(topics.map(|topic| &topic.name))
         );
-        let advice = "Start the nodes that are down. Running nodes catch up automatically.";
+        let advice =
+            "Start the nodes that are down, and see the findings about those that are running.";
         self.add(Severity::Critical, Subject::Cluster, what, why, advice);
     }
 
@@ -301,7 +305,7 @@ impl Evidence<'_> {
                 continue;
             }
             match broker.state {
-                BrokerState::Active => self.check_replicas(broker),
+                BrokerState::Active => self.check_replicas(broker.node),
                 _ => self.add_inactive_node(broker),
             }
             self.check_repairs(broker.node);
@@ -339,25 +343,6 @@ impl Evidence<'_> {
         let why = format!("{cause}{consequence}");
         let finding = self.add(severity, Subject::Node(node), what, why, advice);
         finding.since = since;
-    }
-
-    fn check_replicas(&mut self, broker: &Broker) {
-        let counts = self.counts.node(broker.node);
-        if counts.out_of_sync == 0 {
-            return;
-        }
-
-        let node = broker.node;
-        let what = format!("Node {node} is catching up");
-        let behind = counts.out_of_sync;
-        let verb = if behind == 1 { "is" } else { "are" };
-        let why = format!(
-            "{behind} of its {} {verb} not in sync.",
-            counted(counts.replicas.into(), "replica", "replicas")
-        );
-        let advice =
-            "No action is needed while this number is decreasing. Otherwise, check the node's log.";
-        self.add(Severity::Warning, Subject::Node(node), what, why, advice);
     }
 
     fn check_groups(&mut self) {
@@ -489,7 +474,11 @@ fn growth(samples: &[f32]) -> Option<f32> {
 impl Insight {
     /// Reports groups that are at least a minute behind and whose lag is growing.
     async fn groups_falling_behind(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<Finding> {
-        let latest = self.history(HistoryQuery::latest()).await;
+        let query = HistoryQuery {
+            without_lag: true,
+            ..HistoryQuery::latest()
+        };
+        let latest = self.history(query).await;
         let image = self.state.quorum.image();
         let late = latest
             .combined
@@ -556,7 +545,10 @@ impl Insight {
     #[boxed]
     pub async fn findings(&self, image: &MetadataImage) -> Vec<Finding> {
         let (reports, transactions) = tokio::join!(self.reports(), self.long_transactions(image));
-        let late = self.groups_falling_behind(&reports).await;
+        let (late, stuck_nodes) = tokio::join!(
+            self.groups_falling_behind(&reports),
+            self.stuck_nodes(&reports)
+        );
         let mut evidence = Evidence {
             insight: self,
             image,
@@ -564,6 +556,7 @@ impl Insight {
             quorum: &self.state.quorum.describe(),
             missing: self.state.quorum.missing_nodes(),
             reports: &reports,
+            stuck_nodes: &stuck_nodes,
             now: Timestamp::now(),
             findings: Vec::new(),
         };
@@ -585,6 +578,7 @@ impl Insight {
         evidence.check_store();
         evidence.check_moves();
         evidence.check_groups();
+        evidence.check_expired_records();
         evidence.check_settings();
         evidence.check_upgrade();
         evidence.check_losses(&self.incidents().lock());

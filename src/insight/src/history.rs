@@ -69,9 +69,17 @@ pub enum Quantity {
     GroupLag(GroupId),
     /// The age of the oldest record that a group has not read, in seconds.
     GroupBehind(GroupId),
+    /// The number of partitions that a node leads according to its own image. It has no history, and only accompanies the
+    /// node's current lag.
+    Leaders,
 }
 
 impl Quantity {
+    /// Whether this is a number of records that have not been read.
+    pub(crate) fn is_lag(&self) -> bool {
+        matches!(self, Self::Lag | Self::TopicLag(_) | Self::GroupLag(_))
+    }
+
     /// Combines the values of two nodes. NaN stands for a missing sample.
     fn merge(&self, sum: f32, value: f32) -> f32 {
         match (sum.is_nan(), value.is_nan()) {

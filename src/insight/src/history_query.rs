@@ -21,6 +21,8 @@ pub struct HistoryQuery {
     pub latest: bool,
     /// With `latest`, also includes the current size of each topic.
     pub sizes: bool,
+    /// With `latest`, leaves out the lag in records, which each node would have to measure for the query.
+    pub without_lag: bool,
 }
 
 impl HistoryQuery {
@@ -32,10 +34,12 @@ impl HistoryQuery {
             groups: BTreeSet::new(),
             latest: false,
             sizes: false,
+            without_lag: false,
         }
     }
 
-    /// Selects the last sample of every topic and group. A sample is NaN if a leaderless partition makes it unknown.
+    /// Selects the last sample of every topic and group, and their current lag. A sample is NaN if it is unknown, for
+    /// example because a partition has no leader or its leader has not responded.
     pub fn latest() -> Self {
         Self {
             latest: true,
@@ -43,8 +47,15 @@ impl HistoryQuery {
         }
     }
 
+    /// Whether the nodes measure the lag for this query. A sample could be from before a change of leaders, in which case
+    /// no node would report the affected partitions.
+    pub(crate) fn measures_lag(&self) -> bool {
+        self.latest && !self.without_lag
+    }
+
     pub(crate) fn wants(&self, quantity: &Quantity) -> bool {
         match quantity {
+            _ if self.latest && quantity.is_lag() => false,
             Quantity::TopicRecords(topic) | Quantity::TopicLag(topic) => {
                 self.latest || self.topics.contains(topic)
             }

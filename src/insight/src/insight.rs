@@ -15,6 +15,7 @@ use quorate_metadata::MetadataImage;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, GroupId, NodeId, RequestError, Timestamp, TopicPartition};
 
+use crate::counts::catch_ups::CatchUps;
 use crate::counts::{ClusterCounts, CountsCache};
 use crate::disk_trend::DiskTrend;
 use crate::history::{History, HistoryPart};
@@ -67,6 +68,7 @@ pub(crate) struct InsightState {
     pub(crate) started: Timestamp,
     pub(crate) reports: Mutex<CachedReports>,
     pub(crate) disk_trend: Mutex<DiskTrend>,
+    pub(crate) catch_ups: Mutex<CatchUps>,
     pub(crate) history: Mutex<History>,
     pub(crate) histories: Mutex<CachedHistories>,
     /// The latest loads (disk use and replica sizes) of the brokers that take part in moves, and when they were fetched.
@@ -105,6 +107,7 @@ impl Insight {
                 started: Timestamp::now(),
                 reports: Mutex::default(),
                 disk_trend: Mutex::default(),
+                catch_ups: Mutex::default(),
                 history: Mutex::default(),
                 histories: Mutex::default(),
                 loads: parking_lot::Mutex::default(),

@@ -12,9 +12,13 @@ use crate::counts::is_up;
 use crate::history::{HistoryPart, Quantity};
 use crate::history_query::{ClusterHistory, HistoryQuery};
 use crate::insight::Insight;
+use crate::lag::{lags, led_logs};
+use crate::unknown_samples::LagCoverage;
 
 /// How long to wait for another node. A node that times out is reported as missing.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(150);
+/// The same for a query for which the node has to measure the lag.
+const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of cached query results.
 const MAX_CACHED: usize = 32;
 /// How long a cached result is reused.
@@ -38,7 +42,25 @@ impl Insight {
                 self.add_sizes(&mut part);
             }
         }
+        if query.measures_lag() {
+            self.add_lag(&mut part);
+        }
         part
+    }
+
+    /// Adds the current lag in the partitions that this node leads, and their number.
+    fn add_lag(&self, part: &mut HistoryPart) {
+        let image = self.state.quorum.image();
+        let logs = led_logs(&self.state.broker);
+        let entries: Vec<_> = lags(&image, &logs).filter(|entry| entry.lag > 0).collect();
+        let mut sums = self.lag_sums(&image, &logs, &entries);
+
+        let leads = self.counts(&image).node(self.state.me).leads;
+        sums.insert(Quantity::Leaders, leads as f32);
+        let series = sums
+            .into_iter()
+            .map(|(quantity, sum)| (quantity, vec![sum]));
+        part.series.extend(series);
     }
 
     /// Adds the sizes of the partitions that this node leads.
@@ -62,7 +84,12 @@ impl Insight {
         }
         let endpoint = self.state.quorum.image().broker(node)?.internal.clone();
         let request = self.state.others.read_history(node, &endpoint, query);
-        timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
+        let limit = if query.measures_lag() {
+            LAG_TIMEOUT
+        } else {
+            REQUEST_TIMEOUT
+        };
+        timeout(limit, request).await.ok()?.ok()
     }
 
     /// The sum of all nodes' histories. The result may be up to a second old.
@@ -83,17 +110,27 @@ impl Insight {
         let parts = join_all(nodes.iter().map(|node| self.history_at(*node, &query))).await;
 
         let mut merged = ClusterHistory::default();
+        let mut coverage = LagCoverage::default();
         for (node, part) in nodes.into_iter().zip(parts) {
-            match part {
-                Some(part) => merged.combined.merge(part),
-                None => merged.missing.push(node),
+            let Some(mut part) = part else {
+                merged.missing.push(node);
+                continue;
+            };
+            if query.measures_lag() {
+                coverage.add(node, &mut part);
             }
+            merged.combined.merge(part);
         }
 
         if query.latest {
             let down = self.state.quorum.outage().unwrap_or_default().silent;
             let counts = self.counts(&image);
-            merged.combined.mark_unknown(&image, &counts, &down);
+            merged.combined.mark_unknown(&image, &counts);
+            if query.measures_lag() {
+                merged
+                    .combined
+                    .mark_unknown_lag(&image, &counts, &down, coverage);
+            }
         }
 
         let history = Arc::new(merged);

@@ -65,6 +65,8 @@ impl Insight {
                 disk: disk_id(directory).unwrap_or_default(),
                 logs_per_hour,
                 used_per_hour,
+                directory: directory.display().to_string(),
+                flush_time: broker.flush_time(),
             }),
             settings: self.state.settings.clone(),
             security: (self.state.security)(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_auth::SecurityReport;
 use quorate_config::SettingValue;
@@ -30,6 +31,10 @@ pub struct Storage {
     pub logs_per_hour: u64,
     /// The decrease of the free space per hour, from all writers.
     pub used_per_hour: u64,
+    /// The path of the data directory.
+    pub directory: String,
+    /// The median duration of the latest flushes; `None` if there were too few in the last minute.
+    pub flush_time: Option<Duration>,
 }
 
 /// A node's report about itself.

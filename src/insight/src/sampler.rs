@@ -2,14 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
-use quorate_auth::Tenant;
-use quorate_broker::{FetchLimits, FetchPosition, Holder, HostedPartition, Totals};
+use quorate_broker::{HostedPartition, Totals};
 use quorate_macros::boxed;
-use quorate_record::Batch;
 use quorate_types::{GroupId, Offset, Timestamp, TopicPartition};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::history::{HistorySpan, Quantity};
 use crate::insight::Insight;
@@ -19,6 +18,11 @@ use crate::lag::{PartitionLag, lags, led_logs};
 const TOPICS_EVERY: i64 = 10;
 /// The maximum number of groups whose oldest unread record is looked up per sample.
 const MAX_LOOKUPS: usize = 200;
+/// How long a sample may wait for the object store.
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The objects in which groups are positioned, each with its offsets and the time of its newest record.
+type ObjectTimes = Vec<(TopicPartition, Range<Offset>, Timestamp)>;
 
 /// The new sample of each quantity.
 type NewSamples = BTreeMap<Quantity, f32>;
@@ -34,6 +38,18 @@ struct PreviousSample {
     topics_step: i64,
     topics_at: Instant,
     lag: f32,
+    objects: ObjectTimes,
+}
+
+/// The time of the newest record in the object that covers an offset, if that is among the `objects`.
+fn object_time(
+    objects: &ObjectTimes,
+    partition: TopicPartition,
+    offset: Offset,
+) -> Option<Timestamp> {
+    let mut objects = objects.iter();
+    let object = objects.find(|(id, offsets, _)| *id == partition && offsets.contains(&offset));
+    object.map(|(.., time)| *time)
 }
 
 /// The per-second rates between two readings of the totals.
@@ -80,7 +96,8 @@ impl Insight {
             logs: led_logs(&self.state.broker),
             topics_step: 0,
             topics_at: Instant::now(),
-            lag: 0.0,
+            lag: f32::NAN,
+            objects: Vec::new(),
         };
 
         loop {
@@ -100,6 +117,7 @@ impl Insight {
 
             self.note_disk(now / 60);
             self.note_outage();
+            self.note_replicas();
             self.measure_transactions().await;
 
             let completed_step = now / TOPICS_EVERY - 1;
@@ -148,20 +166,18 @@ impl Insight {
             .map(|(group, partition, status)| ((group, *partition), status.waiting))
             .collect();
 
-        let mut largest_lag_by_group: BTreeMap<&GroupId, PartitionLag<'_>> = BTreeMap::new();
-        previous.lag = 0.0;
-        for entry in lags(&image, &logs).filter(|entry| entry.lag > 0) {
-            let Some(topic) = image.topic(entry.partition.topic_id) else {
-                continue;
-            };
-            add(Quantity::TopicLag(topic.name.clone()), entry.lag as f32);
-            add(Quantity::GroupLag(entry.group.clone()), entry.lag as f32);
-            previous.lag += entry.lag as f32;
+        let entries: Vec<_> = lags(&image, &logs).filter(|entry| entry.lag > 0).collect();
+        samples.extend(self.lag_sums(&image, &logs, &entries));
+        previous.lag = samples.remove(&Quantity::Lag).unwrap_or_default();
 
+        let mut largest_lag_by_group: BTreeMap<&GroupId, PartitionLag<'_>> = BTreeMap::new();
+        for entry in entries {
             // The time lag of a queue is that of the records which wait for a worker.
             let entry = match waiting.get(&(entry.group, entry.partition)) {
                 Some(0) => continue,
-                Some(count) => entry.of_waiting(*count, logs[&entry.partition].lag_end),
+                Some(count) => {
+                    entry.of_waiting(*count, logs[&entry.partition].lag_end.unwrap_or_default())
+                }
                 None => entry,
             };
             let largest = largest_lag_by_group.entry(entry.group).or_insert(entry);
@@ -177,8 +193,15 @@ impl Insight {
                 .is_some_and(|group| !group.members.is_empty())
         };
         worst.sort_by_key(|(group, entry)| Reverse((has_members(group), entry.lag)));
-        for (group, entry) in worst.into_iter().take(MAX_LOOKUPS) {
-            if let Some(age) = self.age_of(&logs[&entry.partition], entry.next).await {
+        worst.truncate(MAX_LOOKUPS);
+        let positions = worst.iter().map(|(_, entry)| (entry.partition, entry.next));
+        let positions: Vec<_> = positions.collect();
+        self.update_objects(&mut previous.objects, &positions).await;
+        for (group, entry) in worst {
+            if let Some(age) = self
+                .age_of(entry.partition, entry.next, &previous.objects)
+                .await
+            {
                 samples.insert(Quantity::GroupBehind(group.clone()), age.as_secs_f32());
             }
         }
@@ -187,57 +210,54 @@ impl Insight {
         samples
     }
 
-    /// The age of the batch at an offset of a partition that this node leads. A sample must not cause a download, so for
-    /// a batch that is only in the object store, this is a lower bound: the age of the oldest batch on the disk.
-    async fn age_of(&self, log: &HostedPartition, offset: Offset) -> Option<Duration> {
-        let timestamp = if log.local_start < log.high_watermark {
-            self.time_at(log.id, offset.max(log.local_start)).await?
-        } else {
-            // Every record is in the store, and none is newer than this.
-            self.state
-                .quorum
-                .image()
-                .remote_log(&log.id)?
-                .stored
-                .retention_time
-        };
+    /// Makes `objects` list those that cover the remote `positions`. A group that stays in one object costs one lookup.
+    async fn update_objects(
+        &self,
+        objects: &mut ObjectTimes,
+        positions: &[(TopicPartition, Offset)],
+    ) {
+        objects.retain(|(partition, offsets, _)| {
+            let mut positions = positions.iter();
+            positions.any(|(id, offset)| id == partition && offsets.contains(offset))
+        });
 
-        let age = self
-            .state
-            .broker
-            .time()
-            .millis()
-            .saturating_sub(timestamp.millis());
+        let broker = &self.state.broker;
+        let deadline = Instant::now() + STORE_TIMEOUT;
+        for (partition, offset) in positions.iter().copied() {
+            if broker.is_remote(&partition, offset)
+                && object_time(objects, partition, offset).is_none()
+            {
+                match timeout_at(deadline, broker.object_time(partition, offset)).await {
+                    Ok(Some((offsets, time))) => objects.push((partition, offsets, time)),
+                    Ok(None) => {}
+                    Err(_elapsed) => return,
+                }
+            }
+        }
+    }
+
+    /// The age of the batch at an offset of a partition that this node leads. A sample must not download records, so for a
+    /// batch that is only in the object store, this is a lower bound: the age of the newest record of its object, or of the
+    /// oldest batch on the disk if that is older.
+    async fn age_of(
+        &self,
+        partition: TopicPartition,
+        offset: Offset,
+        objects: &ObjectTimes,
+    ) -> Option<Duration> {
+        let broker = &self.state.broker;
+        let mut timestamp = broker.time_at(partition, offset).await;
+        if broker.is_remote(&partition, offset) {
+            let image = self.state.quorum.image();
+            let newest_stored = image.remote_log(&partition)?.stored.retention_time;
+            let remote = object_time(objects, partition, offset).unwrap_or(newest_stored);
+            timestamp = Some(timestamp.map_or(remote, |local| local.min(remote)));
+        }
+
+        let age = broker.time().millis().saturating_sub(timestamp?.millis());
         Some(Duration::from_millis(
             u64::try_from(age).unwrap_or_default(),
         ))
-    }
-
-    /// The timestamp of the batch at an offset of a partition that this node leads.
-    async fn time_at(&self, partition: TopicPartition, offset: Offset) -> Option<Timestamp> {
-        let position = FetchPosition {
-            offset,
-            max_bytes: 1,
-            ..FetchPosition::default()
-        };
-        let limits = FetchLimits {
-            min_bytes: 0,
-            max_bytes: 1,
-            max_wait: Duration::ZERO,
-        };
-
-        let broker = &self.state.broker;
-        let fetch = broker.fetch(
-            partition,
-            position,
-            limits,
-            Holder::Response,
-            Tenant::Privileged,
-        );
-        let (fetched, _memory) = fetch.await.ok()?;
-
-        let batches = Batch::split(fetched.bytes).ok()?;
-        Some(batches.first()?.header().base_timestamp)
     }
 
     /// Records the start or the end of a quorum outage as an incident.

@@ -1,5 +1,6 @@
 //! Reads a log while its writer appends: the newest batches from memory, the others from disk.
 
+mod producers;
 pub(crate) mod read_ends;
 mod skipped;
 pub(crate) mod slice;

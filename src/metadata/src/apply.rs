@@ -138,6 +138,7 @@ impl<'a> PendingImage<'a> {
             Command::AlterGroupSettings(alter) => self.alter_group_settings(alter),
             Command::CommitOffsets { commits } => self.commit_offsets(commits),
             Command::UpdateQueues { updates } => self.update_queues(updates),
+            Command::ReportExpiries { reports } => self.count_expiries(reports),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(*count),
             Command::BumpProducerEpoch { id, epoch } => self.bump_producer_epoch(*id, *epoch),
             Command::ReportDisk {

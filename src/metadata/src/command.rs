@@ -17,7 +17,9 @@ use quorate_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::codec::code_by_name;
-use crate::command::group::{AlterGroup, AlterGroupSettings, OffsetCommit, RefusedItem};
+use crate::command::group::{
+    AlterGroup, AlterGroupSettings, ExpiryReport, OffsetCommit, RefusedItem,
+};
 use crate::command::queue::QueueUpdate;
 use crate::command::remote::{AlterRemoteLog, RestoreTopic, StoreChange};
 use crate::command::transaction::{TransactionChange, TransactionResult};
@@ -408,6 +410,11 @@ pub enum Command {
     UpdateQueues {
         /// The updates, in order.
         updates: Vec<QueueUpdate>,
+    },
+    /// Counts records that have expired unread (M26). A report that is repeated, or whose offset is gone, has no effect.
+    ReportExpiries {
+        /// The reports.
+        reports: Vec<ExpiryReport>,
     },
     /// Allocates a block of producer IDs, which the proposing node hands out to its clients (M9).
     AllocateProducerIds {

@@ -21,8 +21,8 @@ pub use apply::recovery::restore::Restore;
 pub use apply::recovery::{Recovery, RecoveryError};
 pub use codec::{CodecError, ImageError};
 pub use command::group::{
-    AlterGroup, AlterGroupSettings, ClassicChange, Committer, GroupClaim, MemberChange,
-    OffsetCommit, OffsetToCommit, RefusedItem,
+    AlterGroup, AlterGroupSettings, ClassicChange, Committer, ExpiryReport, GroupClaim,
+    MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
 pub use command::queue::{OpenRecordChanges, QueueBase, QueueUpdate};
 pub use command::remote::{AlterRemoteLog, RemoteChange, RestoreTopic, StoreChange};
@@ -48,8 +48,9 @@ pub use image::delta::Delta;
 pub use image::election_by_report::{ElectionByReport, LogEnd, ReportedLog, UnmarkedTransaction};
 pub use image::former_clusters::FormerCluster;
 pub use image::group::{
-    CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, GroupVersion, Member,
-    MemberProfile, MemberProtocol, Offsets, Owned, Shard, group_shard, shard_of,
+    CommittedOffset, ConsumerMembers, ExpiredRecords, GROUP_SHARDS, Group, GroupMembers,
+    GroupVersion, Member, MemberProfile, MemberProtocol, Offsets, Owned, Shard, group_shard,
+    shard_of,
 };
 pub use image::moves::{Move, MoveReason, ReplicaChange};
 pub use image::offset_stability::OffsetStability;

@@ -4,6 +4,7 @@
 //! The state of the cluster comes from [`Insight`], like that in `cluster status` and the console. The image alone is
 //! not enough: without a quorum, it still shows dead nodes as active, leading and in sync.
 
+mod expired;
 mod exposition;
 mod findings;
 mod process;
@@ -78,6 +79,7 @@ impl Gauges {
 
         self.partitions(&mut out, &image);
         self.groups(&mut out, &image);
+        expired::write(&mut out, &image);
         queues::write(&mut out, &image, self.insight.local_queues().statuses());
         self.raft(&mut out, &image);
         self.conflicts(&mut out);

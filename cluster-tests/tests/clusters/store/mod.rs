@@ -9,6 +9,7 @@ mod damage;
 mod defaults;
 mod deletion;
 mod health;
+mod lag;
 mod moves;
 mod refusals;
 mod setup;

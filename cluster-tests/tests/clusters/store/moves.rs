@@ -78,7 +78,7 @@ impl StrictProducer {
 }
 
 /// Moves a topic's only replica to another node, and returns that node once it leads.
-async fn move_replica(cluster: &TieredCluster, topic: &str) -> NodeId {
+pub async fn move_replica(cluster: &TieredCluster, topic: &str) -> NodeId {
     let target = cluster.leader(topic, 0).await.get() % 3 + 1;
     let request = v1::ReassignRequest {
         targets: vec![v1::PartitionTarget {

@@ -2,14 +2,44 @@
 
 use quorate_balance::{BrokerLoad, DiskUse};
 use quorate_config::Retention;
+use quorate_log::ReadError;
+use quorate_macros::boxed;
+use quorate_record::BatchHeader;
 use quorate_replication::RetentionPreview;
-use quorate_types::{Timestamp, TopicPartition};
+use quorate_types::{Offset, Timestamp, TopicPartition};
 
 use super::Broker;
 use crate::calls::{FetchError, LogDescription, RemoteLogDescription};
 use crate::replicas::hosted::TopicUsage;
 
+/// The maximum number of transaction markers that a lookup of a record's time passes.
+const MAX_SKIPPED_MARKERS: usize = 16;
+
 impl Broker {
+    /// The timestamp of the first local batch from `offset` on that is committed and is not a transaction marker. `None` if
+    /// there is none or it cannot be read. This does not count as a consumer's read.
+    #[boxed]
+    pub async fn time_at(&self, partition: TopicPartition, offset: Offset) -> Option<Timestamp> {
+        let hosted = self.inner.hosted.get(&partition)?;
+        let state = hosted.state();
+        let lookup = move || -> Result<_, ReadError> {
+            let mut next = offset.max(state.local_start);
+            for _ in 0..=MAX_SKIPPED_MARKERS {
+                if next >= state.high_watermark {
+                    break;
+                }
+                let slice = hosted.reader.read(next, state.high_watermark, 1)?;
+                let mut headers = BatchHeader::read_all(&slice.bytes);
+                if let Some(header) = headers.find(|header| !header.is_control) {
+                    return Ok(Some(header.base_timestamp));
+                }
+                next = slice.to;
+            }
+            Ok(None)
+        };
+        self.search_log(lookup).await.ok()?
+    }
+
     /// Describes the log of a partition that this node leads. Reads the oldest batch from the disk. With `retention`, it
     /// also works out what those limits would delete.
     ///

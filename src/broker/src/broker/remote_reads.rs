@@ -7,10 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_auth::Tenant;
 use quorate_log::LogSlice;
+use quorate_macros::boxed;
 use quorate_record::AbortedTransaction;
 use quorate_replication::{ReadView, RemoteBlock, RemoteData, RetentionPreview, TimedOffset};
 use quorate_store::{FailingRequest, Store};
-use quorate_types::{Offset, TopicPartition};
+use quorate_types::{Offset, Timestamp, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -178,6 +179,20 @@ impl Broker {
                 .run(move || runtime.block_on(lookup))
                 .await,
         )
+    }
+
+    /// The offsets of the object that covers `offset`, and the time of its newest record. Reads only heads (TS-13). `None`
+    /// if there is no such object, or if the store fails.
+    #[boxed]
+    pub async fn object_time(
+        &self,
+        partition: TopicPartition,
+        offset: Offset,
+    ) -> Option<(Range<Offset>, Timestamp)> {
+        let source = self.remote_source(partition, &self.inner.hosted.get(&partition)?)?;
+        let reader = self.inner.remote_cache.reader(&source);
+        let plan = reader.find(offset).await.ok()?.plan;
+        Some((plan.range(), plan.after.retention_time))
     }
 
     /// Whether a read at this offset of a hosted partition needs the object store.

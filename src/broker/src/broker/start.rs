@@ -19,12 +19,14 @@ use tracing::{Instrument, info_span};
 use super::readiness::watch_catch_up;
 use super::{Broker, BrokerConfig, BrokerInner};
 use crate::clock::{Clock, ControllerContact};
+use crate::disk::flush_times::FlushTimes;
 use crate::disk::pressure::DiskPressure;
 use crate::disk::reports::watch_space;
 use crate::disk::scrubber::Scrubber;
 use crate::error::BrokerError;
 use crate::fetch::budget::FetchBudget;
 use crate::groups::Groups;
+use crate::groups::expiries::Expiries;
 use crate::metrics::{FetchMetrics, memory_wait};
 use crate::progress::Progress;
 use crate::quorum::lifecycle::{Lifecycle, ShutdownRequest};
@@ -75,6 +77,8 @@ impl Broker {
         let links = LeaderLinks::new(transport, mailbox.clone(), cancel.clone());
         let lost_leaders = links.lost.clone();
         let totals = Arc::<TotalCounters>::default();
+        let flush_times = Arc::<FlushTimes>::default();
+        let expiries = Expiries::new(quorum.clone(), hosted.clone(), Arc::clone(&directory));
         let transaction_changes = TransactionChanges::new(quorum.clone(), runtime.clone());
         let (remote_leaders, new_leaders) = mpsc::unbounded_channel();
 
@@ -82,6 +86,8 @@ impl Broker {
             remote_leaders,
             transaction_changes: Arc::clone(&transaction_changes),
             totals: Arc::clone(&totals),
+            expiries: Arc::clone(&expiries),
+            flush_times: Arc::clone(&flush_times),
             me: config.node,
             timing: config.timing,
             directory: Arc::clone(&directory),
@@ -153,6 +159,7 @@ impl Broker {
             spawn_until_cancelled(cancel.clone(), catch_up),
             spawn_until_cancelled(cancel.clone(), watch_disk_space),
             spawn_until_cancelled(cancel.clone(), log_stalls),
+            spawn_until_cancelled(cancel.clone(), expiries.run()),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
             tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
             tokio::spawn(metadata.instrument(info_span!("metadata"))),
@@ -182,6 +189,7 @@ impl Broker {
                 memory_wait: memory_wait(),
                 fetch_metrics: FetchMetrics::new(Arc::clone(&totals)),
                 totals,
+                flush_times,
                 tails,
                 fetch_budget: FetchBudget::new(config.fetch_bytes),
                 groups,

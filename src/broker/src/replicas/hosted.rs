@@ -32,8 +32,8 @@ pub struct HostedPartition {
     /// High watermark, as far as this node knows.
     pub high_watermark: Offset,
     /// The offset against which consumer lag is measured: the high watermark, moved back past any trailing transaction
-    /// markers and aborted records (TX-7).
-    pub lag_end: Offset,
+    /// markers and aborted records (TX-7). `None` unless this node leads and knows what is committed (R10).
+    pub lag_end: Option<Offset>,
 }
 
 /// The traffic and the size of a topic on this node. The traffic is counted for as long as the node has any replica of
@@ -315,7 +315,10 @@ impl HostedReplicas {
                 local_start: state.local_start,
                 log_end: state.log_end,
                 high_watermark: state.high_watermark,
-                lag_end: state.lag_end(Isolation::Uncommitted),
+                lag_end: state
+                    .latest()
+                    .is_ok()
+                    .then(|| state.lag_end(Isolation::Uncommitted)),
             }
         };
         partitions.iter().map(describe).collect()

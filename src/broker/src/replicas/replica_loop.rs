@@ -33,9 +33,11 @@ use crate::Disk;
 use crate::calls::ProduceCall;
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::compaction_turns::CompactionOwner;
+use crate::disk::flush_times::FlushTimes;
 use crate::disk::repairs::Repairer;
 use crate::disk::work::DiskWork;
 use crate::error::BrokerError;
+use crate::groups::expiries::Expiries;
 use crate::metrics::ProduceMetrics;
 use crate::progress::Progress;
 use crate::quorum::proposals::Proposals;
@@ -74,6 +76,8 @@ pub(crate) struct UnansweredProduce {
 /// Everything that [`ReplicaLoop::recover`] needs.
 pub(crate) struct ReplicaLoopParts {
     pub(crate) totals: Arc<TotalCounters>,
+    pub(crate) expiries: Arc<Expiries>,
+    pub(crate) flush_times: Arc<FlushTimes>,
     pub(crate) me: NodeId,
     pub(crate) timing: Timing,
     pub(crate) directory: Arc<DataDirectory>,
@@ -134,6 +138,7 @@ pub(crate) struct ReplicaLoop {
     pub(crate) absent: BTreeMap<TopicPartition, Absence>,
     pub(crate) mailbox: Mailbox,
     quorum: QuorumHandle,
+    expiries: Arc<Expiries>,
     transaction_changes: Arc<TransactionChanges>,
     /// Starts the tasks of remote logs. The receiver only spawns them, so the channel cannot fill up.
     remote_leaders: mpsc::UnboundedSender<NewLeader>,
@@ -151,7 +156,8 @@ impl ReplicaLoop {
         parts: ReplicaLoopParts,
     ) -> Result<(Self, Vec<DamagedReplica>), BrokerError> {
         let completions = parts.mailbox.clone();
-        let flusher = Flusher::start(parts.directory.dir(), move |flushes| {
+        let flusher = Flusher::start(parts.directory.dir(), move |flushes, duration| {
+            parts.flush_times.add(parts.clock.now(), duration);
             completions.notify(Mail::Flushed(flushes));
         })?;
         let proposals = Proposals::new(
@@ -205,6 +211,7 @@ impl ReplicaLoop {
             absent: BTreeMap::new(),
             mailbox: parts.mailbox,
             quorum: parts.quorum,
+            expiries: parts.expiries,
             transaction_changes: parts.transaction_changes,
             remote_leaders: parts.remote_leaders,
             settlement: None,
@@ -620,7 +627,10 @@ impl ReplicaLoop {
             let Some(slot) = self.slots.get(&partition) else {
                 continue;
             };
-            if let Some(leader) = slot.hosted.publish(slot.replica.read_view()) {
+            let view = slot.replica.read_view();
+            self.expiries
+                .before_publishing(partition, &slot.hosted.state(), &view);
+            if let Some(leader) = slot.hosted.publish(view) {
                 let _stopped = self.remote_leaders.send(leader);
             }
             slot.hosted.set_repairing(slot.replica.is_repairing());

@@ -9,7 +9,7 @@ use quorate_types::words::{counted, nodes, with_commas};
 use crate::address::PageUrl;
 use crate::chart::{Axes, Reduce, chart};
 use crate::console::Console;
-use crate::format::{short_number, size, time};
+use crate::format::{format_sample, short_number, size, time};
 
 /// The selectable time ranges, each with the value of the URL's `range` query parameter and its label.
 const RANGES: [(HistorySpan, &str, &str); 3] = [
@@ -111,6 +111,7 @@ pub(crate) fn figures(
     console: &Console,
     image: &MetadataImage,
     history: &ClusterHistory,
+    latest: &ClusterHistory,
     span: HistorySpan,
 ) -> Markup {
     let combined = &history.combined;
@@ -154,11 +155,7 @@ pub(crate) fn figures(
         Some(median) => format!("p50 {} ms", millis(median)),
         None => "no recent writes".to_owned(),
     };
-    // The lag is unknown while a partition is offline, because only its leader knows its end offset.
-    let lag = match console.insight().counts(image).all.offline {
-        0 => short_number(current_value(Quantity::Lag) as u64),
-        _ => "–".to_owned(),
-    };
+    let lag = format_sample(latest.combined.last(&Quantity::Lag), short_number);
 
     let samples = |quantity| combined.samples(&quantity);
     html! {

@@ -247,7 +247,8 @@ fn list_topics(console: &Console, id: &GroupId, topics: &[(TopicName, Vec<Positi
                     td { a href={ "/topics/" (segment(topic.as_str())) } { (topic) } }
                     td.n { (positions.len()) }
                     td.n {
-                        (with_commas(positions.iter().filter_map(Position::lag).sum()))
+                        @if unknown == positions.len() { "–" }
+                        @else { (with_commas(positions.iter().filter_map(Position::lag).sum())) }
                         @if unknown > 0 { " " span.q { (unknown) " unknown" } }
                     }
                     td { (reset_link(console, id, topic)) }
@@ -303,6 +304,21 @@ async fn consumer_view(
         partitions: list_positions(group, &positions),
         partition_count,
     }
+}
+
+/// Renders a sentence about the records that have expired unread in the topics that the caller may describe, if any have.
+fn expired_records(console: &Console, image: &MetadataImage, id: &GroupId) -> Markup {
+    let offsets = image.offsets(id);
+    let affected = offsets
+        .iter()
+        .filter(|(_, committed)| committed.expired_count() > 0);
+    let topics = console.caller().topics();
+    let visible = topics.visible_partitions(image, affected.map(|(partition, _)| *partition));
+    let count = visible
+        .iter()
+        .map(|partition| offsets[partition].expired_count())
+        .sum();
+    html! { @if count > 0 { " " span.bad { (counted(count, "record has", "records have")) " expired unread." } } }
 }
 
 fn lag_chart(samples: &[f32]) -> Markup {
@@ -379,7 +395,7 @@ pub(crate) async fn page(console: &Console, name: &str, url: &PageUrl) -> Result
     let delete = html! { a.btn href={ "/groups/" (segment(name)) "/delete" } { "Delete" } };
     let head = heading(
         &html! { span.long title=(id) { (id) } },
-        &view.summary,
+        &html! { (view.summary) (expired_records(console, &image, &id)) },
         may_change.then_some(&delete),
     );
 

@@ -47,7 +47,7 @@ pub(crate) async fn page(console: &Console, url: &PageUrl) -> Page {
         (regions.add("verdict", "", &verdict(console, &image, &findings, &actions)))
         (regions.add("findings", "", &list_findings(console, &findings)))
         (regions.add("moves", "", &moves_panel))
-        (regions.add("figures", "panel", &figures::figures(console, &image, &history, span)))
+        (regions.add("figures", "panel", &figures::figures(console, &image, &history, &latest, span)))
         div.two {
             div {
                 (regions.add("nodes", "panel", &nodes::table(console, &image, &reports)))

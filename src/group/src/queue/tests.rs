@@ -136,6 +136,7 @@ impl TestQueue {
             by: None,
             arrived: None,
             queue: Some(state.into()),
+            expired: None,
         };
         assert!(self.queue.on_image(Some(&committed)));
         Some(update)
@@ -334,6 +335,7 @@ fn a_queue_does_not_skip_records_that_have_replaced_those_which_a_consumer_had_r
         by: None,
         arrived: None,
         queue: None,
+        expired: None,
     };
     let log = LeaderLog {
         partition: TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO),

@@ -456,6 +456,8 @@ mod tests {
             disk: String::new(),
             logs_per_hour,
             used_per_hour: 0,
+            directory: String::new(),
+            flush_time: None,
         };
         Disk::shared_by(&[(NodeId::new(node), &storage)])
     }

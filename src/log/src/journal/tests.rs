@@ -341,7 +341,7 @@ fn the_flusher_completes_small_and_large_flushes_and_runs_a_checkpoint() {
     let root = tempfile::tempdir().unwrap();
     let mut node = TestNode::start(&root);
     let (sender, completed) = mpsc::channel();
-    let send = move |flushes| sender.send(flushes).unwrap();
+    let send = move |flushes, _| sender.send(flushes).unwrap();
     let mut flusher = Flusher::start(Arc::clone(&node.directory.dir()), send).unwrap();
 
     node.append(1);

@@ -31,8 +31,8 @@ const MAX_SERIAL_SYNCS: usize = 1_024;
 /// Logs that are flushed together.
 type Group<D> = Vec<(TopicPartition, FlushTicket<JournalDir<D>>)>;
 
-/// Receives the results of a group.
-type Completed = dyn Fn(Vec<(TopicPartition, FlushDone)>) + Send + Sync;
+/// Receives the results of a group, and how long it took.
+type Completed = dyn Fn(Vec<(TopicPartition, FlushDone)>, Duration) + Send + Sync;
 
 type ThreadBody<D> = Box<dyn FnOnce(&FlushThreads<D>) + Send>;
 
@@ -67,13 +67,13 @@ pub struct Flusher<D: Dir> {
 }
 
 impl<D: Dir> Flusher<D> {
-    /// Starts the threads. They call `completed` with the results of each group.
+    /// Starts the threads. They call `completed` with the results and the duration of each group.
     ///
     /// # Errors
     /// An I/O error if a thread cannot be started.
     pub fn start(
         dir: Arc<JournalDir<D>>,
-        completed: impl Fn(Vec<(TopicPartition, FlushDone)>) + Send + Sync + 'static,
+        completed: impl Fn(Vec<(TopicPartition, FlushDone)>, Duration) + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let (journal_sender, journal_groups) = mpsc::channel();
         let (direct_sender, direct_groups) = mpsc::channel();
@@ -173,9 +173,9 @@ impl<D: Dir> FlushThreads<D> {
     fn complete(&self, flushes: Vec<(TopicPartition, FlushDone)>, start: Instant) {
         if !flushes.is_empty() {
             let errors = flushes.iter().filter(|(_, flush)| flush.error.is_some());
-            self.metrics
-                .record(flushes.len(), errors.count(), start.elapsed());
-            (self.completed)(flushes);
+            let duration = start.elapsed();
+            self.metrics.record(flushes.len(), errors.count(), duration);
+            (self.completed)(flushes, duration);
         }
     }
 

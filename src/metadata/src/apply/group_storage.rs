@@ -27,6 +27,7 @@ pub(crate) struct OffsetsEdit {
     /// The size up to which the offsets may grow within the tenant's share.
     max_bytes: u64,
     open_records: u64,
+    overtaken_offsets: u64,
 }
 
 impl OffsetsEdit {
@@ -51,6 +52,7 @@ impl OffsetsEdit {
         let old = self.get(&partition);
         let old_bytes = old.map_or(0, committed_offset_bytes);
         let old_open_records = old.map_or(0, CommittedOffset::open_records);
+        let was_overtaken = old.is_some_and(CommittedOffset::is_overtaken);
         let bytes = self.bytes - old_bytes + committed_offset_bytes(&offset);
         if bytes > self.max_bytes {
             return Err(ErrorCode::GroupMaxSizeReached);
@@ -58,6 +60,8 @@ impl OffsetsEdit {
 
         self.bytes = bytes;
         self.open_records = self.open_records - old_open_records + offset.open_records();
+        self.overtaken_offsets += u64::from(offset.is_overtaken());
+        self.overtaken_offsets -= u64::from(was_overtaken);
         self.offsets.insert(partition, offset);
         Ok(())
     }
@@ -66,6 +70,7 @@ impl OffsetsEdit {
         if let Some(old) = self.offsets.remove(partition) {
             self.bytes -= committed_offset_bytes(&old);
             self.open_records -= old.open_records();
+            self.overtaken_offsets -= u64::from(old.is_overtaken());
         }
     }
 }
@@ -191,17 +196,21 @@ impl MetadataImage {
             bytes,
             max_bytes: bytes + headroom,
             open_records: account.map_or(0, |account| account.open_records),
+            overtaken_offsets: account.map_or(0, |account| account.overtaken_offsets),
         }
     }
 
     /// Replaces the committed offsets of a group.
     pub(crate) fn store_offsets(&mut self, id: &GroupId, edit: OffsetsEdit) {
         if let Some(account) = self.group_accounts.accounts.get(id)
-            && (account.offset_bytes != edit.bytes || account.open_records != edit.open_records)
+            && (account.offset_bytes != edit.bytes
+                || account.open_records != edit.open_records
+                || account.overtaken_offsets != edit.overtaken_offsets)
         {
             let mut account = account.clone();
             account.offset_bytes = edit.bytes;
             account.open_records = edit.open_records;
+            account.overtaken_offsets = edit.overtaken_offsets;
             self.group_accounts.set(id, Some(account));
         }
 

@@ -13,14 +13,15 @@ use crate::apply::PendingImage;
 use crate::apply::group_storage::OffsetsEdit;
 use crate::command::Outcome;
 use crate::command::group::{
-    AlterGroup, Committer, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
+    AlterGroup, Committer, ExpiryReport, GroupClaim, MemberChange, OffsetCommit, OffsetToCommit,
+    RefusedItem,
 };
 use crate::command::transaction::TransactionOffsets;
 use crate::image::MetadataImage;
 use crate::image::broker::BrokerState;
 use crate::image::group::{
-    CommittedOffset, ConsumerMembers, GROUP_SHARDS, Group, GroupMembers, Member, Offsets, Owned,
-    Shard, choose_coordinator,
+    CommittedOffset, ConsumerMembers, ExpiredRecords, GROUP_SHARDS, Group, GroupMembers, Member,
+    Offsets, Owned, Shard, choose_coordinator,
 };
 use crate::image::staged_offsets::StagedOffsets;
 use crate::limits::ledger::{is_privileged, owner_after_use};
@@ -435,9 +436,38 @@ impl PendingImage<'_> {
             by: ordering_key,
             arrived,
             queue: None,
+            expired: offsets.get(&partition).and_then(|current| current.expired),
         };
         offsets.insert(partition, committed)?;
         Ok(true)
+    }
+
+    pub(crate) fn count_expiries(&mut self, reports: &[ExpiryReport]) -> Outcome {
+        for report in reports {
+            let mut offsets = self.image.edit_offsets(&report.group);
+            let Some(mut committed) = offsets.get(&report.partition).cloned() else {
+                continue;
+            };
+            let expired = committed.expired.get_or_insert(ExpiredRecords {
+                count: 0,
+                until: Offset::ZERO,
+                time: self.time,
+            });
+
+            // An earlier leader's report may have counted some of these records.
+            let count = report.count.min(report.until.since(expired.until));
+            expired.until = expired.until.max(report.until);
+            if count > 0 {
+                expired.count = expired.count.saturating_add(count);
+                expired.time = self.time;
+            }
+
+            // The report is lost if the tenant has no room for it.
+            if offsets.insert(report.partition, committed).is_ok() {
+                self.image.store_offsets(&report.group, offsets);
+            }
+        }
+        Outcome::Done
     }
 
     /// Commits offset 0 in the new partitions of a topic, for every group that has offsets for the topic (M10).
@@ -453,6 +483,7 @@ impl PendingImage<'_> {
             by: None,
             arrived: None,
             queue: None,
+            expired: None,
         };
 
         let first_partition = TopicPartition::new(topic, PartitionId::ZERO);

@@ -67,6 +67,7 @@ impl PendingImage<'_> {
             by: old.and_then(|old| old.by),
             arrived: old.and_then(|old| old.arrived),
             queue: Some(Arc::new(state)),
+            expired: old.and_then(|old| old.expired),
         };
         offsets.insert(update.partition, committed)?;
         self.image.store_offsets(&update.group, offsets);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_auth::{AclIdentity, Tenant};
 use quorate_types::{
     CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, InstanceId, LeaderEpoch, MemberId,
-    TopicPartition,
+    Offset, TopicPartition,
 };
 use serde::{Deserialize, Serialize};
 
@@ -260,6 +260,20 @@ pub struct OffsetCommit {
     /// The tenant that is charged for the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<GroupClaim>,
+}
+
+/// A leader's report that records were deleted before a group had processed them (M26).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExpiryReport {
+    /// The group's ID.
+    pub group: GroupId,
+    /// The partition's ID.
+    pub partition: TopicPartition,
+    /// The new log start.
+    pub until: Offset,
+    /// The number of unprocessed records below it that the leader's image had not counted yet.
+    pub count: u64,
 }
 
 /// A refused change or offset of an `AlterPartitions`, `AlterGroups`, `AlterSecurity`, `CommitOffsets` or

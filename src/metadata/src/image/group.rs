@@ -4,6 +4,8 @@
 //! Invariants: a partition has at most one owner in a group. [`ConsumerMembers::owners`] and [`Member::owned`] always
 //! agree, and every change to them increments the group epoch.
 
+mod expired;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,7 +13,7 @@ use imbl::OrdMap;
 use quorate_auth::Tenant;
 use quorate_types::{
     Assignor, Bug, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard,
-    InstanceId, LeaderEpoch, MemberId, NodeId, RaftIndex, Timestamp, TopicId, TopicName,
+    InstanceId, LeaderEpoch, MemberId, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
     TopicPartition, is_injected,
 };
 use serde::{Deserialize, Serialize};
@@ -365,6 +367,9 @@ pub struct CommittedOffset {
     /// Which records from `offset` on are done, if a queue has stored this (Q2). An ordinary commit removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Arc<QueueState>>,
+    /// The records that were deleted before the group had processed them (M26).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expired: Option<ExpiredRecords>,
 }
 
 impl CommittedOffset {
@@ -376,12 +381,29 @@ impl CommittedOffset {
         })
     }
 
+    /// Whether any record has expired unread.
+    pub(crate) fn is_overtaken(&self) -> bool {
+        self.expired_count() > 0
+    }
+
     /// The number of a queue's open records.
     pub(crate) fn open_records(&self) -> u64 {
         self.queue
             .as_ref()
             .map_or(0, |state| state.open.len() as u64)
     }
+}
+
+/// The records of one partition that have expired unread. Commits and resets do not change this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ExpiredRecords {
+    /// Their number, counted like lag. It is 0 if the group has missed only markers and aborted records.
+    pub count: u64,
+    /// The log start up to which they have been counted.
+    pub until: Offset,
+    /// When `count` last rose, on the proposer's clock. For display only.
+    pub time: Timestamp,
 }
 
 /// The offsets of one group.

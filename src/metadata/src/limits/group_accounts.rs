@@ -29,6 +29,8 @@ pub(crate) struct Account {
     pub(crate) offset_bytes: u64,
     /// The open records of a queue. Their size is part of `offset_bytes`.
     pub(crate) open_records: u64,
+    /// The number of partitions in which records have expired unread.
+    pub(crate) overtaken_offsets: u64,
     is_classic: bool,
     /// The log index at which the group was last used. `None` while it has members.
     idle_since: Option<RaftIndex>,
@@ -80,6 +82,7 @@ impl GroupAccounts {
             let account = Account {
                 offset_bytes: offsets().map(committed_offset_bytes).sum(),
                 open_records: offsets().map(CommittedOffset::open_records).sum(),
+                overtaken_offsets: offsets().filter(|offset| offset.is_overtaken()).count() as u64,
                 ..accounts.account_after(id, None, group)
             };
             accounts.set(id, Some(account));
@@ -114,6 +117,7 @@ impl GroupAccounts {
             member_bytes,
             offset_bytes: old_account.offset_bytes,
             open_records: old_account.open_records,
+            overtaken_offsets: old_account.overtaken_offsets,
             is_classic: new.members.classic().is_some(),
             idle_since: new.members.is_empty().then_some(new.used_at),
         }

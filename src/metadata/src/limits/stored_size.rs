@@ -52,6 +52,7 @@ const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
 const QUEUE_STATE_BYTES: u64 = 240;
+const EXPIRED_RECORDS_BYTES: u64 = 104;
 pub(crate) const OPEN_RECORD_BYTES: u64 = 128;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 /// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
@@ -102,7 +103,11 @@ pub fn offset_bytes(metadata: &str) -> u64 {
 /// An upper bound on the size of a committed offset in a snapshot, including the state of a queue.
 pub(crate) fn committed_offset_bytes(offset: &CommittedOffset) -> u64 {
     let queue_bytes = offset.queue.as_ref().map_or(0, |_| QUEUE_STATE_BYTES);
-    offset_bytes(&offset.metadata) + queue_bytes + offset.open_records() * OPEN_RECORD_BYTES
+    let expired_bytes = offset.expired.map_or(0, |_| EXPIRED_RECORDS_BYTES);
+    offset_bytes(&offset.metadata)
+        + queue_bytes
+        + expired_bytes
+        + offset.open_records() * OPEN_RECORD_BYTES
 }
 
 /// The size of a group without its members and offsets. The ID is added twice, because the offsets also store it.

@@ -286,10 +286,9 @@ fn short_member_id(member: &str) -> &str {
 fn lag_by_topic(offsets: &[v1::GroupOffset]) -> String {
     let mut topics: BTreeMap<&str, Option<i64>> = BTreeMap::new();
     for offset in offsets {
-        // The lag is unknown if the partition's leader did not report its high watermark.
-        let lag = offset
-            .high_watermark
-            .map(|_| offset.lag.unwrap_or_default());
+        // A partition without a committed offset has no lag, provided that its leader has responded.
+        let is_uncommitted = offset.committed.is_none() && offset.high_watermark.is_some();
+        let lag = if is_uncommitted { Some(0) } else { offset.lag };
         let sum = topics.entry(&offset.topic).or_insert(Some(0));
         *sum = sum.zip(lag).map(|(sum, lag)| sum + lag);
     }
@@ -317,7 +316,7 @@ fn offset_table(offsets: &[v1::GroupOffset]) -> String {
     if offsets.is_empty() {
         return "no committed offsets".to_owned();
     }
-    let columns: [Column<v1::GroupOffset>; 6] = [
+    let mut columns: Vec<Column<v1::GroupOffset>> = vec![
         Column::name("TOPIC", |offset| offset.topic.clone()),
         Column::number("PARTITION", |offset| offset.partition.to_string()),
         Column::number("COMMITTED", |offset| or_dash(offset.committed)),
@@ -327,7 +326,18 @@ fn offset_table(offsets: &[v1::GroupOffset]) -> String {
             or_dash(offset.member_id.as_deref().map(short_member_id))
         }),
     ];
+    columns.extend(expired_column(offsets));
     output::table(&columns, offsets)
+}
+
+/// The column for the records that have expired unread, if there are any.
+fn expired_column(offsets: &[v1::GroupOffset]) -> Option<Column<v1::GroupOffset>> {
+    let has_expired = offsets.iter().any(|offset| offset.expired > 0);
+    has_expired.then(|| {
+        Column::number("EXPIRED", |offset: &v1::GroupOffset| {
+            offset.expired.to_string()
+        })
+    })
 }
 
 /// Converts a description to JSON with the protocol's field names. Each partition of a member is a separate object.
@@ -379,6 +389,7 @@ fn description_json(description: &v1::DescribeGroupResponse) -> Value {
             "committed": offset.committed,
             "high_watermark": offset.high_watermark,
             "lag": offset.lag,
+            "expired": offset.expired,
             "member_id": offset.member_id,
             "metadata": offset.metadata,
             "queue": offset.queue.as_ref().map(queue::status_json),
@@ -460,6 +471,7 @@ mod tests {
         let unknown = v1::GroupOffset {
             topic: "orders".into(),
             committed: Some(5),
+            high_watermark: Some(9),
             ..v1::GroupOffset::default()
         };
         let offsets = [sample.offsets[0].clone(), unknown];

@@ -174,6 +174,8 @@ fn storage(storage: Storage) -> v1::NodeStorage {
         disk: storage.disk,
         logs_per_hour: storage.logs_per_hour,
         used_per_hour: storage.used_per_hour,
+        directory: storage.directory,
+        flush_time_us: storage.flush_time.map(|time| time.as_micros() as u64),
     }
 }
 
@@ -272,6 +274,8 @@ pub(crate) fn node_from_proto(description: v1::NodeDescription) -> NodeReport {
             disk: storage.disk,
             logs_per_hour: storage.logs_per_hour,
             used_per_hour: storage.used_per_hour,
+            directory: storage.directory,
+            flush_time: storage.flush_time_us.map(std::time::Duration::from_micros),
         }),
         settings: settings.collect(),
         security: quorate_wire::security_report_from_proto(

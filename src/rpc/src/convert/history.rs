@@ -33,6 +33,7 @@ pub(crate) fn query(request: &v1::ReadHistoryRequest) -> HistoryQuery {
             .collect(),
         latest: request.latest,
         sizes: request.sizes,
+        without_lag: request.without_lag,
     }
 }
 
@@ -48,6 +49,7 @@ pub(crate) fn request(query: &HistoryQuery) -> v1::ReadHistoryRequest {
         groups: query.groups.iter().map(ToString::to_string).collect(),
         latest: query.latest,
         sizes: query.sizes,
+        without_lag: query.without_lag,
     }
 }
 
@@ -63,6 +65,7 @@ fn series(quantity: &Quantity, samples: &[f32]) -> v1::HistorySeries {
         Quantity::TopicSize(topic) => ("size", Some(topic), None, None),
         Quantity::GroupLag(group) => ("lag", None, Some(group), None),
         Quantity::GroupBehind(group) => ("behind", None, Some(group), None),
+        Quantity::Leaders => ("leaders", None, None, None),
     };
     v1::HistorySeries {
         quantity: name.to_owned(),
@@ -88,6 +91,7 @@ fn quantity(series: &v1::HistorySeries) -> Option<Quantity> {
         "lag" if series.group.is_some() => Quantity::GroupLag(group()?),
         "lag" => Quantity::Lag,
         "behind" => Quantity::GroupBehind(group()?),
+        "leaders" => Quantity::Leaders,
         _ => return None,
     })
 }
@@ -146,6 +150,7 @@ mod tests {
             Quantity::TopicSize(topic),
             Quantity::GroupLag(group.clone()),
             Quantity::GroupBehind(group),
+            Quantity::Leaders,
         ];
         let original = ClusterHistory {
             combined: HistoryPart {

@@ -12,7 +12,8 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
 use quorate_group::{GroupState, classic_partitions, partition_owners};
 use quorate_metadata::{
-    ClassicMember, CommittedPosition, Group, GroupMembers, Member, MemberProtocol, MetadataImage,
+    ClassicMember, CommittedOffset, CommittedPosition, Group, GroupMembers, Member, MemberProtocol,
+    MetadataImage,
 };
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupEpoch, GroupId, MemberId, Offset, TopicId, TopicPartition};
@@ -310,6 +311,7 @@ async fn group_lag(
                     member_id: owner.map(ToString::to_string),
                     metadata: commit.map_or_else(String::new, |commit| commit.metadata.clone()),
                     queue: status.cloned().map(status_to_proto),
+                    expired: commit.map_or(0, CommittedOffset::expired_count),
                 }
             });
             offsets.collect::<Vec<_>>()

@@ -53,16 +53,16 @@ impl<'a> QueueInspector<'a> {
                 if statuses.len() == MAX_STATUSES {
                     return statuses;
                 }
-                let status = loaded.remove(id).or_else(|| {
-                    let view = self
-                        .gateway
-                        .broker()
-                        .read_view(id)
-                        .filter(|view| view.leading.is_some())?;
+                // A new leader would count too few records until it knows what is committed (R10).
+                let view = self.gateway.broker().read_view(id);
+                let Some(view) = view.filter(|view| view.latest().is_ok()) else {
+                    continue;
+                };
+                let status = loaded.remove(id).unwrap_or_else(|| {
                     let log = view.log_start..view.lag_end(isolation);
-                    Some(QueueStatus::of_stored(committed, log, now))
+                    QueueStatus::of_stored(committed, log, now)
                 });
-                statuses.extend(status.map(|status| (group.clone(), *id, status)));
+                statuses.push((group.clone(), *id, status));
             }
         }
         statuses

@@ -139,6 +139,10 @@ fn lower_offset(committed: &mut CommittedOffset, end: Offset) {
         queue.counts.held = 0;
     }
 
+    if let Some(expired) = &mut committed.expired {
+        expired.until = expired.until.min(end);
+    }
+
     if matches!(committed.offset, CommittedPosition::Offset(offset) if offset > end) {
         committed.offset = end.into();
         committed.leader_epoch = None;

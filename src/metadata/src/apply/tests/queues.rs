@@ -8,8 +8,9 @@ use crate::apply::tests::groups::{alter, commit, generation, group, joins};
 use crate::limits::stored_size::committed_offset_bytes;
 use crate::test_cluster::{Cluster, P0, TOPIC};
 use crate::{
-    AlterGroup, Command, KeyHash, MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges,
-    Outcome, QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId,
+    AlterGroup, Command, DeadCause, ExpiredRecords, ExpiryReport, KeyHash, MAX_OPEN_RECORDS,
+    MetadataImage, OpenRecord, OpenRecordChanges, Outcome, QueueBase, QueueCounts, QueueState,
+    QueueUpdate, QueueUpdateId,
 };
 
 /// An update from the current leader of [`P0`] that leaves these records open.
@@ -229,9 +230,78 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
             },
         };
         committed.queue = Some(state.into());
+        committed.expired = Some(ExpiredRecords {
+            count: u64::MAX,
+            until: Offset::new(u64::MAX),
+            time: Timestamp::from_millis(i64::MIN),
+        });
         let size = serde_json::to_vec(&(P0, &committed)).unwrap().len();
         assert!(size as u64 <= committed_offset_bytes(&committed), "{size}");
     }
+}
+
+/// M26.
+#[test]
+fn only_the_unfinished_records_of_a_queue_expire_unread() {
+    let mut cluster = with_queue();
+    let mut update = update(&cluster.image, 20, &[3, 5, 12]);
+    update.open.changed[0].1.dead = Some(DeadCause::Rejected);
+    update.counts.held = 2;
+    assert_eq!(propose(&mut cluster, update), None);
+
+    let committed = cluster.image.offsets(&group())[&P0].clone();
+    let count = |from, to, records_end| {
+        let range = committed.uncounted(&(Offset::new(from)..Offset::new(to)))?;
+        Some(committed.unprocessed_in(&range, Offset::new(records_end)))
+    };
+    assert_eq!(count(0, 3, 3), None);
+    assert_eq!(count(0, 10, 10), Some(1));
+    assert_eq!(count(10, 30, 29), Some(1 + 2 + 9));
+    assert_eq!(count(30, 40, 40), Some(10));
+}
+
+/// M26.
+#[test]
+fn expired_records_are_counted_once_and_outlast_updates_and_resets() {
+    let mut cluster = with_queue();
+    assert_eq!(advance(&mut cluster, 5, &[]), None);
+    let mut report = |until, count| {
+        let reports = vec![ExpiryReport {
+            group: group(),
+            partition: P0,
+            until: Offset::new(until),
+            count,
+        }];
+        cluster.run(Command::ReportExpiries { reports });
+        cluster.image.offsets(&group())[&P0].expired_count()
+    };
+    assert_eq!(report(10, 5), 5);
+    assert_eq!(report(10, 5), 5, "a repeated report");
+    assert_eq!(
+        report(12, 7),
+        7,
+        "the next leader has not seen the first report"
+    );
+
+    assert_eq!(advance(&mut cluster, 20, &[]), None);
+    assert_eq!(
+        change(&mut cluster, |image| alter(image, Vec::new(), &["w"])),
+        None
+    );
+    let commits = vec![commit(&cluster.image, None, P0, 0)];
+    assert_eq!(
+        refusal(&mut cluster, Command::CommitOffsets { commits }),
+        None
+    );
+    let image = MetadataImage::decode(&cluster.image.encode()).unwrap();
+    assert_eq!(image, cluster.image);
+    let (_, partitions) = image.expired_records().next().unwrap();
+    assert_eq!(partitions[0].1.count, 7);
+    let deleted = Offset::ZERO..Offset::new(12);
+    assert_eq!(image.offsets(&group())[&P0].uncounted(&deleted), None);
+
+    cluster.run(Command::DeleteTopic { topic_id: TOPIC });
+    assert_eq!(cluster.image.expired_records().count(), 0);
 }
 
 proptest! {

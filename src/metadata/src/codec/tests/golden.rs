@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 40;
+const COMMANDS: usize = 41;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -64,6 +64,7 @@ fn number(command: &Command) -> usize {
         Command::AlterRemoteLogs { .. } => 37,
         Command::AlterStore(_) => 38,
         Command::RestoreTopic(_) => 39,
+        Command::ReportExpiries { .. } => 40,
     }
 }
 
@@ -174,8 +175,9 @@ fn the_golden_log_has_every_command_done_and_refused() {
         }
     }
     assert_eq!(done, [true; COMMANDS], "done, by number()");
-    // `ElectPreferredLeaders`, `CountUptime`, `RequestedBy` and `AlterTransactions` are never refused as a whole.
-    let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25].contains(&n));
+    // `ElectPreferredLeaders`, `CountUptime`, `RequestedBy`, `AlterTransactions` and `ReportExpiries` are never refused as a
+    // whole.
+    let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25, 40].contains(&n));
     assert!(refusable.eq(refused), "refused, by number(): {refused:?}");
 }
 

@@ -23,9 +23,9 @@ use crate::apply::tests::queues;
 use crate::test_cluster::{P0, TOPIC, create, node, register, settings};
 use crate::{
     AddPartitions, AlterGroup, AlterPartition, AlterTopic, Command, CommittedPosition,
-    DamagedReplica, DeadCause, DiskReport, DiskState, Envelope, KeyHash, LogId, MemberChange,
-    MetadataImage, OpenRecord, OpenRecordChanges, Origin, QueueBase, QueueCounts, QueueUpdate,
-    RegisterBroker, ReportDataLoss,
+    DamagedReplica, DeadCause, DiskReport, DiskState, Envelope, ExpiryReport, KeyHash, LogId,
+    MemberChange, MetadataImage, OpenRecord, OpenRecordChanges, Origin, QueueBase, QueueCounts,
+    QueueUpdate, RegisterBroker, ReportDataLoss,
 };
 
 const OTHER: TopicId = TopicId::from_bytes([8; 16]);
@@ -453,8 +453,15 @@ fn queue(life: &mut Life) {
     second.base = QueueBase::Version(RaftIndex::new(life.index));
     second.open = OpenRecordChanges::default();
     second.open.removed.push(Offset::new(3)..Offset::new(4));
+    let reports = vec![ExpiryReport {
+        group: second.group.clone(),
+        partition: second.partition,
+        until: Offset::new(8),
+        count: 1,
+    }];
     let updates = vec![second];
     life.run(Command::UpdateQueues { updates });
+    life.run(Command::ReportExpiries { reports });
 }
 
 fn the_end(life: &mut Life) {

@@ -11,7 +11,7 @@ pub(super) fn status_table(offsets: &[v1::GroupOffset]) -> String {
         return "the queue has not started in any partition".to_owned();
     }
 
-    let columns: [Column<v1::GroupOffset>; 10] = [
+    let mut columns: Vec<Column<v1::GroupOffset>> = vec![
         Column::name("TOPIC", |offset| offset.topic.clone()),
         Column::number("PARTITION", |offset| offset.partition.to_string()),
         Column::number("LAG", |offset| or_dash(offset.lag)),
@@ -25,8 +25,9 @@ pub(super) fn status_table(offsets: &[v1::GroupOffset]) -> String {
         }),
         Column::number("DEAD", |offset| count(offset, |status| status.dead)),
         Column::number("GIVEN UP", |offset| count(offset, |status| status.given_up)),
-        Column::words("OLDEST RECORD", oldest_record),
     ];
+    columns.extend(super::expired_column(offsets));
+    columns.push(Column::words("OLDEST RECORD", oldest_record));
     output::table(&columns, offsets)
 }
 

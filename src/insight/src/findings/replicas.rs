@@ -1,0 +1,136 @@
+//! Findings about running nodes whose replicas are not in sync (R6).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_metadata::{BrokerState, DiskState};
+use quorate_types::NodeId;
+use quorate_types::words::{counted, duration, with_commas};
+use tokio::time::timeout;
+
+use super::{Evidence, Severity};
+use crate::incidents::Subject;
+use crate::insight::Insight;
+use crate::reports::{NodeReport, Storage};
+
+/// A follower joins only if it is at most 500 ms behind (R2), and a record may have to wait for two flushes.
+const SLOW_FLUSH: Duration = Duration::from_millis(250);
+/// How long to wait for the report of a stuck node, which is often slow to respond.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A node that makes no progress with getting its replicas in sync.
+pub(super) struct StuckNode {
+    duration: Duration,
+    /// `None` if the node has not responded.
+    report: Option<NodeReport>,
+}
+
+impl StuckNode {
+    /// The node's disk and the duration of its flushes, if it has reported them.
+    fn flush_time(&self) -> Option<(&Storage, Duration)> {
+        let storage = self.report.as_ref()?.storage.as_ref()?;
+        Some((storage, storage.flush_time?))
+    }
+}
+
+impl Insight {
+    /// Notes which nodes have replicas outside their ISRs. Call it once per second.
+    pub(crate) fn note_replicas(&self) {
+        let image = self.state.quorum.image();
+        let counts = self.counts(&image);
+        let mut catch_ups = self.state.catch_ups.lock();
+        catch_ups.retain(|node| image.broker(node).is_some());
+        for broker in image.brokers().values() {
+            if self.state_of(broker) == BrokerState::Active {
+                let behind = counts.node(broker.node).outside_isr();
+                catch_ups.add_second(broker.node, broker.epoch, behind);
+            }
+        }
+    }
+
+    /// The active nodes that are stuck. Asks again for those of their reports that are not among the `reports`.
+    pub(super) async fn stuck_nodes(
+        &self,
+        reports: &BTreeMap<NodeId, NodeReport>,
+    ) -> BTreeMap<NodeId, StuckNode> {
+        let image = self.state.quorum.image();
+        let mut stuck: Vec<_> = self.state.catch_ups.lock().stuck().collect();
+        let counts = self.counts(&image);
+        stuck.retain(|(node, _)| self.is_up(&image, *node) && counts.node(*node).outside_isr() > 0);
+
+        let nodes = stuck.into_iter().map(|(node, duration)| async move {
+            let report = match reports.get(&node) {
+                Some(report) => Some(report.clone()),
+                None => timeout(REPORT_TIMEOUT, self.report_of(node))
+                    .await
+                    .ok()
+                    .and_then(Result::ok),
+            };
+            (node, StuckNode { duration, report })
+        });
+        join_all(nodes).await.into_iter().collect()
+    }
+}
+
+fn millis(duration: Duration) -> String {
+    format!("{} ms", with_commas(duration.as_millis().max(1) as u64))
+}
+
+impl Evidence<'_> {
+    /// Reports the replicas of an active node that are not in sync.
+    pub(super) fn check_replicas(&mut self, node: NodeId) {
+        let counts = self.counts.node(node);
+        let describe = |behind: u32| {
+            let verb = if behind == 1 { "is" } else { "are" };
+            let replicas = counted(counts.replicas.into(), "replica", "replicas");
+            format!("{behind} of its {replicas} {verb} not in sync")
+        };
+        let stuck = self.stuck_nodes.get(&node);
+        let flush_time = stuck.and_then(StuckNode::flush_time);
+
+        let (what, why, advice) = match (stuck, flush_time) {
+            (_, Some((storage, time))) if time >= SLOW_FLUSH => (
+                format!("The disk of node {node} is too slow"),
+                format!(
+                    "A sync of {} takes {}, and {}. A replica cannot join the ISR while it would delay every write.",
+                    storage.directory,
+                    millis(time),
+                    describe(counts.outside_isr())
+                ),
+                "Check whether other programs use the disk, and whether it has reached a limit on its IOPS or \
+                 throughput. Otherwise, replace the disk or drain the node.",
+            ),
+            // A move's copies may be throttled, so it is normal for them to take long.
+            _ if counts.out_of_sync == 0 => return,
+            (Some(stuck), _) => {
+                let has_space = self
+                    .image
+                    .broker(node)
+                    .is_none_or(|broker| broker.disk == DiskState::HasSpace);
+                let detail = match flush_time {
+                    _ if !has_space => " Its disk lacks space.".to_owned(),
+                    Some((_, time)) => format!(" A sync takes only {} on its disk.", millis(time)),
+                    None if stuck.report.is_none() => " The node is slow to respond.".to_owned(),
+                    None => String::new(),
+                };
+                (
+                    format!("Node {node} is still out of sync"),
+                    format!(
+                        "{}, and that has not improved for {}.{detail}",
+                        describe(counts.out_of_sync),
+                        duration(stuck.duration)
+                    ),
+                    "Unless the node is copying a large backlog, it cannot keep up with the writes. Check the latency and \
+                     the bandwidth of its network, whether its process is paused or lacks CPU time, and its log.",
+                )
+            }
+            (None, _) => (
+                format!("Node {node} is catching up"),
+                format!("{}.", describe(counts.out_of_sync)),
+                "This number should decrease. If it does not, this finding soon says what to check.",
+            ),
+        };
+        self.add(Severity::Warning, Subject::Node(node), what, why, advice);
+    }
+}
