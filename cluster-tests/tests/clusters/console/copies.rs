@@ -1,8 +1,8 @@
 //! *Edit and produce again* writes the same bytes, or refuses (console M3).
 
 use bytes::Bytes;
-use cluster_tests::DevCluster;
 use cluster_tests::store::read_records;
+use cluster_tests::{DevCluster, eventually};
 use quorate_client::ProducerRecord;
 use quorate_record::{Record, RecordHeader};
 
@@ -119,15 +119,13 @@ async fn what_cannot_be_written_exactly_is_refused() {
     let node = &cluster.addresses[0];
     let own = format!("Host: {node}\r\nOrigin: http://{node}");
 
-    let page = answer_to(
-        node,
-        &format!("GET /topics/{TOPIC}/produce?copy=0-7\n{own}"),
-    )
+    let request = format!("GET /topics/{TOPIC}/produce?copy=0-7\n{own}");
+    eventually("a page without a form", || async {
+        let page = answer_to(node, &request).await;
+        let is_refused = page.contains("no longer exists") && !page.contains("/do/produce");
+        is_refused.then_some(()).ok_or(page)
+    })
     .await;
-    assert!(
-        page.contains("no longer exists") && !page.contains("/do/produce"),
-        "{page}"
-    );
 
     let form = format!("topic={TOPIC}&value=%FF");
     let page = answer_to_form(node, &format!("POST /do/produce\n{own}"), &form).await;
