@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{
-    Broker, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
+    Broker, BrokerMark, BrokerState, ClusterUptime, Command, MetadataImage, PROCESS_GONE, VANISHED,
 };
 use quorate_types::{BrokerEpoch, Bug, ClusterTime, DirectoryId, NodeId, is_injected};
 
@@ -221,7 +221,8 @@ impl Liveness {
     }
 
     /// The time according to the clocks of all brokers (R15). Voters count before they have registered, or else the first
-    /// node of a new cluster would be a majority by itself.
+    /// node of a new cluster would be a majority by itself. A broker that is down and being removed counts only as a voter,
+    /// because the nodes that a recovery has given up stay registered until others have their replicas.
     fn cluster_time(&self, now: Duration) -> ClusterTime {
         let brokers = self.image.brokers();
         let mut owners: BTreeMap<NodeId, bool> =
@@ -229,6 +230,7 @@ impl Liveness {
         owners.extend(
             brokers
                 .values()
+                .filter(|broker| !(broker.is_gone() && broker.mark == BrokerMark::Leaves))
                 .map(|broker| (broker.node, broker.is_gone())),
         );
 

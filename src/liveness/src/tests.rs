@@ -620,6 +620,17 @@ fn the_cluster_goes_by_the_middle_clock_once_most_are_known() {
         controller.answer(false, &mut out).cluster_time,
         ClusterTime::Unknown
     );
+
+    // That ends when an operator gives them up, as in a recovery.
+    for (node, _) in others {
+        let mark = quorate_metadata::BrokerMark::Leaves;
+        controller.carry_out(&[Action::Propose {
+            node: Some(node),
+            command: Command::MarkBroker { node, mark },
+        }]);
+    }
+    let time = controller.answer(false, &mut out).cluster_time;
+    assert!(time.agreed().is_some(), "{time:?}");
 }
 
 #[test]
