@@ -573,10 +573,10 @@ fn without_the_cluster_time_a_plan_keeps_plausible_timestamps_and_ends_before_ot
     for implausible in [-1, 100_000_000] {
         let host = LaggingHost::new([3_000_000, implausible]);
         let mut state = host.state(History::new(0, |_| 0).log);
-        state.time = ClusterTime::Disputed(Timestamp::from_millis(1_000_000));
+        state.time = ClusterTime::Estimated(Timestamp::from_millis(1_000_000));
 
         let (_, proposals) = host.first_plan(state);
-        let [RemoteChange::Plan { objects, .. }] = &proposals[..] else {
+        let [.., RemoteChange::Plan { objects, .. }] = &proposals[..] else {
             panic!("{proposals:?}");
         };
         assert_eq!(objects[0].end, Offset::new(1));

@@ -24,7 +24,7 @@ const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// The size from which records are uploaded early for a moderate need of space, in bytes. Such a need can last, and must not
 /// turn each record into an object.
 const MIN_EARLY_BYTES: u64 = 1 << 20;
-/// How far a timestamp may be ahead of the latest clock while the cluster time is disputed, in milliseconds.
+/// How far a timestamp may be ahead of the estimated time while no majority agrees on one, in milliseconds.
 const MAX_AHEAD_MS: i64 = 3_600_000;
 /// How often a plan is attempted while no clock is known.
 const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -204,7 +204,7 @@ impl Uploader {
         let Some(time) = state.time.latest() else {
             return Ok(Some(state.now + state.interval.min(TIME_CHECK_INTERVAL)));
         };
-        let has_cluster_time = state.time.undisputed().is_some();
+        let has_cluster_time = state.time.agreed().is_some();
         let planner = Planner {
             previous: remote.stored,
             sizes: self.sizes,
@@ -451,8 +451,9 @@ struct Planner {
     /// The totals of the last object.
     previous: RemoteTotals,
     sizes: ObjectSizes,
-    /// The cluster time, or else the later one of the clocks that contradict each other.
+    /// The cluster time, or else its best estimate.
     time: Timestamp,
+    /// Whether a majority agrees on `time`.
     has_cluster_time: bool,
     /// Whether to also plan the last records, which do not fill an object. The first object is planned in any case.
     includes_rest: bool,
