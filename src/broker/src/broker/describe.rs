@@ -92,10 +92,11 @@ impl Broker {
         });
 
         let mut expired_before = None;
-        if let Some(retention) = retention {
+        // This node's own clock may be behind, and would hide records that are about to expire.
+        if let (Some(retention), Some(now)) = (retention, self.cluster_time().latest()) {
             let preview = RetentionPreview {
                 retention,
-                now: self.time(),
+                now,
                 segments: segments.clone(),
                 high_watermark,
             };
