@@ -216,6 +216,8 @@ impl TopicSetting {
             | "min.insync.replicas" => value.parse().unwrap_or(u64::MAX),
             POLICY => u64::MAX - list_items(value).len() as u64,
             "durability" => u64::from(value == "fsync"),
+            // With `CreateTime`, a producer's old timestamps make its records expire at once.
+            "message.timestamp.type" => u64::from(value == "LogAppendTime"),
             "unclean.leader.election.enable" | "remote.log.delete.on.disable" => {
                 u64::from(value == "false")
             }
@@ -312,6 +314,7 @@ mod tests {
             ("delete.retention.ms", "1", "0"),
             ("min.insync.replicas", "2", "1"),
             ("durability", "fsync", "page-cache"),
+            ("message.timestamp.type", "LogAppendTime", "CreateTime"),
             ("unclean.leader.election.enable", "false", "true"),
             ("remote.log.delete.on.disable", "false", "true"),
         ] {

@@ -133,3 +133,13 @@ fn partitions_that_only_the_store_knows_are_added_with_epochs_above_their_record
     );
     assert!(cluster.image.partition(&added).unwrap().leader_epoch > found.stored.last_epoch);
 }
+
+#[test]
+fn no_offsets_expire_until_all_nodes_of_a_restored_cluster_have_started() {
+    let mut cluster = with_objects();
+    restore(&mut cluster, &[1, 2], true);
+    assert_eq!(
+        cluster.image.longest_offsets_retention(),
+        std::time::Duration::MAX
+    );
+}

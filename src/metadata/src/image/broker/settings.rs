@@ -33,6 +33,11 @@ impl MetadataImage {
 
     /// The longest `offsets-retention` of any node. Using it keeps one node's wrong setting from deleting offsets.
     pub fn longest_offsets_retention(&self) -> Duration {
+        // After a restore from the object store, the settings of the nodes that have not started yet are unknown.
+        if !self.brokers.values().all(Broker::has_registered) {
+            return Duration::MAX;
+        }
+
         let retentions = self.brokers.values().filter_map(|broker| {
             parse_duration(broker.shared_settings.get("offsets-retention")?).ok()
         });
