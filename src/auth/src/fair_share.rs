@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 /// address and user.
 ///
 /// At each step of the paths, the groups get equal shares, and what a small group does not need goes to the others
-/// (max-min fairness). If there are more groups than places, the smallest ones are chosen. Among equals, earlier items
-/// are preferred.
+/// (max-min fairness). If there are more groups than places, those with the earliest items are chosen, so that
+/// no group waits forever. Within a group, earlier items are preferred.
 pub fn fair_share<K: Ord, T>(items: Vec<(Vec<K>, T)>, limit: usize) -> Vec<T> {
     let paths: Vec<&[K]> = items.iter().map(|(path, _)| &path[..]).collect();
     let mut is_chosen = vec![false; items.len()];
@@ -43,7 +43,9 @@ fn choose<K: Ord>(
             .push(index);
     }
     let mut groups = Vec::from_iter(groups.into_values());
-    groups.sort_by_key(|group| (group.len(), group[0]));
+    groups.sort_by_key(|group| group[0]);
+    groups.truncate(limit);
+    groups.sort_by_key(Vec::len);
 
     let count = groups.len();
     let mut remaining = limit;
@@ -68,7 +70,7 @@ mod tests {
             fair_share(items.to_vec(), limit)
         };
 
-        assert_eq!(choose(1), ["b11"]);
+        assert_eq!(choose(2), ["ax1", "b11"]);
         assert_eq!(choose(5), ["ax1", "ay1", "b11", "c11", "c21"]);
         assert_eq!(choose(99), names);
     }
