@@ -69,6 +69,8 @@ pub(crate) struct InsightState {
     pub(crate) reports: Mutex<CachedReports>,
     pub(crate) disk_trend: Mutex<DiskTrend>,
     pub(crate) catch_ups: Mutex<CatchUps>,
+    /// The same without the copies of moves, of which a healthy node can have a constant number for hours.
+    pub(crate) rejoins: Mutex<CatchUps>,
     pub(crate) history: Mutex<History>,
     pub(crate) histories: Mutex<CachedHistories>,
     /// The latest loads (disk use and replica sizes) of the brokers that take part in moves, and when they were fetched.
@@ -108,6 +110,7 @@ impl Insight {
                 reports: Mutex::default(),
                 disk_trend: Mutex::default(),
                 catch_ups: Mutex::default(),
+                rejoins: Mutex::default(),
                 history: Mutex::default(),
                 histories: Mutex::default(),
                 loads: parking_lot::Mutex::default(),

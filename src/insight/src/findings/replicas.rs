@@ -21,7 +21,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A node that makes no progress with getting its replicas in sync.
 pub(super) struct StuckNode {
-    duration: Duration,
+    /// For how long its former in-sync replicas have made no progress. `None` if only copies are stuck.
+    duration: Option<Duration>,
     /// `None` if the node has not responded.
     report: Option<NodeReport>,
 }
@@ -40,11 +41,14 @@ impl Insight {
         let image = self.state.quorum.image();
         let counts = self.counts(&image);
         let mut catch_ups = self.state.catch_ups.lock();
+        let mut rejoins = self.state.rejoins.lock();
         catch_ups.retain(|node| image.broker(node).is_some());
+        rejoins.retain(|node| image.broker(node).is_some());
         for broker in image.brokers().values() {
             if self.state_of(broker) == BrokerState::Active {
-                let behind = counts.node(broker.node).outside_isr();
-                catch_ups.add_second(broker.node, broker.epoch, behind);
+                let counts = counts.node(broker.node);
+                catch_ups.add_second(broker.node, broker.epoch, counts.outside_isr());
+                rejoins.add_second(broker.node, broker.epoch, counts.out_of_sync);
             }
         }
     }
@@ -59,7 +63,10 @@ impl Insight {
         let counts = self.counts(&image);
         stuck.retain(|(node, _)| self.is_up(&image, *node) && counts.node(*node).outside_isr() > 0);
 
-        let nodes = stuck.into_iter().map(|(node, duration)| async move {
+        let durations: BTreeMap<_, _> = self.state.rejoins.lock().stuck().collect();
+        let durations = &durations;
+        let nodes = stuck.into_iter().map(|(node, _)| async move {
+            let duration = durations.get(&node).copied();
             let report = match reports.get(&node) {
                 Some(report) => Some(report.clone()),
                 None => timeout(REPORT_TIMEOUT, self.report_of(node))
@@ -103,7 +110,15 @@ impl Evidence<'_> {
             ),
             // A move's copies may be throttled, so it is normal for them to take long.
             _ if counts.out_of_sync == 0 => return,
-            (Some(stuck), _) => {
+            (
+                Some(
+                    stuck @ StuckNode {
+                        duration: Some(stuck_for),
+                        ..
+                    },
+                ),
+                _,
+            ) => {
                 let has_space = self
                     .image
                     .broker(node)
@@ -119,13 +134,13 @@ impl Evidence<'_> {
                     format!(
                         "{}, and that has not improved for {}.{detail}",
                         describe(counts.out_of_sync),
-                        duration(stuck.duration)
+                        duration(*stuck_for)
                     ),
                     "Unless the node is copying a large backlog, it cannot keep up with the writes. Check the latency and \
                      the bandwidth of its network, whether its process is paused or lacks CPU time, and its log.",
                 )
             }
-            (None, _) => (
+            _ => (
                 format!("Node {node} is catching up"),
                 format!("{}.", describe(counts.out_of_sync)),
                 "This number should decrease. If it does not, this finding soon says what to check.",
