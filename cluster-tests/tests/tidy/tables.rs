@@ -4,7 +4,7 @@
 /// Functions over 100 lines and files over 800: their lines, and why they are not divided.
 pub const LONG: &[(&str, usize, &str)] = &[
     ("cluster-tests/sim/src/run.rs handle", 203, "an arm for each event"),
-    ("src/broker/src/broker/start.rs start", 155, "puts the broker together, in order"),
+    ("src/broker/src/broker/start.rs start", 153, "puts the broker together, in order"),
 ];
 
 /// Test functions over 100 lines, by crate.
