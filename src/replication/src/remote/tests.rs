@@ -562,16 +562,28 @@ fn a_new_leader_continues_the_wait_of_its_predecessor() {
     assert_eq!(lag, Duration::from_secs(400));
     assert_eq!(host.first_plan(state.clone()).0, 200);
 
-    state.time = ClusterTime::Disputed(Timestamp::from_millis(1_000_000));
-    assert_eq!(host.first_plan(state.clone()).0, 2, "the time is unknown");
     state.time = ClusterTime::exactly(Timestamp::from_millis(since.millis() - 400_000));
     assert_eq!(host.first_plan(state).0, 2, "the time has gone back");
 }
 
 #[test]
+fn nothing_is_planned_by_a_disputed_time() {
+    let host = LaggingHost::new([0, 0]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    state.time = ClusterTime::Disputed(Timestamp::from_millis(1_000_000));
+
+    let mut uploader = Uploader::new(ObjectSizes::default());
+    for seconds in [0, 1_000] {
+        state.now = Duration::from_secs(seconds);
+        assert!(finish(uploader.step(&host, &state)).unwrap().is_some());
+    }
+    assert_eq!(host.proposals.take(), []);
+}
+
+#[test]
 fn without_the_cluster_time_a_plan_keeps_plausible_timestamps_and_ends_before_others() {
     for implausible in [-1, 100_000_000] {
-        let host = LaggingHost::new([3_000_000, implausible]);
+        let host = LaggingHost::new([900_000, implausible]);
         let mut state = host.state(History::new(0, |_| 0).log);
         state.time = ClusterTime::Estimated(Timestamp::from_millis(1_000_000));
 
@@ -580,7 +592,7 @@ fn without_the_cluster_time_a_plan_keeps_plausible_timestamps_and_ends_before_ot
             panic!("{proposals:?}");
         };
         assert_eq!(objects[0].end, Offset::new(1));
-        assert_eq!(objects[0].retention_time.millis(), 3_000_000);
+        assert_eq!(objects[0].retention_time.millis(), 900_000);
     }
 }
 

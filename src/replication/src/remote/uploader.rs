@@ -24,9 +24,7 @@ const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// The size from which records are uploaded early for a moderate need of space, in bytes. Such a need can last, and must not
 /// turn each record into an object.
 const MIN_EARLY_BYTES: u64 = 1 << 20;
-/// How far a timestamp may be ahead of the estimated time while no majority agrees on one, in milliseconds.
-const MAX_AHEAD_MS: i64 = 3_600_000;
-/// How often a plan is attempted while no clock is known.
+/// How often a plan is attempted while the cluster time is unknown or disputed.
 const TIME_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The time that records have been waiting for their upload, which may have begun before this process.
@@ -201,7 +199,8 @@ impl Uploader {
             return Ok(Some(due_at));
         }
 
-        let Some(time) = state.time.latest() else {
+        // A plan fixes for good when its records expire, and no later object can expire before them.
+        let Some(time) = state.time.undisputed() else {
             return Ok(Some(state.now + state.interval.min(TIME_CHECK_INTERVAL)));
         };
         let has_cluster_time = state.time.agreed().is_some();
@@ -499,11 +498,11 @@ impl Planner {
     }
 
     /// The time from which retention measures a batch's age (TS-21). `None` if only the cluster time could tell: one clock
-    /// that is behind must not make records older, and a timestamp far in the future would keep them forever.
+    /// that is behind must not make records older, and a timestamp in the future would keep them for too long.
     fn retention_time_of(&self, header: &BatchHeader) -> Option<Timestamp> {
         let newest = header.newest();
         if !self.has_cluster_time {
-            let plausible = 0..=self.time.millis().saturating_add(MAX_AHEAD_MS);
+            let plausible = 0..=self.time.millis();
             return plausible.contains(&newest.millis()).then_some(newest);
         }
 
