@@ -51,8 +51,8 @@ pub enum IncidentKind {
     Move(MoveReason),
     /// Acknowledged records were lost.
     Loss,
-    /// Records expired on the replicas just as their topic got remote storage, so the object store lacks them.
-    NotUploaded,
+    /// The object store lacks records: they expired just as their topic got remote storage, or an operator gave them up.
+    NotInStore,
     /// The metadata quorum has no leader. This is not in the metadata log, so only nodes that were running know of it.
     Outage,
     /// The metadata quorum has a leader again.
@@ -171,10 +171,10 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
         (EventKind::DiskStateChanged(_) | EventKind::DiskRepaired, _) => {
             (IncidentKind::Disk, subject)
         }
-        (EventKind::DataLost(..) | EventKind::RecordsSkipped(..), _) => {
-            (IncidentKind::Loss, subject)
+        (EventKind::DataLost(..), _) => (IncidentKind::Loss, subject),
+        (EventKind::RecordsNotUploaded(..) | EventKind::RecordsSkipped(..), _) => {
+            (IncidentKind::NotInStore, subject)
         }
-        (EventKind::RecordsNotUploaded(..), _) => (IncidentKind::NotUploaded, subject),
         (_, Some(BrokerChange::Moved(reason))) => {
             let subject = match reason {
                 MoveReason::Drain(node) | MoveReason::Replace(node) | MoveReason::Disk(node) => {
@@ -294,7 +294,7 @@ impl Incident {
     pub fn is_bad(&self) -> bool {
         match self.kind {
             IncidentKind::Left => !self.what.ends_with("was stopped") || self.offline > 0,
-            IncidentKind::Loss | IncidentKind::NotUploaded | IncidentKind::Outage => true,
+            IncidentKind::Loss | IncidentKind::NotInStore | IncidentKind::Outage => true,
             _ => self.offline > 0,
         }
     }

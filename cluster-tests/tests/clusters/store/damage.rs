@@ -125,7 +125,7 @@ async fn check_damage(cluster: &TieredCluster, topic: &str, damage: ObjectDamage
     );
     eventually("the end of the finding", || async {
         let status = cluster.status().await;
-        if status.contains(path) {
+        if status.contains(path) || status.contains("were lost") {
             Err(status)
         } else {
             Ok(())

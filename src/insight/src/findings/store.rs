@@ -225,9 +225,9 @@ fn rival_finding(severity: Severity, rival: Rival) -> Finding {
             "Another cluster with the same ID has used the object store".to_owned(),
             "One of the two was started from a copy of the other's data directories, such as volume snapshots or a \
              cold backup.",
-            "If this is a copy, stop all nodes and run `quorate recover --new-quorum`, which gives it an ID of its \
-             own. If this is the original, or replaces it, see \"A second cluster with the same ID\" in \
-             deploy/object-store.md.",
+            "If this is a copy, stop it, or give it an ID of its own with `quorate recover --new-quorum`, out of reach \
+             of the original's nodes. \"A second cluster with the same ID\" in deploy/object-store.md has the steps \
+             for that, and for an original or its replacement.",
         ),
         Rival::Successor(successor) => (
             format!("Cluster {successor} has taken over this cluster's objects in the store"),

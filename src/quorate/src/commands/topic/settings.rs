@@ -96,7 +96,7 @@ fn describe(preview: &v1::PreviewDeletionsResponse) -> String {
     if preview.compacted_records > 0 {
         let records = counted(preview.compacted_records, "record", "records");
         effects.push(format!(
-            "lets compaction delete up to {records} (all but the last of each key)"
+            "lets compaction delete up to {records} (all but the last of each key, and all without a key)"
         ));
     }
     if preview.uncounted_partitions > 0 {
