@@ -129,7 +129,7 @@ impl<'a> Topics<'a> {
         let new = preview_image(self.gateway, Arc::clone(&old), command).await?;
         let topics = tightened_topics(&old, &new);
 
-        // Whoever may delete the records may also learn their number, even without the permission to describe the topics.
+        // A user who may delete the records may also learn their number, even without the permission to describe the topics.
         let may_forward = true;
         let node = self.gateway.caller(Login::node(), may_forward);
         let counts = count_records(&node, &topics).await;

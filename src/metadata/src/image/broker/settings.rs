@@ -73,7 +73,7 @@ impl MetadataImage {
             .iter()
             .max_by_key(|(value, nodes)| (setting.protection(value), nodes.len()))?;
 
-        // Nothing can be lost yet. The choice is made anew as each node registers, so their order does not matter.
+        // Nothing can be lost yet. The choice is repeated as each node registers, so their order does not matter.
         if self.topics.is_empty() && self.store.deleted.is_empty() {
             return Some(value);
         }
