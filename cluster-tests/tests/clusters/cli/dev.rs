@@ -1,13 +1,16 @@
 //! Several `quorate dev` clusters at the same time: none disturbs another, and an action goes to the
 //! cluster that it names.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate_client::{Client, ClientOptions};
 use quorate_net::free_ports;
+use serde_json::Value;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
@@ -165,6 +168,33 @@ async fn data_when_ready(lines: &mut Lines<BufReader<ChildStdout>>) -> PathBuf {
         line = lines.next_line().await.unwrap().unwrap();
     }
     PathBuf::from(data)
+}
+
+/// Three nodes are enough to create a topic, but then the others would get none of its replicas.
+#[tokio::test]
+async fn a_new_cluster_is_ready_only_when_all_nodes_have_joined() {
+    let notes = TempDir::new().unwrap();
+    let mut command = dev(notes.path(), &["--nodes", "6", "--base-port", "0"]);
+    command.args(["--output", "json", "--exit-with-parent"]);
+    let mut process = command.stdin(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
+    let mut status = Value::Null;
+    while status["ready"].is_null() {
+        let line = timeout(BOUND, lines.next_line()).await.unwrap();
+        status = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
+    }
+
+    let address = status["ready"][0].as_str().unwrap().parse().unwrap();
+    let client = Client::new(vec![address], ClientOptions::default()).unwrap();
+    let topic = client.describe_topic("demo").await.unwrap();
+    let partitions = topic.partitions.iter();
+    let hosts: BTreeSet<u32> = partitions
+        .flat_map(|partition| partition.replicas.clone())
+        .collect();
+    assert_eq!(hosts, (1..=6).collect());
+
+    // Waiting closes its standard input, which stops the cluster.
+    timeout(BOUND, process.wait()).await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::{Client, ClientError, ClientOptions, Credentials};
+use quorate_proto::v1::BrokerState;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use tokio::time::{interval, timeout};
 
@@ -111,7 +112,7 @@ pub(crate) async fn make_ready(
     let mut last_error = None;
     let attempts = async {
         let mut ticker = interval(RETRY_INTERVAL);
-        while !is_own_cluster(&client, &directory, nodes).await {
+        while !has_formed(&client, &directory, nodes).await {
             ticker.tick().await;
         }
 
@@ -185,13 +186,18 @@ async fn report_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infa
     }
 }
 
-/// Returns whether the responding cluster is the one whose data is in `directory`.
-async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
+/// Returns whether the responding cluster is the one whose data is in `directory`, and all of its nodes have joined.
+async fn has_formed(client: &Client, directory: &Path, nodes: u32) -> bool {
     let Ok(cluster) = client.describe_cluster().await else {
         return false;
     };
-    (1..=nodes)
-        .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id))
+    let is_own_cluster = (1..=nodes)
+        .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id));
+
+    // A cluster that has topics formed in an earlier run, and the user may have removed nodes since.
+    let brokers = cluster.brokers.iter();
+    let active_brokers = brokers.filter(|broker| broker.state() == BrokerState::Active);
+    is_own_cluster && (active_brokers.count() >= nodes as usize || !cluster.topics.is_empty())
 }
 
 /// Creates a topic unless it exists, and checks that the leader of each partition serves clients. Returns the number of
