@@ -1,5 +1,5 @@
 //! A directory that counts its syncs, and in which a process can die before it opens a file to write, or changes a
-//! name. A test decides what a sync of the whole tree does.
+//! name. A test decides what a sync of the whole tree does, and what happens before the sync of a directory.
 
 use std::io;
 use std::path::Path;
@@ -12,6 +12,7 @@ pub(crate) struct TestDir {
     inner: OsDir,
     dir_syncs: AtomicUsize,
     sync_all: Box<dyn Fn() -> bool + Send + Sync>,
+    before_dir_sync: Box<dyn Fn() + Send + Sync>,
     /// Changes until the process dies.
     changes_left: AtomicUsize,
 }
@@ -22,6 +23,7 @@ impl TestDir {
             inner: OsDir::new(root),
             dir_syncs: AtomicUsize::new(0),
             sync_all: Box::new(|| false),
+            before_dir_sync: Box::new(|| {}),
             changes_left: AtomicUsize::new(usize::MAX),
         }
     }
@@ -32,6 +34,16 @@ impl TestDir {
     ) -> Self {
         Self {
             sync_all: Box::new(sync_all),
+            ..Self::new(root)
+        }
+    }
+
+    pub(crate) fn before_each_dir_sync(
+        root: &Path,
+        hook: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            before_dir_sync: Box::new(hook),
             ..Self::new(root)
         }
     }
@@ -70,6 +82,7 @@ impl Dir for TestDir {
 
     fn sync_dir(&self, path: &str) -> io::Result<()> {
         self.dir_syncs.fetch_add(1, Ordering::Relaxed);
+        (self.before_dir_sync)();
         self.inner.sync_dir(path)
     }
 

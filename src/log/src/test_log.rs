@@ -1,6 +1,7 @@
 //! A small log in a temporary directory, for the tests of this crate.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,9 +139,11 @@ pub(crate) fn filled(root: &TempDir, batches: u64) -> PartitionLog<OsDir> {
 
 /// Flips bits of one byte in the first segment.
 pub(crate) fn flip(root: &TempDir, at: usize, bits: u8) {
-    let mut bytes = fs::read(segment(root, 0)).unwrap();
-    bytes[at] ^= bits;
-    fs::write(segment(root, 0), bytes).unwrap();
+    let path = segment(root, 0);
+    let byte = fs::read(&path).unwrap()[at] ^ bits;
+    // Replacing the whole content would make ext4 write the file to the disk.
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[byte], at as u64).unwrap();
 }
 
 /// Another directory with the same log.

@@ -306,14 +306,23 @@ mod tests {
         SocketAddr,
         Pin<Box<impl Stream<Item = io::Result<Connection>>>>,
     ) {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = listener.local_addr().unwrap();
         let limits = ConnectionLimits {
             connections,
             idle: first_byte * 4,
             first_byte,
         };
-        let all = Incoming::new(listener, ConnectionQuota::new("test", connections));
+        listening_with(limits).await
+    }
+
+    async fn listening_with(
+        limits: ConnectionLimits,
+    ) -> (
+        SocketAddr,
+        Pin<Box<impl Stream<Item = io::Result<Connection>>>>,
+    ) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at = listener.local_addr().unwrap();
+        let all = Incoming::new(listener, ConnectionQuota::new("test", limits.connections));
         let accepted = futures::stream::unfold(all, async |mut incoming| {
             Some((incoming.next(|| false).await, incoming))
         });
@@ -370,28 +379,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_connection_is_closed() {
-        let (at, mut incoming) = listening(9, SHORT).await;
+    async fn a_connection_without_a_first_byte_is_closed_before_the_idle_timeout() {
+        let limits = ConnectionLimits {
+            connections: 9,
+            idle: Duration::from_secs(3_600),
+            first_byte: SHORT,
+        };
+        let (at, mut incoming) = listening_with(limits).await;
         let mut peer = TcpStream::connect(at).await.unwrap();
         let mut silent = incoming.next().await.unwrap().unwrap();
-        let start = Instant::now();
-        let error = silent.read_u8().await.unwrap_err();
-        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
-        assert!(
-            start.elapsed() < SHORT * 4,
-            "the first byte has a shorter timeout"
-        );
 
-        let mut other = TcpStream::connect(at).await.unwrap();
+        let read = tokio::time::timeout(Duration::from_secs(30), silent.read_u8()).await;
+        assert_eq!(read.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        drop(silent);
+        assert!(peer.read_u8().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn an_idle_connection_is_closed() {
+        let (at, mut incoming) = listening(9, SHORT).await;
+        let mut peer = TcpStream::connect(at).await.unwrap();
         let mut active = incoming.next().await.unwrap().unwrap();
-        other.write_u8(7).await.unwrap();
-        assert_eq!(active.read_u8().await.unwrap(), 7);
         let start = Instant::now();
+        peer.write_u8(7).await.unwrap();
+        assert_eq!(active.read_u8().await.unwrap(), 7);
+
         let error = active.read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(start.elapsed() >= SHORT * 3, "{:?}", start.elapsed());
-        drop(silent);
-        assert!(peer.read_u8().await.is_err());
     }
 
     #[tokio::test]
@@ -404,6 +419,9 @@ mod tests {
             peer.write_all(first).await.unwrap();
             let mut request = vec![0; first.len()];
             from.read_exact(&mut request).await.unwrap();
+
+            // A stall of the machine must not count as a pause of the stream.
+            tokio::time::pause();
             let streams = async {
                 for _ in 0..20 {
                     tokio::time::sleep(SHORT / 2).await;
@@ -415,6 +433,7 @@ mod tests {
                 () = streams => true,
             };
             assert_eq!(lived, lives, "{first:?}");
+            tokio::time::resume();
         }
     }
 

@@ -22,6 +22,7 @@ mod transactions;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_broker::Broker;
 use quorate_config::NodeSettings;
 use quorate_log::DataDirectory;
@@ -129,12 +130,36 @@ pub(crate) async fn start_some(
     running
 }
 
+/// Shuts the nodes down in order, as a signal does.
 pub(crate) async fn stop(running: Vec<Running>) {
+    // If the first nodes to be released took the quorum with them, the others would wait for a controller for seconds.
+    if running.len() > 1 {
+        let brokers = running.iter().map(|node| &node.broker);
+        join_all(brokers.map(|broker| broker.controlled_shutdown(DEADLINE))).await;
+    }
+
     for node in &running {
         node.stop.cancel();
     }
     for node in running {
         node.task.await.unwrap().unwrap();
+    }
+}
+
+/// Ends a test's nodes after checking that none has failed and that their logs close. Unlike [`stop`], it does not spend
+/// seconds on waiting for open streams, or for a successor of the metadata leader when no node is left.
+pub(crate) async fn finish(running: Vec<Running>) {
+    let mut brokers = Vec::new();
+    for node in running {
+        node.task.abort();
+        let result = node.task.await;
+        let was_running = matches!(&result, Err(error) if error.is_cancelled());
+        assert!(was_running, "node {} has ended: {result:?}", node.id);
+        brokers.push(node.broker);
+    }
+
+    for result in join_all(brokers.iter().map(|broker| broker.stop(DEADLINE))).await {
+        result.unwrap();
     }
 }
 
@@ -355,7 +380,7 @@ async fn a_produce_stream_reaches_every_leader_and_keeps_the_order_per_partition
     // After the first record, in the order in which they were sent.
     let expected = (0..120).map(|number| (number, 1 + number as i64 / 6));
     assert_eq!(offsets, expected.collect());
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -395,7 +420,7 @@ async fn creating_logs_for_longer_than_a_session_fences_no_node() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
     let slow = |settings: &mut NodeSettings| {
-        settings.test_fsync_delay_ms = 700;
+        settings.test_fsync_delay_ms = 400;
         settings.broker_session_timeout = SESSION;
     };
     let running = start_with(&plan, root.path(), slow).await;
@@ -423,7 +448,7 @@ async fn creating_logs_for_longer_than_a_session_fences_no_node() {
         "the disk was not slow enough"
     );
     assert_eq!(times_fenced(), before);
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -496,5 +521,5 @@ async fn a_topic_of_a_cluster_that_still_forms_gets_all_replicas() {
     running.extend(start_some(&plan, &plan[1..], root.path(), |_| {}).await);
     let topic = creating.await.unwrap().unwrap();
     assert_eq!(topic.partitions[0].replicas.len(), 3);
-    stop(running).await;
+    finish(running).await;
 }

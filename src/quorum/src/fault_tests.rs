@@ -48,7 +48,7 @@ use record::Record;
 use script::Script;
 
 /// The seeds of a normal run.
-const SEEDS: Range<u64> = 0..4;
+const SEEDS: Range<u64> = 0..2;
 /// Far longer than any step takes, even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 

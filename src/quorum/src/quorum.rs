@@ -289,3 +289,6 @@ impl Quorum {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

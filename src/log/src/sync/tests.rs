@@ -1,6 +1,8 @@
 //! Tests of the choice between `syncfs` and a sync for each file.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::*;
 use crate::fs::OpenMode;
 use crate::fs::os::{OsDir, SlowDir};
@@ -71,16 +73,37 @@ fn a_slow_syncfs_delays_no_flush_and_is_avoided_afterward() {
 }
 
 #[test]
-fn the_logs_of_a_slow_disk_do_not_wait_for_each_other() {
-    const DELAY: Duration = Duration::from_millis(40);
+fn a_slow_disk_is_noticed() {
     let root = tempfile::tempdir().unwrap();
-    let mut syncer = Syncer::new(Arc::new(SlowDir::new(OsDir::new(root.path()), DELAY)));
-    syncer.syncfs = Syncfs::NotBefore(Instant::now() + Duration::from_secs(3_600));
+    let dir = SlowDir::new(OsDir::new(root.path()), SLOW_SYNC);
+    let mut syncer = Syncer::new(Arc::new(dir));
     failures(&mut syncer, 2);
     assert!(syncer.is_slow);
+}
 
-    let start = Instant::now();
+#[test]
+fn the_logs_of_a_slow_disk_do_not_wait_for_each_other() {
+    let root = tempfile::tempdir().unwrap();
+    let started_syncs = AtomicUsize::new(0);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let wait_for_all = move || {
+        started_syncs.fetch_add(1, Ordering::Relaxed);
+        while started_syncs.load(Ordering::Relaxed) < PARALLEL_SYNCS {
+            assert!(Instant::now() < deadline, "the syncs do not overlap");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    let dir = TestDir::before_each_dir_sync(root.path(), wait_for_all);
+    let mut requests = requests(&dir, PARALLEL_SYNCS);
+    for request in &mut requests {
+        request.folder.get_or_insert_default();
+    }
+
+    let mut syncer = Syncer::new(Arc::new(dir));
+    syncer.is_slow = true;
+    let results = syncer.sync(requests);
+
     // An error affects only its own log (R13).
-    assert_eq!(failures(&mut syncer, 8), [1]);
-    assert!(start.elapsed() < DELAY * 7, "{:?}", start.elapsed());
+    let failed = (0..PARALLEL_SYNCS).filter(|log| results[*log].is_err());
+    assert_eq!(Vec::from_iter(failed), [1]);
 }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::tests::{DEADLINE, create, eventually, plan, produce, start, stop, url};
+use crate::tests::{DEADLINE, create, eventually, finish, plan, produce, start, url};
 
 /// The fetch of a partition from this offset, with the partition as its id.
 fn fetch(partition: i32, offset: i64) -> v1::FetchStreamRequest {
@@ -87,5 +87,5 @@ async fn each_fetch_of_a_stream_is_answered_when_its_partition_has_records() {
     let more = timeout(Duration::from_millis(100), responses.message()).await;
     assert!(more.is_err(), "the others still wait: {more:?}");
     drop((requests, responses));
-    stop(running).await;
+    finish(running).await;
 }

@@ -13,7 +13,7 @@ use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{LeaderEpoch, Offset, PartitionId, Timestamp};
 use tokio::time::timeout;
 
-use crate::tests::{DEADLINE, create_of, eventually, plan, produce, start, stop, url};
+use crate::tests::{DEADLINE, create_of, eventually, finish, plan, produce, start, stop, url};
 
 /// The offsets of the records: 0 is produced, 50 after a gap at the end of the log.
 const OFFSETS: [i64; 6] = [0, 10, 12, 30, 32, 50];
@@ -103,5 +103,5 @@ async fn consumers_read_over_gaps_to_the_end_of_the_log() {
         assert_eq!(next, 51);
         assert!(batches || offsets == OFFSETS, "{offsets:?}");
     }
-    stop(running).await;
+    finish(running).await;
 }

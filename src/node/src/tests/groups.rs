@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::tests::groups::subscribe::{Subscribed, join};
-use crate::tests::{create, eventually, plan, start_with, stop, url};
+use crate::tests::{create, eventually, finish, plan, start_with, stop, url};
 
 pub(crate) fn short_timeouts(settings: &mut NodeSettings) {
     settings.group_heartbeat_interval = Duration::from_millis(500);
@@ -264,7 +264,7 @@ async fn members_share_partitions_and_commits_survive_a_stopped_coordinator() {
         gone.then_some(()).ok_or(format!("{offsets:?} {listed:?}"))
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -412,7 +412,7 @@ async fn invalid_group_requests_get_an_error_and_change_nothing() {
         }
     };
     assert_eq!(code(&refused), ErrorCode::InvalidRequest);
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -464,5 +464,5 @@ async fn concurrent_commits_share_a_few_entries_of_the_metadata_log() {
         let offsets: Vec<i64> = fetched.iter().map(|committed| committed.offset).collect();
         assert_eq!(offsets, [number; 6]);
     }
-    stop(running).await;
+    finish(running).await;
 }

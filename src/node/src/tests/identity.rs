@@ -2,6 +2,7 @@
 
 mod addresses;
 
+use quorate_metadata::BrokerState;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_quorum::ConflictKind;
@@ -10,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::NodeError;
 use crate::tests::{
-    DEADLINE, Running, create_of, eventually, plan, produce, read, start_some, stop, url,
+    DEADLINE, Running, create_of, eventually, finish, plan, produce, read, start_some, stop, url,
 };
 
 async fn describe(at: &Endpoint) -> v1::DescribeClusterResponse {
@@ -44,7 +45,18 @@ async fn second_processes_of_the_only_controller_and_of_a_broker_stop() {
     let controllers = &nodes[..1];
     let running = start_some(controllers, &nodes, root.path(), |_| {}).await;
     wait_until_ready(&running).await;
-    let brokers = running[0].quorum.image().brokers().clone();
+    // A broker may apply its activation before the controller does.
+    let brokers = eventually("the controller shows both as active", async || {
+        let brokers = running[0].quorum.image().brokers().clone();
+        let active = brokers
+            .values()
+            .filter(|it| it.state == BrokerState::Active);
+        match active.count() {
+            2 => Ok(brokers),
+            count => Err(format!("{count} are")),
+        }
+    })
+    .await;
 
     let other_root = tempfile::tempdir().unwrap();
     for duplicate in start_some(controllers, &plan(2), other_root.path(), |_| {}).await {
@@ -64,7 +76,7 @@ async fn second_processes_of_the_only_controller_and_of_a_broker_stop() {
         assert_eq!(cluster.outage, None);
     }
     wait_until_ready(&running).await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -137,7 +149,7 @@ async fn a_wiped_sole_controller_is_refused_and_both_sides_report_it() {
         let values = eventually("a record is read", || read(broker_address, partition)).await;
         assert_eq!(values[0], "a");
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,8 +176,8 @@ async fn a_node_on_the_volume_of_an_earlier_cluster_leaves_the_others_ready() {
         assert!(node.quorum.second_cluster().is_none());
     }
     wait_until_ready(&running).await;
-    stop(stray).await;
-    stop(running).await;
+    finish(stray).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,5 +200,5 @@ async fn two_wiped_controllers_count_as_unavailable() {
         is_reported.then_some(()).ok_or(format!("{findings:?}"))
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use tokio::time::timeout;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::tests::{DEADLINE, Running, create, eventually, plan, start_with, stop};
+use crate::tests::{DEADLINE, Running, create, eventually, finish, plan, start_with, stop};
 
 /// More entries than the test writes, so that no snapshot is made.
 const NEVER: u64 = 10_000;
@@ -103,5 +103,5 @@ async fn a_node_whose_image_differs_stops_and_the_others_go_on() {
         assert!(why.contains(part), "{part}: {why}");
     }
     all_take_part(&running).await;
-    stop(running).await;
+    finish(running).await;
 }

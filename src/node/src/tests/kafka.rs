@@ -81,8 +81,11 @@ impl KafkaClient {
             let stream = TcpStream::connect((&*at.host, at.port)).await;
             stream.map_err(|error| error.to_string())
         };
+        let stream = eventually("the Kafka port is open", connect).await;
+        // Otherwise each request would wait 40 ms for the acknowledgment of its size.
+        stream.set_nodelay(true).unwrap();
         Self {
-            stream: eventually("the Kafka port is open", connect).await,
+            stream,
             client_id: "a test".to_owned(),
             correlation: 0,
             used: BTreeSet::new(),

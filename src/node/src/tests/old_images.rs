@@ -26,7 +26,7 @@ use crate::tests::kafka::groups;
 use crate::tests::kafka::{KafkaClient, text};
 use crate::tests::producers::{init, write};
 use crate::tests::{
-    DEADLINE, Running, create_of, eventually, plan, produce, reserve_port, start_with, stop, url,
+    DEADLINE, Running, create_of, eventually, finish, plan, produce, reserve_port, start_with, url,
 };
 
 /// How long the test watches a member that must get no message.
@@ -52,8 +52,10 @@ impl Gate {
                 let (mut is_open, target) = (sender.subscribe(), node.clone());
                 connections.spawn(async move {
                     let pass = async {
-                        let to = TcpStream::connect((target.host.as_str(), target.port)).await;
-                        let _ended = copy_bidirectional(&mut from, &mut to?).await;
+                        let mut to = TcpStream::connect(target.to_string()).await?;
+                        from.set_nodelay(true)?;
+                        to.set_nodelay(true)?;
+                        let _ended = copy_bidirectional(&mut from, &mut to).await;
                         std::io::Result::Ok(())
                     };
                     tokio::select! {
@@ -231,7 +233,7 @@ async fn a_replaced_leader_gives_readers_no_final_error() {
     assert_eq!(latest.unwrap(), Some(10));
     let beyond = replaced.fetch(11, None).await.unwrap_err();
     assert_eq!(code(&beyond), ErrorCode::OffsetOutOfRange);
-    stop(replaced.running).await;
+    finish(replaced.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,7 +255,7 @@ async fn a_replaced_leader_gives_producers_no_final_error() {
     eventually("the producer continues", produced).await;
     let gap = write(former, partition, who, 9).await;
     assert_eq!(gap, Err("OUT_OF_ORDER_SEQUENCE_NUMBER".to_owned()));
-    stop(replaced.running).await;
+    finish(replaced.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -288,7 +290,7 @@ async fn a_group_member_at_a_replaced_leader_keeps_its_position() {
         member.next(true).await.unwrap();
     }
     assert_eq!((member.interrupted.len(), member.records.len()), (0, 1));
-    stop(replaced.running).await;
+    finish(replaced.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -349,7 +351,7 @@ async fn a_node_with_an_old_image_does_not_deny_groups_and_topics_created_since(
         fetched.map_err(|status| status.to_string())
     })
     .await;
-    stop(replaced.running).await;
+    finish(replaced.running).await;
 }
 
 /// Joins group `g` as the static member `one`, at the coordinator that the node `via` names.
@@ -399,5 +401,5 @@ async fn a_node_with_an_old_image_does_not_fence_a_static_member() {
     assert_eq!(code, ErrorCode::CoordinatorNotAvailable.number());
 
     replaced.gate.open.send_replace(true);
-    stop(replaced.running).await;
+    finish(replaced.running).await;
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use axum::body::Body;
+use futures::future::join_all;
 use quorate_broker::{FetchError, FetchLimits, FetchPosition, Holder, Queue};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
@@ -11,13 +12,15 @@ use quorate_proto::v1::consumer_client::ConsumerClient;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Endpoint, PartitionId, Timestamp, TopicId, TopicPartition};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_stream::StreamExt;
 use tonic::Code;
 use tonic::codegen::http;
 use tonic::transport::Channel;
 
-use crate::tests::{DEADLINE, ROOM, Running, create_of, eventually, plan, start_with, stop, url};
+use crate::tests::{
+    DEADLINE, ROOM, Running, create_of, eventually, finish, plan, start_some, start_with, url,
+};
 
 /// A tenth of `produce-bytes`.
 const LARGE: usize = ROOM / 10;
@@ -123,7 +126,7 @@ async fn a_stream_of_forwarded_produces_that_fills_the_memory_goes_on() {
     all_are_acknowledged(at, &[0, 1, 2, 3, 4, 5]).await;
     // All the memory is held by the stream itself.
     all_are_acknowledged(at, &elsewhere).await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +160,7 @@ async fn unread_answers_hold_no_memory() {
         other.produce(request).await.unwrap();
     }
     drop(unread);
-    stop(running).await;
+    finish(running).await;
 }
 
 /// So the number of records in flight is bounded, however small they are.
@@ -166,7 +169,7 @@ async fn a_small_record_on_a_stream_reserves_32_kib() {
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
     let running = start_with(&plan, root.path(), |settings| {
-        settings.test_fsync_delay_ms = 1_000;
+        settings.test_fsync_delay_ms = 20;
     })
     .await;
     let at = &plan[0].1;
@@ -176,20 +179,29 @@ async fn a_small_record_on_a_stream_reserves_32_kib() {
         request_id: 1,
         request: Some(request(0, 1)),
     };
-    let answers = client.produce_stream(tokio_stream::once(record)).await;
-    let reserved = eventually("memory is reserved", || async {
-        let used = queue(&running[0], "produce_bytes").used;
-        (used > 0).then_some(used).ok_or("nothing is".to_owned())
+    let used_bytes = || queue(&running[0], "produce_bytes").used;
+
+    // On a busy machine, a record may be answered before this task sees it.
+    let reserved = eventually("memory is reserved", async || {
+        let answers = client
+            .produce_stream(tokio_stream::once(record.clone()))
+            .await;
+        sleep(Duration::from_millis(10)).await;
+        let reserved = used_bytes();
+
+        let answer = answers.unwrap().into_inner().message().await.unwrap();
+        assert_eq!(answer.unwrap().request_id, 1);
+        eventually("the memory is free", async || match used_bytes() {
+            0 => Ok(()),
+            used => Err(format!("{used} bytes")),
+        })
+        .await;
+        (reserved > 0)
+            .then_some(reserved)
+            .ok_or("nothing is".to_owned())
     });
     assert_eq!(reserved.await, 32 << 10);
-    let answer = answers.unwrap().into_inner().message().await.unwrap();
-    assert_eq!(answer.unwrap().request_id, 1);
-    eventually("the memory is free", || async {
-        let used = queue(&running[0], "produce_bytes").used;
-        (used == 0).then_some(()).ok_or(format!("{used} bytes"))
-    })
-    .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -197,12 +209,15 @@ async fn produces_that_wait_for_memory_are_bounded() {
     const COUNT: usize = 60;
     let root = tempfile::tempdir().unwrap();
     let plan = plan(3);
-    let running = start_with(&plan, root.path(), |settings| {
-        settings.test_fsync_delay_ms = 300;
-    })
-    .await;
+    // A node takes seconds to start on this disk, so all start at the same time.
+    let starts = plan.chunks(1).map(|node| {
+        start_some(&plan, node, root.path(), |settings| {
+            settings.test_fsync_delay_ms = 300;
+        })
+    });
+    let running = join_all(starts).await.into_iter().flatten().collect();
     let at = &plan[0].1;
-    let (here, elsewhere) = led_and_others(at, 6).await;
+    let (here, elsewhere) = led_and_others(at, 3).await;
     for partition in [here[0], elsewhere[0]] {
         let client = ProducerClient::new(channel(at).await);
         let mut calls = tokio::task::JoinSet::new();
@@ -230,7 +245,7 @@ async fn produces_that_wait_for_memory_are_bounded() {
             }
         }
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -247,7 +262,7 @@ async fn a_stream_with_an_invalid_request_ends_with_an_error() {
     let answers = client.streaming(requests, path, codec).await.unwrap();
     let ended = answers.into_inner().message().await;
     assert!(ended.is_err(), "{ended:?}");
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -288,7 +303,7 @@ async fn a_half_received_produce_does_not_block_other_requests() {
     .await;
     let mut admin = AdminClient::new(channel(at).await);
     admin.list_topics(v1::ListTopicsRequest {}).await.unwrap();
-    stop(running).await;
+    finish(running).await;
 }
 
 /// A stream's long polls for many partitions must leave request slots for other forwarded requests.
@@ -329,7 +344,7 @@ async fn a_consume_stream_of_many_partitions_leaves_request_slots_for_others() {
         client.produce(request(*partition, 10)).await.unwrap();
     }
     timeout(DEADLINE, reading).await.unwrap().unwrap();
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Produces a batch of 32 KiB records that compress to almost nothing. A topic allows 1 MiB per batch.
@@ -399,7 +414,7 @@ async fn fetch_responses_above_the_requested_size_are_accounted_for() {
         )
     });
     let mut unread = Vec::new();
-    for result in futures::future::join_all(fetches).await {
+    for result in join_all(fetches).await {
         match result {
             Ok(fetched) => unread.push(fetched),
             Err(error) => assert_eq!(error, FetchError::Throttled),
@@ -413,7 +428,7 @@ async fn fetch_responses_above_the_requested_size_are_accounted_for() {
     );
     drop(unread);
     assert_eq!(fetch_bytes(&running[0]).used, 0);
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Records that are far larger after decompression come in small responses, and none is missing.
@@ -477,7 +492,7 @@ async fn slow_readers_leave_room(records_each: usize, compression: Compression, 
         }
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 /// A record that needs all the memory after decompression waits for it without holding its batch.
@@ -530,5 +545,5 @@ async fn a_record_that_needs_all_the_memory_is_delivered() {
         sizes.extend(each.map(|record| record.value.unwrap().len()));
     }
     assert_eq!(sizes, [value.len()]);
-    stop(running).await;
+    finish(running).await;
 }

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::tests::kafka::logins::{SecureNode, is_closed, is_served};
 use crate::tests::transactions::write;
-use crate::tests::{DEADLINE, eventually, stop, url};
+use crate::tests::{DEADLINE, eventually, finish, url};
 
 /// Creates a user who may describe the cluster, and returns the user's header `authorization`.
 async fn create_tenant(node: &SecureNode, name: &str) -> String {
@@ -79,7 +79,7 @@ async fn idle_connections_and_streams_end_with_their_user() {
     assert!(closed.is_ok());
     assert!(is_served(&mut other).await);
 
-    stop(node.running).await;
+    finish(node.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +102,7 @@ async fn a_user_without_any_permission_cannot_send_a_large_request() {
     guest.stream.write_all(&frame[..4]).await.unwrap();
     assert!(is_closed(&guest).await);
 
-    stop(node.running).await;
+    finish(node.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,7 +127,7 @@ async fn one_tenant_cannot_take_all_streams_of_the_console() {
 
     drop(browser);
     drop(streams);
-    stop(node.running).await;
+    finish(node.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +157,7 @@ async fn pages_of_the_console_count_toward_the_request_quota() {
     node.admin.alter_security([change], false).await.unwrap();
     assert_eq!(read_status(&mut second).await, 200);
 
-    stop(node.running).await;
+    finish(node.running).await;
 }
 
 /// Opens an HTTP/2 connection, and returns it with the window that the node announces for each stream.
@@ -194,7 +194,7 @@ async fn only_the_first_connections_of_a_client_get_the_largest_window() {
     assert_eq!(connections[0].1, 8 << 20);
     assert_eq!(connections[8].1, 256 << 10);
     drop(connections);
-    stop(node.running).await;
+    finish(node.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -263,5 +263,5 @@ async fn a_forwarded_transaction_is_charged_to_its_sender_at_the_leader() {
 
     drop(shares);
     eventually("eve commits again", || commit(&eve)).await;
-    stop(node.running).await;
+    finish(node.running).await;
 }

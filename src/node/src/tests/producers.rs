@@ -8,7 +8,7 @@ use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::Endpoint;
 use tonic::Code;
 
-use crate::tests::{create, create_of, eventually, plan, start_with, stop, url};
+use crate::tests::{create, create_of, eventually, finish, plan, start_with, stop, url};
 
 /// A producer by its id and epoch.
 pub(crate) type IdAndEpoch = (i64, i32);
@@ -104,7 +104,7 @@ async fn a_producer_that_takes_over_an_id_fences_the_earlier_one_in_every_partit
     let refused = write(clients[0], 1, former, 1).await;
     assert_eq!(refused, Err("INVALID_PRODUCER_EPOCH".to_owned()));
     assert_eq!(init(clients[0], Some(now)).await, Ok((former.0, 2)));
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,7 +136,7 @@ async fn an_incomplete_or_impossible_producer_id_and_epoch_are_refused() {
         );
         assert_eq!(reason(&status), "INVALID_REQUEST");
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,5 +175,5 @@ async fn a_producer_without_writes_is_forgotten_and_stays_so_after_a_restart() {
     .await;
     // Our client does the same: it continues with its next epoch.
     assert_eq!(write(at, 0, (who.0, who.1 + 1), 0).await, Ok(2));
-    stop(running).await;
+    finish(running).await;
 }

@@ -14,7 +14,7 @@ use quorate_types::{Endpoint, ErrorCode, Offset, PartitionId};
 use tokio::time::timeout;
 
 use crate::tests::groups::code;
-use crate::tests::{DEADLINE, Running, eventually, plan, start_with, stop, url};
+use crate::tests::{DEADLINE, Running, eventually, finish, plan, start_with, url};
 
 const OLD: usize = 5;
 const NEW: usize = 12;
@@ -120,7 +120,7 @@ async fn a_reader_gets_an_error_when_its_topic_was_created_again() {
     let (values, _) = read(&mut consumer, NEW).await;
     assert_eq!(values, ["new"; NEW]);
     producer.close().await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ async fn a_producer_goes_on_in_the_new_topic_and_in_its_partitions() {
         assert_eq!(ends, 1 + NEW as i64);
     }
     producer.close().await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,5 +165,5 @@ async fn a_running_producer_uses_added_partitions() {
         ..ProducerRecord::default()
     };
     write_one(&producer, record).await;
-    stop(running).await;
+    finish(running).await;
 }

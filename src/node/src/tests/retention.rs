@@ -12,7 +12,7 @@ use quorate_types::{Endpoint, ErrorCode, Offset, PartitionId};
 use tokio::time::timeout;
 use tonic::Status;
 
-use crate::tests::{DEADLINE, create_of, eventually, plan, produce, start, stop, url};
+use crate::tests::{DEADLINE, create_of, eventually, finish, plan, produce, start, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_and_expired_records_are_gone_on_every_node() {
@@ -51,7 +51,7 @@ async fn deleted_and_expired_records_are_gone_on_every_node() {
         }
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Produces a record with a key, which has no value if it is to be deleted.
@@ -141,5 +141,5 @@ async fn a_compacted_topic_keeps_the_last_record_of_each_key() {
         }
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }

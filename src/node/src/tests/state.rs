@@ -4,7 +4,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_types::Endpoint;
 
-use crate::tests::{create, eventually, plan, produce, start, stop, url};
+use crate::tests::{create, eventually, finish, plan, produce, start, stop, url};
 
 /// All records that were written in the last 5 minutes, as the node tells it for the cluster.
 async fn written(at: &Endpoint) -> Result<u32, String> {
@@ -59,7 +59,7 @@ async fn every_node_tells_the_same_history() {
             .ok_or(format!("{first} and {third} records"))
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +108,7 @@ async fn the_stop_of_a_node_is_one_incident_and_one_finding() {
         .collect();
     assert_eq!(told, ["Node 3 was stopped", "Node 3 joined the cluster"]);
     assert!(about[0].events > 6, "{about:?}");
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,5 +142,5 @@ async fn a_client_that_waits_for_a_new_leader_is_told_at_once() {
     }
     assert!(newest.unwrap().applied_index > known.unwrap().applied_index);
     stopping.await.unwrap();
-    stop(running).await;
+    finish(running).await;
 }

@@ -1,15 +1,17 @@
 //! Transactions over gRPC and with the client library, on three nodes in one process.
 
+use std::time::Duration;
+
 use quorate_client::{
     Client, ClientOptions, ConsumerOptions, GroupEvent, GroupOptions, Isolation, ProducerRecord,
     StartPosition, TopicPartitionOffset, TransactionOptions,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::{Commit, Message as ClientMessage};
-use quorate_types::{ErrorCode, Offset, PartitionId};
+use quorate_types::{Endpoint, ErrorCode, Offset, PartitionId};
 
 use crate::tests::groups::subscribe::{Subscribed, join};
-use crate::tests::{create_of, eventually, plan, start, stop};
+use crate::tests::{create_of, eventually, finish, plan, start};
 
 fn record(partition: u32, value: &str) -> ProducerRecord<'_> {
     ProducerRecord {
@@ -56,7 +58,7 @@ async fn expect(client: &Client, partition: u32, expected: &[&str]) {
     eventually("the reader gets the expected records", read_all).await;
 }
 
-async fn one_call(client: &Client) {
+async fn one_call(client: &Client, nodes: Vec<Endpoint>) {
     let call = |writes, number| v1::ProduceTransactionRequest {
         writes,
         writer: "w".into(),
@@ -64,7 +66,13 @@ async fn one_call(client: &Client) {
         ..Default::default()
     };
     let missing = call(vec![write(0, "never"), write(9, "never")], 1);
-    let refused = client.produce_transaction(&missing).await.unwrap_err();
+    // A client retries this error until its timeout.
+    let options = ClientOptions {
+        call_timeout: Duration::from_millis(500),
+        ..ClientOptions::default()
+    };
+    let impatient = Client::new(nodes, options).unwrap();
+    let refused = impatient.produce_transaction(&missing).await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::UnknownTopicOrPartition));
     // Each call goes to another node.
     for repeat in 0..4 {
@@ -145,12 +153,12 @@ async fn committed_readers_see_whole_transactions_once() {
         create_of(&plan[0].1, 3, 3).await
     })
     .await;
-    let client = Client::new(
-        plan.iter().map(|node| node.1.clone()).collect(),
-        ClientOptions::default(),
-    )
-    .unwrap();
-    one_call(&client).await;
+    for node in &running {
+        eventually("a node is ready", async || node.broker.ready()).await;
+    }
+    let nodes: Vec<Endpoint> = plan.iter().map(|node| node.1.clone()).collect();
+    let client = Client::new(nodes.clone(), ClientOptions::default()).unwrap();
+    one_call(&client, nodes).await;
     open_and_aborted(&client).await;
     assert!(!copy(&client, true).await, "the member has left");
     assert!(copy(&client, false).await);
@@ -161,7 +169,7 @@ async fn committed_readers_see_whole_transactions_once() {
         &["copy", "copy"],
     )
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Commits only a write, and returns the error that ends the call.
@@ -208,5 +216,5 @@ async fn a_subscription_ends_if_its_writes_are_too_large_or_it_has_lost_their_in
     create_of(at, 1, 1).await.unwrap();
     let why = failed_commit(member, write(0, "out")).await;
     assert!(why.contains("has lost partitions"), "{why}");
-    stop(running).await;
+    finish(running).await;
 }

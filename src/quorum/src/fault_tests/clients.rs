@@ -70,8 +70,9 @@ pub(crate) async fn register_a_broker(handle: &QuorumHandle) {
             start: 1,
             random: 1,
         },
+        // The voters dial this address. Looking up a name can block for seconds.
         endpoint: Endpoint {
-            host: "h".to_owned(),
+            host: "127.0.0.1".to_owned(),
             port: 1,
         },
         seen: None,

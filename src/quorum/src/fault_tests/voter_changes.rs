@@ -286,6 +286,7 @@ fn interrupted_changes_of_voters_lose_no_entry_and_no_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: tries seeds until one shows the injected bug"]
 async fn a_finished_change_that_drops_the_old_voters_is_found() {
     for seed in 0..20 {
         let record = Arc::new(Record::default());

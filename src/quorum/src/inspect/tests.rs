@@ -156,7 +156,7 @@ fn reports_damage(found: &[Finding]) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes a minute in a debug build; .ci/long runs it"]
+#[ignore = "slow: reads the metadata again after each of hundreds of changes"]
 async fn a_flipped_bit_or_a_missing_half_is_reported_unless_it_is_never_read() {
     let data = metadata().await;
     let whole = read(data.path());

@@ -35,7 +35,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, (LogCloser, TempDir)> for 
     }
 }
 
-#[tokio::test]
+/// The suite sleeps after each purge, for stores that purge in the background. This one hides purged entries at once.
+#[tokio::test(start_paused = true)]
 async fn the_stores_pass_openrafts_suite() {
     Suite::test_all(TestStores).await.unwrap();
 }
@@ -138,34 +139,6 @@ fn a_purge_is_done_in_steps_and_an_opening_finishes_it() {
     drop(disk);
     let (reopened, _) = Disk::open(dir.path()).unwrap();
     assert_eq!(left(&reopened), 100);
-}
-
-/// Run it on a release build. It prints the longest time that an append took during a large purge.
-#[tokio::test]
-#[ignore = "measures"]
-async fn time_of_appends_during_a_purge() {
-    for (count, size) in [(10_000, 100), (440, 1 << 20)] {
-        let dir = tempfile::tempdir().unwrap();
-        let (mut log, closer) = LogStore::open(dir.path()).unwrap();
-        for index in 0..count {
-            append(&mut log, [entry(index, size)]).await;
-        }
-        let mut times = Vec::new();
-        let mut purging = log.clone();
-        let purge = tokio::spawn(async move { purging.purge(at(count - 1)).await.unwrap() });
-        for index in count..count + 1_000 {
-            let began = std::time::Instant::now();
-            append(&mut log, [entry(index, 100)]).await;
-            times.push(began.elapsed());
-        }
-        purge.await.unwrap();
-        times.sort();
-        println!(
-            "{count} entries of {size} bytes: median {:?}, longest {:?}",
-            times[500], times[999]
-        );
-        close(log, closer).await;
-    }
 }
 
 #[tokio::test]

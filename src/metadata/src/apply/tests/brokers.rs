@@ -1,8 +1,8 @@
 //! What the registration, fencing and shutdown of brokers do to partitions.
 
-use quorate_types::{BootId, DirectoryId, ErrorCode, NodeId, TopicId};
+use quorate_types::{BootId, DirectoryId, ErrorCode, NodeId};
 
-use crate::test_cluster::{Cluster, P0, code, create, node, register};
+use crate::test_cluster::{Cluster, P0, code, node, register};
 use crate::{BrokerState, Command, DamagedReplica, Outcome, RegisterBroker};
 
 #[test]
@@ -137,25 +137,4 @@ fn active_brokers_that_advertise_the_same_address_are_named() {
     assert_eq!(shared(&cluster), [[1, 3].map(node)]);
     cluster.fence(3);
     assert!(shared(&cluster).is_empty());
-}
-
-/// Run it on a release build. It prints how long a node needs to apply the loss of a broker.
-#[test]
-#[ignore = "measures"]
-fn time_of_a_fencing() {
-    for partitions in [3_000, 10_000] {
-        let mut times = Vec::new();
-        for _ in 0..9 {
-            let mut cluster = Cluster::of_three();
-            cluster.run(create("many", TopicId::from_bytes([7; 16]), partitions, 3));
-            // The readers have one, as in a node.
-            let copy = cluster.image.clone();
-            let began = std::time::Instant::now();
-            cluster.fence(2);
-            times.push(began.elapsed());
-            drop(copy);
-        }
-        times.sort();
-        println!("{partitions} partitions: median {:?}", times[4]);
-    }
 }

@@ -182,7 +182,7 @@ fn the_golden_log_has_every_command_done_and_refused() {
 }
 
 #[test]
-#[ignore = "overwrites the golden files"]
+#[ignore = "records the golden files"]
 fn record_the_golden_log() {
     let mut image = MetadataImage::new();
     let mut log = String::new();

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::tests::{create, eventually, plan, start_with, stop};
+use crate::tests::{create, eventually, finish, plan, start_with, stop};
 
 fn short(settings: &mut NodeSettings) {
     settings.group_heartbeat_interval = Duration::from_millis(500);
@@ -190,5 +190,5 @@ async fn members_share_partitions_and_go_on_when_the_coordinator_stops() {
     assert!(lags.iter().all(|lag| *lag == Some(0)));
     client.delete_group("g").await.unwrap();
     assert!(client.list_groups().await.unwrap().is_empty());
-    stop(running).await;
+    finish(running).await;
 }

@@ -16,7 +16,7 @@ use tokio::time::{interval, sleep, timeout};
 use crate::tests::groups::subscribe::{Subscribed, join};
 use crate::tests::groups::{code, commit_of, committed, describe, groups, profile, short_timeouts};
 use crate::tests::{
-    DEADLINE, create_of, eventually, plan, produce, start_some, start_with, stop, url,
+    DEADLINE, create_of, eventually, finish, plan, produce, start_some, start_with, stop, url,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,7 +28,7 @@ async fn a_hanging_client_keeps_its_partitions_until_the_rebalance_timeout() {
     eventually("a topic is created", || create_of(at, 6, 1)).await;
     // Partition 5 is the first that a member must give up.
     eventually("a record is acknowledged", || produce(at, 5, "in hand")).await;
-    for auto_commit in [true, false] {
+    let check = async |auto_commit| {
         let mut hangs = join(auto_commit);
         hangs.group = format!("auto commit: {auto_commit}");
         hangs.profile = Some(v1::MemberProfile {
@@ -63,8 +63,9 @@ async fn a_hanging_client_keeps_its_partitions_until_the_rebalance_timeout() {
         while second.records.is_empty() {
             second.next(true).await.unwrap();
         }
-    }
-    stop(running).await;
+    };
+    tokio::join!(check(true), check(false));
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +100,7 @@ async fn a_client_that_sends_messages_keeps_its_partitions_longer() {
     let _ended = timeout(Duration::from_secs(3), joined).await;
     assert!(!second.has.contains(&5), "{:?}", second.has);
     task.abort();
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,7 +126,7 @@ async fn a_member_whose_client_goes_during_an_outage_leaves_after_it() {
             .ok_or(format!("{members:?}"))
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -165,7 +166,7 @@ async fn a_member_that_waited_for_a_topic_reads_it_from_the_start() {
     let mut late = Subscribed::join(at, options).await;
     late.next(true).await.unwrap();
     assert!(new_topics("late").await.is_empty());
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Bytes of a record above gRPC's default message limit.
@@ -250,7 +251,7 @@ async fn a_record_above_the_clients_limit_is_reported_and_read_once_the_limit_al
         request.receive_limit_bytes = 8 << 20;
         assert_eq!(read(request).await, None);
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -277,7 +278,7 @@ async fn a_large_batch_of_small_records_comes_in_responses_within_the_clients_li
         member.next(true).await.unwrap();
     }
     assert_eq!(member.interrupted, []);
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -327,5 +328,5 @@ async fn auto_commit_does_not_undo_what_the_client_has_committed() {
         both.then_some(()).ok_or(format!("{offsets:?}"))
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }

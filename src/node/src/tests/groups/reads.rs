@@ -6,7 +6,7 @@ use quorate_proto::v1;
 use quorate_types::{Endpoint, Offset, PartitionId};
 
 use crate::tests::groups::groups;
-use crate::tests::{create, eventually, plan, start_with, stop};
+use crate::tests::{create, eventually, finish, plan, start_with};
 
 async fn listed(at: &Endpoint) -> Result<Vec<String>, String> {
     let mut client = groups(at).await?;
@@ -37,5 +37,5 @@ async fn every_node_sees_at_once_that_a_group_was_created_or_deleted() {
         let seen = try_join_all(at.iter().map(listed)).await.unwrap();
         assert!(seen.iter().all(Vec::is_empty), "round {round}: {seen:?}");
     }
-    stop(running).await;
+    finish(running).await;
 }

@@ -19,7 +19,8 @@ use tonic::{Status, Streaming};
 use crate::tests::groups::{commit_of, committed, describe, groups, profile, short_timeouts};
 use crate::tests::overload::fetch_bytes;
 use crate::tests::{
-    DEADLINE, create, create_of, eventually, plan, produce, start_some, start_with, stop, url,
+    DEADLINE, create, create_of, eventually, finish, plan, produce, start_some, start_with, stop,
+    url,
 };
 
 /// A client of `Subscribe`.
@@ -222,7 +223,7 @@ async fn a_subscription_delivers_records_commits_and_shares_with_a_second_member
     );
     let described = describe(at[2]).await.unwrap();
     assert_eq!(described.members, []);
-    stop(running).await;
+    finish(running).await;
 }
 
 /// Handles messages until the condition holds.
@@ -308,7 +309,7 @@ async fn a_subscription_survives_its_coordinator_and_an_outage_longer_than_its_s
     running.extend(start_some(&plan, &again, root.path(), brief).await);
     next_until(&mut second, true, |member| member.has.len() == 6).await;
     assert_eq!(second.joined, 1, "it is still the same member");
-    stop(running).await;
+    finish(running).await;
 }
 
 fn node_at(plan: &[(NodeId, Endpoint, Endpoint)], at: &Endpoint) -> NodeId {
@@ -389,7 +390,7 @@ async fn a_subscription_whose_client_stops_reading_is_ended_and_its_member_leave
         }
     };
     assert_eq!(ended.code(), tonic::Code::DeadlineExceeded, "{ended}");
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -437,7 +438,7 @@ async fn start_offsets_are_committed_and_members_leave_when_their_node_stops() {
     next_until(&mut second, true, |member| member.records.len() == 6).await;
     let values: BTreeSet<&str> = second.records.values().map(String::as_str).collect();
     assert_eq!(values, ["between"].into());
-    stop(running).await;
+    finish(running).await;
 }
 
 /// The partition and the reason of each refusal.
@@ -497,7 +498,7 @@ async fn only_records_sent_in_this_call_can_be_committed_and_none_of_a_deleted_t
     }
     assert_eq!(refusals(&member.committed[2]), [(0, "OFFSET_OUT_OF_RANGE")]);
     assert_eq!(committed(at).await.unwrap(), BTreeMap::new());
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -531,7 +532,7 @@ async fn requests_sent_before_a_member_leaves_are_answered() {
         let ended = timeout(DEADLINE, member.replies.message()).await.unwrap();
         assert_eq!(ended.unwrap(), None);
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -564,5 +565,5 @@ async fn a_committed_offset_outside_the_log_interrupts_only_its_partition() {
         offsets => Err(format!("{offsets:?}")),
     };
     eventually("both are committed", done).await;
-    stop(running).await;
+    finish(running).await;
 }

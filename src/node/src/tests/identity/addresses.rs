@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 
 use super::{describe, wait_for_conflict, wait_until_ready};
 use crate::tests::{
-    DEADLINE, Running, create_of, eventually, plan, produce, reserve_port, start, start_with, stop,
+    DEADLINE, Running, create_of, eventually, finish, plan, produce, reserve_port, start,
+    start_with, stop,
 };
 
 /// Stands in for a name: it passes each new connection to its current target, and leaves the open ones alone.
@@ -34,6 +35,8 @@ impl Name {
                 let address = current.borrow().to_string();
                 connections.spawn(async move {
                     let mut to = TcpStream::connect(address).await?;
+                    from.set_nodelay(true)?;
+                    to.set_nodelay(true)?;
                     copy_bidirectional(&mut from, &mut to).await
                 });
             }
@@ -92,7 +95,7 @@ async fn nodes_that_took_each_others_addresses_recover_when_the_names_are_correc
     for (_, client, _) in &nodes {
         eventually("a record is written", || produce(client, 0, "a")).await;
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +119,7 @@ async fn an_address_that_refuses_connections_does_not_prove_that_a_connected_nod
     wait_for(ProbeResult::Silent).await;
     stop(running.split_off(2)).await;
     wait_for(ProbeResult::Refused).await;
-    stop(running).await;
+    finish(running).await;
 }
 
 fn client_of(bootstrap: &[&Endpoint]) -> Client {
@@ -169,5 +172,5 @@ async fn a_client_changes_nothing_in_another_cluster() {
     create_topic(&client, "after").await.unwrap();
     assert_eq!(running[0].quorum.image().topics().len(), 3);
     assert!(running[1].quorum.image().topics().is_empty());
-    stop(running).await;
+    finish(running).await;
 }

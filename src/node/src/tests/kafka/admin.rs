@@ -21,7 +21,7 @@ use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{ErrorCode, Timestamp};
 
 use crate::tests::kafka::{KafkaClient, listener, name, produce, start_kafka, text};
-use crate::tests::{create_of, eventually, plan, reserve_port, start_with, stop};
+use crate::tests::{create_of, eventually, finish, plan, reserve_port, start_with, stop};
 
 /// A kind of resource by Kafka's number, and its name.
 type ConfigResource = (i8, &'static str);
@@ -169,7 +169,7 @@ async fn topic_settings_read_back_as_they_were_written() {
             expected
         );
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -252,7 +252,7 @@ async fn topics_inherit_the_defaults_of_all_brokers() {
         assert_eq!(client.call(2, &request).await.responses[0].error_code, 0);
         assert_setting(client, TOPIC_T, RETENTION, expected).await;
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -326,7 +326,7 @@ async fn throttles_read_back_and_leave_move_bytes_alone() {
     assert_eq!(alter(client, ALL_BROKERS, &[(RATE, DELETE, None)]).await, 0);
     assert_setting(client, BROKER_1, RATE, None).await;
     assert_eq!(cluster_settings(&[]).await, ["move-bytes=200MiB"]);
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -411,7 +411,7 @@ async fn requests_for_topics_and_the_cluster_get_kafkas_answers() {
         Some(("true", FROM_DEFAULTS)),
     )
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -466,7 +466,7 @@ async fn a_move_to_a_broker_that_is_down_waits_for_it() {
     let request = ListPartitionReassignmentsRequest::default().with_topics(None);
     let moves = client.call(0, &request).await.topics;
     assert_eq!(moves[0].partitions[0].adding_replicas, [BrokerId(3)]);
-    stop(running).await;
+    finish(running).await;
 }
 
 const SESSION: &str = "consumer.session.timeout.ms";
@@ -534,5 +534,5 @@ async fn group_settings_read_back_and_invalid_ones_change_nothing() {
 
     assert_eq!(alter(client, GROUP_G, &[(SESSION, DELETE, None)]).await, 0);
     assert!(groups_with_settings(client).await.is_empty());
-    stop(running).await;
+    finish(running).await;
 }

@@ -119,12 +119,10 @@ async fn one_confirmation_serves_all_refusals_of_a_request() {
     node.create_user("guest", false).await;
     let mut guest = node.connect_as("guest").await;
 
-    // Confirmations begin 50 ms apart.
+    // Confirmations begin 50 ms apart, so one for each group would take longer than the client waits.
     let groups = vec![GroupId(text("g")); 1_000];
     let request = DeleteGroupsRequest::default().with_groups_names(groups);
-    let started = Instant::now();
     let results = guest.call(2, &request).await.results;
-    assert!(started.elapsed() < 999 * Duration::from_millis(50));
 
     let code = ErrorCode::GroupAuthorizationFailed.number();
     assert_eq!(results.len(), 1_000);

@@ -12,7 +12,7 @@ use quorate_types::ErrorCode;
 
 use crate::tests::kafka::transactions::{Key, announce, id, init, init_request};
 use crate::tests::kafka::{KafkaClient, name, start_kafka, text};
-use crate::tests::{create_of, eventually, plan, start, stop};
+use crate::tests::{create_of, eventually, finish, plan, start, stop};
 
 /// The last version of TxnOffsetCommit and EndTxn whose clients keep their epoch.
 const KEEPS_EPOCH: i16 = 4;
@@ -123,7 +123,7 @@ async fn a_transaction_commits_after_a_rebalance_and_the_members_wait_for_it() {
     assert_eq!(end(client, key, true).await, 0);
     assert_eq!(fetch_offset(client, true).await, Ok(5));
     assert_eq!(fetch_offset(client, false).await, Ok(5));
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ async fn a_commit_after_an_abort_fails_and_abandoned_offsets_time_out() {
     })
     .await;
     assert_eq!(offset, -1);
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -170,7 +170,7 @@ async fn a_late_initialization_fences_the_running_instance_only_if_it_is_repeate
     init(late, 4).await;
     let commit = end(client, key, true).await;
     assert_eq!(commit, ErrorCode::ProducerFenced.number());
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,5 +233,5 @@ async fn old_connections_are_served_but_late_requests_reach_no_later_transaction
     .await;
     assert_eq!(end(first, key, true).await, 0);
     assert_eq!(fetch_offset(first, true).await, Ok(8));
-    stop(running).await;
+    finish(running).await;
 }

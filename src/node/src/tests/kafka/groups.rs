@@ -15,7 +15,7 @@ use quorate_config::{MAX_GROUP_BYTES, NodeSettings};
 use quorate_types::ErrorCode;
 
 use crate::tests::kafka::{KafkaClient, listener, name, start_kafka, text};
-use crate::tests::{create_of, eventually, plan, reserve_port, start_with, stop};
+use crate::tests::{create_of, eventually, finish, plan, reserve_port, start_with};
 
 const UNKNOWN_TOPIC: i16 = ErrorCode::UnknownTopicOrPartition.number();
 
@@ -117,7 +117,7 @@ async fn a_group_at_the_highest_limit_is_replicated() {
         })
         .await;
     }
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,7 +179,7 @@ async fn offsets_are_committed_wherever_kafka_commits_them() {
             UNKNOWN_TOPIC
         ]
     );
-    stop(running).await;
+    finish(running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,5 +245,5 @@ async fn tools_see_a_group_through_its_rebalance_and_after_its_last_member() {
     .await;
     let delete = DeleteGroupsRequest::default().with_groups_names(vec![group()]);
     assert_eq!(tool.call(2, &delete).await.results[0].error_code, 0);
-    stop(running).await;
+    finish(running).await;
 }

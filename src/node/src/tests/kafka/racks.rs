@@ -19,7 +19,7 @@ use crate::tests::kafka::logins::SecureNode;
 use crate::tests::kafka::produce::{Transactor, write};
 use crate::tests::kafka::{KafkaClient, batch, fetch, listener, name, text};
 use crate::tests::quotas::connect_with_quota;
-use crate::tests::{Running, eventually, plan, reserve_port, start_with, stop};
+use crate::tests::{Running, eventually, finish, plan, reserve_port, start_with, stop};
 
 const NO_REPLICA: BrokerId = BrokerId(-1);
 const NOT_LEADER: i16 = ErrorCode::NotLeaderOrFollower.number();
@@ -179,7 +179,7 @@ async fn a_leader_redirects_only_to_an_in_sync_follower_in_the_rack_and_not_in_c
         assert_eq!(response.preferred_read_replica, NO_REPLICA, "{rack}");
         assert_eq!(offsets(&response), [0], "{rack}");
     }
-    stop(racks.running).await;
+    finish(racks.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,12 +192,7 @@ async fn a_follower_serves_its_rack_and_sends_every_other_fetch_to_the_leader() 
     let long_poll = |offset| request("rack-3", offset).with_max_wait_ms(FOREVER_MS);
     follower.send(12, &long_poll(1)).await;
     write(&mut leader, batch(&[b"v"])).await;
-    let acknowledged_at = Instant::now();
     let response = receive(&mut follower).await;
-    println!(
-        "the follower served a record {:?} after its acknowledgment",
-        acknowledged_at.elapsed()
-    );
     assert_eq!(offsets(&response), [1]);
     assert_eq!(response.preferred_read_replica, NO_REPLICA);
 
@@ -231,7 +226,7 @@ async fn a_follower_serves_its_rack_and_sends_every_other_fetch_to_the_leader() 
         },
     )
     .await;
-    stop(racks.running).await;
+    finish(racks.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -277,7 +272,7 @@ async fn a_session_is_redirected_and_learns_of_a_new_leader_without_listing_its_
     let response = receive(&mut client).await;
     assert_eq!(response.error_code, NOT_LEADER);
     assert_ne!(response.current_leader.leader_id, BrokerId(1));
-    stop(racks.running).await;
+    finish(racks.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -316,7 +311,7 @@ async fn a_follower_stops_at_open_transactions_lists_aborted_ones_and_applies_qu
         assert_eq!(offsets(&read(&mut clients[0], &committed(3)).await), [3]);
     }
     assert!(start.elapsed() >= Duration::from_secs(1));
-    stop(racks.running).await;
+    finish(racks.running).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -333,5 +328,5 @@ async fn a_follower_serves_only_clients_that_may_read_the_topic() {
     let response = read(&mut node.connect_as("app").await, &request("rack-1", 0)).await;
     let denied = ErrorCode::TopicAuthorizationFailed.number();
     assert_eq!((response.error_code, response.high_watermark), (denied, -1));
-    stop(node.running).await;
+    finish(node.running).await;
 }

@@ -7,7 +7,7 @@ use quorate_metadata::{BrokerState, Command, RegisterBroker, VANISHED};
 use quorate_types::{DirectoryId, Endpoint, ErrorCode, Incarnation, NodeId};
 
 use crate::tests::kafka::{KafkaClient, batch, listener, produce, start_kafka, text};
-use crate::tests::{DEADLINE, create_of, eventually, plan, reserve_port, start_with, stop};
+use crate::tests::{DEADLINE, create_of, eventually, finish, plan, reserve_port, start_with, stop};
 
 /// The listed brokers with their racks.
 async fn racks(client: &mut KafkaClient) -> Vec<(i32, String)> {
@@ -67,7 +67,7 @@ async fn a_broker_that_restarts_keeps_its_rack() {
     new.call(0, &ApiVersionsRequest::default()).await;
     assert_eq!(racks(&mut new).await, all[..2]);
     assert_eq!(racks(&mut new).await, all);
-    stop(running).await;
+    finish(running).await;
 }
 
 /// librdkafka never connects again after a response without brokers.
@@ -95,7 +95,7 @@ async fn a_node_lists_itself_while_all_brokers_are_fenced() {
         is_fenced.then_some(()).ok_or("it is active again".into())
     })
     .await;
-    stop(running).await;
+    finish(running).await;
 }
 
 /// M31. Java's producer must not be refused.
@@ -140,5 +140,5 @@ async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(code().await, 0);
     }
-    stop(running).await;
+    finish(running).await;
 }

@@ -13,7 +13,9 @@ use quorate_config::NodeSettings;
 use quorate_types::ErrorCode;
 
 use crate::tests::kafka::{KafkaClient, listener, name, text};
-use crate::tests::{create_of, eventually, plan, reserve_port, start_some, start_with, stop};
+use crate::tests::{
+    create_of, eventually, finish, plan, reserve_port, start_some, start_with, stop,
+};
 
 /// The topic `t` has one partition with records, on one node.
 pub(crate) async fn tools(client: &mut KafkaClient) {
@@ -196,5 +198,5 @@ async fn an_election_returns_a_leadership_to_the_first_replica() {
         code => Ok(code),
     });
     assert_eq!(elected.await, 0);
-    stop(running).await;
+    finish(running).await;
 }

@@ -1,11 +1,8 @@
 //! The producer against a fake leader, which records all batches and answers as the test says.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod append;
 mod deliveries;
 mod epochs;
-#[path = "../fake/mod.rs"]
-mod fake;
 mod shared_streams;
 mod too_large;
 
@@ -14,7 +11,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fake::{Answers, EPOCH, FakeCluster, LEADER, client_of};
 use parking_lot::Mutex;
 use quorate_client::{Client, Delivery, ProducerOptions, ProducerRecord};
 use quorate_proto::v1;
@@ -24,6 +20,8 @@ use quorate_types::{ErrorCode, PartitionId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::fake::{self, Answers, EPOCH, FakeCluster, LEADER, client_of};
 
 #[derive(Debug, Clone)]
 struct ReceivedBatch {

@@ -11,7 +11,7 @@ async fn a_batch_that_may_be_in_the_log_keeps_its_sequence_numbers() {
     // The first two batches are never answered, those of the next epoch are.
     let script: Script = Box::new(|_, received| (received.epoch > 0).then_some(Ok(9)));
     let (fake, client) = serve(script).await;
-    let producer = client.producer(options(Duration::from_millis(300)));
+    let producer = client.producer(options(Duration::from_secs(2)));
     let (a, b) = (send(&producer, "a").await, send(&producer, "b").await);
     assert!(matches!(a.wait().await, Err(ClientError::TimedOut(_))));
     assert!(matches!(b.wait().await, Err(ClientError::TimedOut(_))));

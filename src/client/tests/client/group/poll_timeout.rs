@@ -12,7 +12,7 @@ fn is_in_use(call: &Call, partition: i32) -> bool {
 
 #[tokio::test]
 async fn a_program_that_does_not_poll_keeps_only_partitions_with_records_in_hand() {
-    for auto_commit in [None, Some(LONG)] {
+    let check = async |auto_commit| {
         let cluster = cluster(1, Duration::from_millis(50), LONG).await;
         cluster.group.assign([0, 1, 2]);
         cluster.log.append(1, 5);
@@ -45,7 +45,8 @@ async fn a_program_that_does_not_poll_keeps_only_partitions_with_records_in_hand
             GroupEvent::Revoked(revoked) => assert_eq!(revoked[0].partition, PartitionId::new(1)),
             other => panic!("{other:?}"),
         }
-    }
+    };
+    tokio::join!(check(None), check(Some(LONG)));
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use quorate_client::{
 use tokio::time::timeout;
 
 use crate::fake::{DEADLINE, EPOCH};
-use crate::{batch, received_batches, serve, serve_partitions};
+use crate::producer::{ReceivedBatch, batch, received_batches, serve, serve_partitions};
 
 fn record(value: &str) -> ProducerRecord<'_> {
     ProducerRecord {
@@ -113,7 +113,7 @@ async fn an_error_says_whether_the_records_may_have_been_written() {
 
 #[tokio::test]
 async fn a_silent_leader_is_left_when_it_is_replaced() {
-    let script = |_, batch: &crate::ReceivedBatch| match batch.leader_epoch {
+    let script = |_, batch: &ReceivedBatch| match batch.leader_epoch {
         Some(EPOCH) => None,
         _ => Some(Ok(0)),
     };

@@ -149,8 +149,8 @@ async fn a_member_that_the_group_no_longer_knows_joins_again() {
 
 #[tokio::test]
 async fn a_member_without_answers_for_a_session_gets_its_partitions_back_under_the_same_id() {
-    let session = Duration::from_millis(600);
-    let cluster = cluster(1, session / 3, session).await;
+    let session = Duration::from_secs(2);
+    let cluster = cluster(1, session / 10, session).await;
     cluster.group.assign([0]);
     cluster.log.append(0, 100);
     let mut consumer = cluster.join(cluster.options());
@@ -237,7 +237,7 @@ async fn a_member_is_told_which_topics_do_not_exist() {
         ..cluster.options()
     });
 
-    match crate::next(&mut consumer).await {
+    match super::next(&mut consumer).await {
         GroupEvent::MissingTopics(topics) => assert_eq!(topics, ["typo"]),
         other => panic!("{other:?}"),
     }

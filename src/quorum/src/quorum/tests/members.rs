@@ -1,8 +1,5 @@
 //! Members of a quorum in this process, each with its own directory, port and server.
 
-// Each test binary uses its own part of this.
-#![allow(dead_code, clippy::unwrap_used)]
-
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_metadata::{Command, MetadataImage, Outcome};
-use quorate_quorum::{Quorum, QuorumConfig, QuorumError, QuorumHandle, RaftService};
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpSocket};
@@ -20,21 +16,23 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tower::util::MapRequestLayer;
 
+use crate::{Quorum, QuorumConfig, QuorumError, QuorumHandle, RaftService};
+
 /// Far longer than any step takes, even on a busy machine.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member over its restarts.
-pub struct Member {
-    pub node: NodeId,
-    pub address: SocketAddr,
-    pub directory: DirectoryId,
-    pub cluster_id: Option<ClusterId>,
+pub(crate) struct Member {
+    pub(crate) node: NodeId,
+    pub(crate) address: SocketAddr,
+    pub(crate) directory: DirectoryId,
+    pub(crate) cluster_id: Option<ClusterId>,
     dir: TempDir,
     starts: u64,
-    pub snapshot_every_bytes: u64,
+    pub(crate) snapshot_every_bytes: u64,
     /// The paths of the calls that it has received.
-    pub calls: Arc<Mutex<Vec<String>>>,
-    /// Keeps the port until the next start.
+    pub(crate) calls: Arc<Mutex<Vec<String>>>,
+    /// Keeps the port until the first start.
     reserved: Option<TcpListener>,
     running: Option<Running>,
 }
@@ -57,17 +55,17 @@ fn free_address() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-pub fn endpoint(address: SocketAddr) -> Endpoint {
+pub(crate) fn endpoint(address: SocketAddr) -> Endpoint {
     Endpoint {
         host: address.ip().to_string(),
         port: address.port(),
     }
 }
 
-pub type Controllers = Vec<(NodeId, Endpoint)>;
+pub(crate) type Controllers = Vec<(NodeId, Endpoint)>;
 
 impl Member {
-    pub fn new(node: u32) -> Self {
+    pub(crate) fn new(node: u32) -> Self {
         let listener = listen(free_address());
         Self {
             node: NodeId::new(node),
@@ -83,29 +81,28 @@ impl Member {
         }
     }
 
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.path().join("metadata")
     }
 
     /// Gives the member another address. Call this while it is down.
-    pub fn relocate(&mut self) {
-        let listener = listen(free_address());
-        self.address = listener.local_addr().unwrap();
-        self.reserved = Some(listener);
+    pub(crate) fn relocate(&mut self) {
+        // A listener that does not answer yet would delay the start of the other members.
+        self.address = free_address();
     }
 
     /// Replaces the disk by an empty one.
-    pub fn wipe(&mut self) {
+    pub(crate) fn wipe(&mut self) {
         self.dir = tempfile::tempdir().unwrap();
         self.directory = DirectoryId::from(uuid::Uuid::new_v4());
         self.cluster_id = None;
     }
 
-    pub async fn start(&mut self, controllers: &Controllers) {
+    pub(crate) async fn start(&mut self, controllers: &Controllers) {
         self.try_start(controllers).await.unwrap();
     }
 
-    pub async fn try_start(&mut self, controllers: &Controllers) -> Result<(), QuorumError> {
+    pub(crate) async fn try_start(&mut self, controllers: &Controllers) -> Result<(), QuorumError> {
         self.starts += 1;
         let config = QuorumConfig {
             tls: quorate_net::tls::NodeTls::default(),
@@ -156,21 +153,21 @@ impl Member {
         Ok(())
     }
 
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    pub fn handle(&self) -> QuorumHandle {
+    pub(crate) fn handle(&self) -> QuorumHandle {
         self.running.as_ref().unwrap().quorum.handle.clone()
     }
 
     /// The service that other members call.
-    pub fn service(&self) -> RaftService {
+    pub(crate) fn service(&self) -> RaftService {
         self.running.as_ref().unwrap().quorum.service.clone()
     }
 
     /// Ends the member like a killed process: it hands nothing over, and its connections break.
-    pub async fn kill(&mut self) {
+    pub(crate) async fn kill(&mut self) {
         let Running { quorum, server } = self.running.take().unwrap();
         self.cluster_id = quorum.handle.image().cluster_id();
         server.shutdown_background();
@@ -186,7 +183,7 @@ impl Drop for Member {
     }
 }
 
-pub fn controllers(members: &[Member]) -> Controllers {
+pub(crate) fn controllers(members: &[Member]) -> Controllers {
     members
         .iter()
         .map(|member| (member.node, endpoint(member.address)))
@@ -194,7 +191,7 @@ pub fn controllers(members: &[Member]) -> Controllers {
 }
 
 /// Starts three voters, and waits until they have a cluster id.
-pub async fn start_three() -> (Vec<Member>, Controllers) {
+pub(crate) async fn start_three() -> (Vec<Member>, Controllers) {
     let mut members: Vec<Member> = (1..=3).map(Member::new).collect();
     let list = controllers(&members);
     for member in &mut members {
@@ -206,7 +203,7 @@ pub async fn start_three() -> (Vec<Member>, Controllers) {
     (members, list)
 }
 
-pub async fn wait_for_cluster(handle: &QuorumHandle) {
+pub(crate) async fn wait_for_cluster(handle: &QuorumHandle) {
     let mut images = handle.images();
     let has_id = images.wait_for(|image| image.cluster_id().is_some());
     tokio::time::timeout(TEST_TIMEOUT, has_id)
@@ -216,7 +213,7 @@ pub async fn wait_for_cluster(handle: &QuorumHandle) {
 }
 
 /// Waits until every running member can propose and knows the current addresses of all voters.
-pub async fn wait_until_all_found(members: &[Member]) {
+pub(crate) async fn wait_until_all_found(members: &[Member]) {
     let mut addresses: Vec<String> = members.iter().map(|m| m.address.to_string()).collect();
     addresses.sort();
     let until = tokio::time::Instant::now() + TEST_TIMEOUT;
@@ -240,7 +237,7 @@ pub async fn wait_until_all_found(members: &[Member]) {
 }
 
 /// Waits for a leader, and returns its position in `members`.
-pub async fn leader(members: &[Member]) -> usize {
+pub(crate) async fn leader(members: &[Member]) -> usize {
     let until = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {
         let leads =
@@ -254,7 +251,7 @@ pub async fn leader(members: &[Member]) -> usize {
 }
 
 /// Allocates a producer id. Fails the test if the proposal is not committed.
-pub async fn allocate(handle: &QuorumHandle) -> u64 {
+pub(crate) async fn allocate(handle: &QuorumHandle) -> u64 {
     let outcomes = handle
         .propose(
             vec![Command::AllocateProducerIds { count: 1 }],
@@ -270,7 +267,7 @@ pub async fn allocate(handle: &QuorumHandle) -> u64 {
 
 /// Waits until all running members have applied the same entries, and checks that their images are
 /// equal.
-pub async fn check_agreement(members: &[Member]) {
+pub(crate) async fn check_agreement(members: &[Member]) {
     let running: Vec<QuorumHandle> = members
         .iter()
         .filter(|m| m.is_running())

@@ -4,6 +4,7 @@ use quorate_client::ClientError;
 use quorate_types::ErrorCode;
 
 use super::*;
+use crate::fake::{DEADLINE, FOREVER};
 
 #[tokio::test]
 async fn a_leader_that_does_not_answer_is_asked_again_long_before_the_record_expires() {
@@ -25,7 +26,7 @@ async fn a_leader_that_does_not_answer_is_asked_again_long_before_the_record_exp
 #[tokio::test]
 async fn a_record_that_could_not_be_delivered_reports_the_last_refusal() {
     let (_fake, client) = serve(Box::new(|_, _| Some(Err("NOT_ENOUGH_REPLICAS")))).await;
-    let producer = client.producer(options(Duration::from_millis(300)));
+    let producer = client.producer(options(Duration::from_secs(2)));
     let delivery = send(&producer, "a").await;
     let failed = delivery.wait().await.unwrap_err().to_string();
     assert!(failed.contains("NOT_ENOUGH_REPLICAS"), "{failed}");
@@ -104,10 +105,12 @@ async fn successive_producers_begin_at_different_partitions() {
 async fn a_record_that_a_silent_leader_has_goes_to_its_successor() {
     let script: Script = Box::new(|_, received| (received.leader_epoch? > EPOCH).then_some(Ok(5)));
     let (_leader, client, cluster) = serve_partitions(script, Duration::ZERO, 1).await;
-    let producer = client.producer(options(Duration::from_secs(60)));
+    let producer = client.producer(ProducerOptions {
+        request_timeout: FOREVER,
+        ..options(FOREVER)
+    });
     let sent = send(&producer, "a").await;
     cluster.leader_epoch.store(EPOCH + 1, Ordering::Relaxed);
-    // The producer would wait much longer for an answer.
-    let acked = tokio::time::timeout(Duration::from_secs(10), sent.wait()).await;
+    let acked = tokio::time::timeout(DEADLINE, sent.wait()).await;
     assert_eq!(acked.unwrap().unwrap().offset, Some(5));
 }

@@ -1,10 +1,11 @@
 //! Administrative calls about groups, also while their coordinator cannot be reached.
 
+use futures::future::join;
 use quorate_client::{Client, ClientError, ClientOptions, OffsetToCommit};
 use quorate_types::{Endpoint, ErrorCode, Offset, PartitionId};
-use tokio::time::Instant;
 
 use super::*;
+use crate::fake::FOREVER;
 use crate::fake::groups::Outcome;
 
 /// A port on which nobody listens.
@@ -52,15 +53,21 @@ async fn groups_are_listed_page_by_page_and_deleted_once() {
 }
 
 #[tokio::test]
-async fn calls_about_groups_fail_soon_if_no_node_can_be_reached() {
-    let client = client_of(unused_port());
-    let asked = Instant::now();
-    let described = client.describe_group("g").await.unwrap_err();
-    assert!(matches!(described, ClientError::Unreachable(_)));
-    let deleted = client.delete_group("g").await.unwrap_err();
-    assert!(matches!(deleted, ClientError::Unreachable(_)));
-    // Two calls give up after two seconds each, although a call may take fifteen.
-    assert!(asked.elapsed() < Duration::from_secs(10));
+async fn calls_about_groups_fail_before_their_timeout_if_no_node_can_be_reached() {
+    let address = Endpoint {
+        host: "127.0.0.1".to_owned(),
+        port: unused_port(),
+    };
+    let options = ClientOptions {
+        call_timeout: FOREVER,
+        ..ClientOptions::default()
+    };
+    let client = Client::new(vec![address], options).unwrap();
+
+    let calls = join(client.describe_group("g"), client.delete_group("g"));
+    let (described, deleted) = timeout(DEADLINE, calls).await.unwrap();
+    assert!(matches!(described, Err(ClientError::Unreachable(_))));
+    assert!(matches!(deleted, Err(ClientError::Unreachable(_))));
 }
 
 #[tokio::test]
@@ -77,7 +84,7 @@ async fn an_unreachable_coordinator_does_not_count_as_an_unreachable_cluster() {
     });
     let client = Client::new(bootstrap.to_vec(), ClientOptions::default()).unwrap();
     let asked = tokio::spawn(async move { client.committed_offsets("g").await });
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let found = cluster.ports[1];
     cluster.group.change(|state| state.coordinator = found);
     let offsets = timeout(DEADLINE, asked).await.unwrap().unwrap();

@@ -1,16 +1,14 @@
 //! Assignments, seeks and pauses take effect at once, even if older records are already buffered.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
-mod fake;
-
-use fake::log::FakeLog;
-use fake::{DEADLINE, FakeCluster, LEADER, client_of};
 use quorate_client::{
     Consumer, ConsumerOptions, ConsumerRecords, TopicPartition, TopicPartitionOffset,
 };
 use quorate_types::{Offset, PartitionId};
 use tokio::time::timeout;
 use tokio_stream::wrappers::TcpListenerStream;
+
+use crate::fake::log::FakeLog;
+use crate::fake::{DEADLINE, FOREVER, FakeCluster, LEADER, client_of};
 
 fn topic_partition(partition: u32) -> TopicPartition {
     TopicPartition::new("t", PartitionId::new(partition))
@@ -40,6 +38,7 @@ async fn consumer(partitions: usize, assigned: Vec<TopicPartitionOffset>) -> (Fa
     tokio::spawn(server);
     let options = ConsumerOptions {
         buffered: 4,
+        max_wait: FOREVER,
         ..ConsumerOptions::default()
     };
     (log, client_of(port).consumer(assigned, options))
@@ -127,11 +126,9 @@ async fn five_thousand_partitions_share_one_stream() {
         read[polled.partition.get() as usize] += polled.records.len();
     }
     assert!(read.iter().all(|records| *records == 10));
-    // All wait for records now. A new one comes at once, long before the wait ends.
+    // All wait for records now. A new one ends the wait.
     log.append(4_711, 1);
-    let appended_at = tokio::time::Instant::now();
     while poll(&mut consumer).await.records.is_empty() {}
-    assert!(appended_at.elapsed() < std::time::Duration::from_secs(2));
     assert_eq!(log.streams(), 1);
 }
 

@@ -1,6 +1,5 @@
 //! What the fake servers of these tests share: a cluster of one broker, which leads all partitions
 //! of the topic `t`, and a client that only knows its address.
-#![allow(dead_code, reason = "not every test needs all of it")]
 
 pub mod groups;
 pub mod log;
@@ -30,6 +29,9 @@ pub const EPOCH: i32 = 7;
 pub const TOPIC_ID: [u8; 16] = [1; 16];
 /// Tests fail if something takes longer.
 pub const DEADLINE: Duration = Duration::from_secs(20);
+
+/// A timeout or wait that no test outlasts.
+pub const FOREVER: Duration = Duration::from_secs(3_600);
 
 pub type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 

@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::fake::work::FakeWorkCall;
 use crate::fake::{DEADLINE, refused};
-use crate::{Cluster, LONG, cluster};
+use crate::group::{Cluster, LONG, cluster};
 
 fn start_worker(cluster: &Cluster) -> Worker {
     let nodes = cluster.ports.iter().map(|&port| Endpoint {

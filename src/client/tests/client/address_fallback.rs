@@ -1,10 +1,6 @@
 //! If a leader's advertised address cannot be reached, the client goes through a bootstrap address
 //! and lets the node there forward the request.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
-mod fake;
-
-use fake::{Answers, DEADLINE, FakeCluster, LEADER, answer_fetches, client_of, unimplemented};
 use quorate_client::{
     Client, ConsumerOptions, ProducerOptions, ProducerRecord, TopicPartitionOffset,
 };
@@ -17,6 +13,10 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::fake::{
+    Answers, DEADLINE, FakeCluster, LEADER, answer_fetches, client_of, unimplemented,
+};
 
 /// A node that forwards requests if they allow it.
 struct ForwardingNode;

@@ -1,10 +1,7 @@
 //! A group member, and the calls about groups, against a fake coordinator.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod admin;
 mod commits;
-#[path = "../fake/mod.rs"]
-mod fake;
 mod membership;
 mod poll_timeout;
 mod start_offsets;
@@ -12,12 +9,13 @@ mod worker;
 
 use std::time::Duration;
 
-use fake::groups::{Call, FakeGroup, GroupState};
-use fake::log::FakeLog;
-use fake::{DEADLINE, FakeCluster, LEADER, client_of};
 use quorate_client::{ConsumerRecords, GroupConsumer, GroupEvent, GroupOptions, StartPosition};
 use tokio::time::timeout;
 use tokio_stream::wrappers::TcpListenerStream;
+
+use crate::fake::groups::{Call, FakeGroup, GroupState};
+use crate::fake::log::FakeLog;
+use crate::fake::{DEADLINE, FakeCluster, LEADER, client_of};
 
 const PARTITIONS: usize = 3;
 /// Longer than a test may take: it fails if a heartbeat waits for this.

@@ -1,14 +1,12 @@
 //! Which failures of an administrative call make the client try another node.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
-mod fake;
-
-use fake::{FakeCluster, LEADER, refused};
 use quorate_client::{Client, ClientOptions};
 use quorate_types::{Endpoint, ErrorCode};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
+
+use crate::fake::{FakeCluster, LEADER, refused};
 
 async fn serve(cluster: FakeCluster) -> Endpoint {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
