@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_types::NodeId;
 
 use crate::harness::Cluster;
+use crate::measurement::record_duration;
 
 /// The most lines to print.
 const LINES: usize = 120;
@@ -30,20 +31,20 @@ impl GapStats {
         gap.copied().unwrap_or_default()
     }
 
-    /// Prints count and percentiles, unless there are no gaps.
-    pub fn print(&mut self, what: &str) {
-        let count = self.0.len();
-        if count == 0 {
+    /// Records the median, the 99th percentile and the maximum as figures, unless there are no gaps.
+    pub fn record(&mut self, name: &str) {
+        if self.0.is_empty() {
             return;
         }
-        let mut at = |percent| self.percentile(percent).as_millis();
-        println!(
-            "{what}: {count} gaps, p50 {} ms, p90 {} ms, p99 {} ms, max {} ms",
-            at(50),
-            at(90),
-            at(99),
-            at(100)
-        );
+        for (label, percent) in [("p50", 50), ("p99", 99), ("max", 100)] {
+            record_duration(&format!("{name}, {label}"), self.percentile(percent));
+        }
+    }
+}
+
+impl FromIterator<Duration> for GapStats {
+    fn from_iter<I: IntoIterator<Item = Duration>>(gaps: I) -> Self {
+        Self(gaps.into_iter().collect())
     }
 }
 

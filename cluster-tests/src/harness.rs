@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Deref;
 use std::path::Path;
-use std::str::FromStr;
 use std::time::Duration;
 
 use quorate::{LocalCluster, LocalClusterOptions, NodePlan, NodeState};
@@ -411,15 +410,4 @@ pub fn buffer_bound(flags: &[&str]) -> u64 {
     let resolved = layers.expect("values of flags").resolve();
     let settings = NodeSettings::from_resolved(&resolved, "h");
     settings.expect("settings of a node").buffer_bound()
-}
-
-/// The number in an environment variable, or `default` if the variable is not set.
-///
-/// # Panics
-/// If its value is not a number.
-pub fn variable<T: FromStr>(name: &str, default: T) -> T {
-    std::env::var(name).map_or(default, |value| {
-        let number = value.parse();
-        number.unwrap_or_else(|_| panic!("{name} is not a number: {value}"))
-    })
 }

@@ -9,10 +9,16 @@ use quorate_client::Client;
 use quorate_proto::v1;
 use quorate_types::NodeId;
 use quorate_workload::{Writer, WriterOptions};
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, sleep_until};
+
+use crate::tier::by_tier;
 
 /// The longest wait for any condition.
 const DEADLINE: Duration = Duration::from_secs(60);
+
+/// The bounds of the time between the starts of two attempts of [`eventually`].
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Partitions of a topic under load.
 const PARTITIONS: u32 = 6;
@@ -25,19 +31,24 @@ pub struct View {
 }
 
 /// Waits until an attempt succeeds. After [`DEADLINE`] it panics with `what` and the last error.
+///
+/// An attempt may be as expensive as starting a process, so attempts become rarer during a long wait. This adds at most
+/// 20 ms or a tenth to the wait.
 pub async fn eventually<T, E, F>(what: &str, mut attempt: impl FnMut() -> F) -> T
 where
     E: Display,
     F: Future<Output = Result<T, E>>,
 {
-    let deadline = Instant::now() + DEADLINE;
-    let mut again = interval(Duration::from_millis(20));
+    let start = Instant::now();
     loop {
-        again.tick().await;
+        let attempt_start = Instant::now();
         match attempt().await {
             Ok(value) => return value,
-            Err(error) => assert!(Instant::now() < deadline, "waited for {what}: {error}"),
+            Err(error) => assert!(start.elapsed() < DEADLINE, "waited for {what}: {error}"),
         }
+
+        let interval = ((attempt_start - start) / 10).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        sleep_until(attempt_start + interval).await;
     }
 }
 
@@ -149,9 +160,15 @@ impl View {
         .await
     }
 
-    /// Creates a topic of six partitions with three replicas each, and starts to write to all of them:
-    /// eight records every 2 ms.
+    /// Creates a topic of six partitions with three replicas each, and starts to write to all of them: eight records
+    /// every 2 ms. The quick tier runs many clusters at once, so it writes only every 25 ms.
     pub async fn write_to(&self, topic: &str) -> Writer {
+        let interval = Duration::from_millis(by_tier(25, 2, 2));
+        self.write_every(topic, interval).await
+    }
+
+    /// Like [`write_to`](Self::write_to), with this time between two writes in every tier.
+    pub async fn write_every(&self, topic: &str, interval: Duration) -> Writer {
         let config = BTreeMap::new();
         let created = self.client.create_topic(topic, PARTITIONS, 3, config).await;
         created.expect("a topic can be made");
@@ -160,7 +177,7 @@ impl View {
             partitions: PARTITIONS,
             keys: 60,
             records: 8,
-            interval: Duration::from_millis(2),
+            interval,
         };
         Writer::start(&self.client, options)
     }

@@ -1,55 +1,42 @@
-//! Feeds the fuzz targets of `cluster_tests::fuzzed` with randomly changed samples, for 4 s each, and with
-//! the corpora in `fuzz/`, which have every input that once broke something.
+//! Feeds the fuzz targets of `cluster_tests::fuzzed` with randomly changed samples, and with the corpora in `fuzz/`,
+//! which have every input that once broke something.
 //!
-//! `FUZZ_SECONDS=300` runs longer, `FUZZ_SEED=…` runs one seed again. `.ci/long` runs the same targets
-//! guided by coverage.
+//! The tier sets the number of cases, and `SEED` the first of them. `.ci/long` also runs the same targets guided by
+//! coverage.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use cluster_tests::fuzzed::{
     CODECS, DECODERS, TARGETS, batches, kafka, logins, message_sets, messages, metadata, recovery,
     seeds,
 };
 use cluster_tests::hostile::batch;
+use cluster_tests::{by_tier, seed};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 
-fn number(variable: &str) -> Option<u64> {
-    let set = std::env::var(variable).ok()?;
-    Some(
-        set.parse()
-            .unwrap_or_else(|_| panic!("{variable}={set}: must be a number")),
-    )
-}
-
-/// Runs a target with one seed after another until its time is over. A panic prints the seed.
-fn fuzz(target: impl Fn(&mut StdRng)) {
+/// Runs a target with one seed after another. A panic prints the seed.
+///
+/// `quick_cases` is the number of cases in the quick tier, where each target should take about a second.
+fn fuzz(quick_cases: u64, target: impl Fn(&mut StdRng)) {
     struct PrintSeed(u64);
     impl Drop for PrintSeed {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                eprintln!("again with FUZZ_SEED={}", self.0);
+                eprintln!("again with SEED={}", self.0);
             }
         }
     }
-    if let Some(seed) = number("FUZZ_SEED") {
-        let _printed = PrintSeed(seed);
-        return target(&mut StdRng::seed_from_u64(seed));
-    }
-    let time = Duration::from_secs(number("FUZZ_SECONDS").unwrap_or(4));
-    let (begun, first) = (Instant::now(), rand::rng().next_u64() >> 8);
-    let mut seed = first;
-    while begun.elapsed() < time {
+
+    let first_seed = seed();
+    for case in 0..quick_cases * by_tier(1, 10, 300) {
+        let seed = first_seed.wrapping_add(case);
         let _printed = PrintSeed(seed);
         target(&mut StdRng::seed_from_u64(seed));
-        seed += 1;
     }
-    println!("{} runs from seed {first}", seed - first);
-    assert!(seed > first, "there was time for one run at least");
 }
 
 /// Changes bytes: flips, numbers at the ends of their ranges, cuts, repeats, noise.
@@ -79,9 +66,9 @@ fn mutate(random: &mut StdRng, bytes: &mut Vec<u8>, from: usize) {
 }
 
 /// Runs a target on randomly changed samples.
-fn changed(target: &str, taken: fn(&[u8])) {
+fn changed(target: &str, quick_cases: u64, taken: fn(&[u8])) {
     let samples = seeds(target);
-    fuzz(|random| {
+    fuzz(quick_cases, |random| {
         let mut bytes = samples[random.random_range(0..samples.len())].1.clone();
         mutate(random, &mut bytes, 0);
         taken(&bytes);
@@ -90,7 +77,7 @@ fn changed(target: &str, taken: fn(&[u8])) {
 
 #[test]
 fn no_batch_breaks_who_parses_or_reads_it() {
-    fuzz(|random| {
+    fuzz(25_000, |random| {
         let owned: Vec<Vec<u8>> = (0..random.random_range(1..8))
             .map(|_| vec![random.random(); random.random_range(0..200)])
             .collect();
@@ -105,32 +92,32 @@ fn no_batch_breaks_who_parses_or_reads_it() {
 
 #[test]
 fn no_bytes_break_who_reads_a_kafka_request() {
-    changed("kafka", kafka);
+    changed("kafka", 100_000, kafka);
 }
 
 #[test]
 fn no_bytes_log_anybody_in() {
-    changed("logins", logins);
+    changed("logins", 100_000, logins);
 }
 
 #[test]
 fn no_bytes_break_who_converts_a_message_set() {
-    changed("message_sets", message_sets);
+    changed("message_sets", 100_000, message_sets);
 }
 
 #[test]
 fn no_bytes_break_who_decodes_a_message() {
-    changed("messages", messages);
+    changed("messages", 15_000, messages);
 }
 
 #[test]
 fn no_bytes_break_who_reads_or_applies_metadata() {
-    changed("metadata", metadata);
+    changed("metadata", 15_000, metadata);
 }
 
 #[test]
 fn no_files_break_who_recovers_a_log() {
-    changed("recovery", recovery);
+    changed("recovery", 15_000, recovery);
 }
 
 fn corpus(target: &str) -> PathBuf {
@@ -166,7 +153,7 @@ fn the_metadata_corpus_has_the_current_format() {
 /// Run this after a change of a target's input format:
 /// `cargo test -p cluster-tests --test fuzz -- --ignored`.
 #[test]
-#[ignore = "writes the seeds of the corpora"]
+#[ignore = "records the seeds of the corpora"]
 fn write_the_seeds() {
     for (name, _) in TARGETS {
         let corpus = corpus(name);

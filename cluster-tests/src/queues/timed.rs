@@ -1,5 +1,5 @@
 //! Scenarios in which a record must be delivered at a certain time. They assert that it is delivered, and not too early.
-//! They return how late it was, which only tests on an idle machine can judge.
+//! They return how late it was, which the timing tests record.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, produce_raw, resident};
+use cluster_tests::{Cluster, by_tier, eventually, produce_raw, resident};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use quorate_proto::v1::{Acks, FILE_DESCRIPTOR_SET};
@@ -33,8 +33,8 @@ const CONNECTIONS: usize = 1_000;
 const STREAMS: u32 = 5_000;
 /// Streams opened above a port's limit.
 const ABOVE: u32 = 1_000;
-/// How long a node may take to answer or close.
-const SOON: Duration = Duration::from_secs(15);
+/// How long a node may take to answer or close. After a minute, it would close any idle connection.
+const SOON: Duration = Duration::from_secs(50);
 /// The most that resident memory may grow, in KiB: the allocator keeps freed memory.
 const GROWTH_KIB: u64 = 256 << 10;
 
@@ -260,7 +260,7 @@ async fn every_method(to: &Endpoint, random: &mut StdRng) -> usize {
         for service in &file.service {
             for method in &service.method {
                 let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
-                for _ in 0..20 {
+                for _ in 0..by_tier(5, 20, 20) {
                     let mut message = vec![0; random.random_range(1..200)];
                     random.fill_bytes(&mut message);
                     // A length that runs over the end: never a message.

@@ -404,7 +404,7 @@ fn a_directory_of_another_cluster_is_refused() {
 }
 
 #[test]
-fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
+fn a_node_without_a_cluster_stops_without_waiting_in_every_stage_of_its_start() {
     let _machine = MachineLock::shared();
     let root = TempDir::new().unwrap();
     let node = Node::new(&root.path().join("data"), "127.0.0.12");
@@ -416,6 +416,8 @@ fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
     let alone = [
         ("controllers", Some(&*controllers)),
         ("log-level", Some("debug")),
+        // A node that waited for the other controllers would outlast the test.
+        ("shutdown-timeout", Some("1h")),
     ];
     // SIGTERM after each number of lines of output.
     for lines in [0, 1, 2, 5, 10, 20, 40] {
@@ -424,11 +426,8 @@ fn a_node_without_a_cluster_stops_soon_in_every_stage_of_its_start() {
         let mut log = BufReader::new(process.0.stderr.take().unwrap()).lines();
         let said: Vec<String> = log.by_ref().take(lines).map(Result::unwrap).collect();
         let reader = std::thread::spawn(move || log.for_each(drop));
-        let told = Instant::now();
         terminate(&process);
-        let status = ended("a node without a cluster", &mut process);
-        let took = told.elapsed();
-        assert!(took < Duration::from_secs(5), "{took:?} after {said:#?}");
+        let status = ended(&format!("a node that logged {said:#?}"), &mut process);
         // A signal before the node listens for signals kills it.
         assert!(status.success() || status.code().is_none(), "{status}");
         reader.join().unwrap();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_tests::{DevCluster, MachineLock, eventually};
+use cluster_tests::{DevCluster, MachineLock, by_tier, eventually, record_duration};
 use futures::future::join_all;
 use quorate_client::{Client, OffsetToCommit, ProducerOptions, ProducerRecord, WorkerOptions};
 use quorate_types::{Endpoint, Offset, PartitionId};
@@ -24,13 +24,6 @@ use crate::BINARY;
 
 /// The topic that `quorate dev` creates.
 const TOPIC: &str = "demo";
-/// The longest time until a page has left a dead node: 1 s in a release build.
-const MOVES_WITHIN: Duration = Duration::from_secs(if cfg!(debug_assertions) { 5 } else { 1 });
-/// The longest time until a page is there: 100 ms in a release build.
-const LOADS_WITHIN: Duration =
-    Duration::from_millis(if cfg!(debug_assertions) { 2_000 } else { 100 });
-/// How far the pause on the page may differ from what a client measures.
-const SAME_PAUSE_MS: u128 = if cfg!(debug_assertions) { 500 } else { 20 };
 
 /// Sends a request, and returns the answer with its head.
 async fn answer_to(node: &Endpoint, request: &str) -> String {
@@ -204,11 +197,10 @@ async fn what_a_search_has_found_can_be_downloaded() {
     assert_eq!(file.matches("\"offset\":").count(), 5, "{file}");
 }
 
-/// Each page within [`LOADS_WITHIN`] and 150 kB. `TOPICS=10000` with a release build is the real test.
 #[tokio::test]
-async fn pages_stay_small_and_quick_with_many_topics() {
+async fn pages_stay_small_with_many_topics() {
     const MAX_BYTES: usize = 150_000;
-    let topics = std::env::var("TOPICS").map_or(200, |count| count.parse().unwrap());
+    let topics = by_tier(200, 2_000, 10_000);
     let cluster = DevCluster::start(BINARY, 3).await;
     let client = cluster.client();
     let names: Vec<String> = (0..topics)
@@ -229,10 +221,9 @@ async fn pages_stay_small_and_quick_with_many_topics() {
         answer_to(node, &request).await;
         let begun = Instant::now();
         let page = answer_to(node, &request).await;
-        let took = begun.elapsed();
-        println!("{name}: {} ms, {} kB", took.as_millis(), page.len() / 1_000);
+        record_duration(&format!("page {name}"), begun.elapsed());
         assert!(page.starts_with("HTTP/1.1 200"), "{name}: {page}");
-        assert!(page.len() < MAX_BYTES && took < LOADS_WITHIN, "{name}");
+        assert!(page.len() < MAX_BYTES, "{name} has {} bytes", page.len());
     }
 }
 
@@ -349,6 +340,7 @@ async fn a_failover_is_shown_as_clients_see_it() {
     let mut browser = Browser::start().await;
     let first = &cluster.addresses[0];
     browser.open(&format!("http://{first}/failover")).await;
+    let page_start = Instant::now();
     browser.click("Start writing").await;
     browser.wait_for_text("Now kill a node").await;
     // The same load as that of the page, with the same leaders.
@@ -361,20 +353,22 @@ async fn a_failover_is_shown_as_clients_see_it() {
     browser.click("Kill node 2").await;
     browser.wait_for_text("writes resumed after").await;
     let gaps = writer.gaps(killed).into_values();
-    let measured = gaps.max().unwrap().as_millis();
+    let measured = gaps.max().unwrap();
     let title = browser
         .value("document.querySelector('h1').innerText")
         .await;
     let text = title.as_str().unwrap().rsplit("after ").next().unwrap();
-    let shown: u128 = text
+    let shown_ms = text
         .trim_end_matches(" ms")
         .replace(',', "")
         .parse()
         .unwrap();
-    println!("the page shows a pause of {shown} ms, a client measured {measured} ms");
+    let shown = Duration::from_millis(shown_ms);
+    record_duration("pause on the page", shown);
+    record_duration("pause of a client", measured);
     assert!(
-        shown.abs_diff(measured) <= SAME_PAUSE_MS,
-        "{shown} and {measured}"
+        !shown.is_zero() && shown < page_start.elapsed(),
+        "the page shows a pause of {shown:?}"
     );
     let script = "document.querySelector('.sum').innerText.replace(/\\s+/g, ' ')";
     let sum = browser.value(script).await;
@@ -424,9 +418,7 @@ async fn a_page_leaves_its_dead_node() {
         .wait_until(&format!("location.host != '{first}'"))
         .await;
     browser.wait_for_text("Node 1 is down").await;
-    let took = killed.elapsed();
-    println!("the page was on another node after {} ms", took.as_millis());
-    assert!(took < MOVES_WITHIN, "{took:?}");
+    record_duration("move to another node", killed.elapsed());
 }
 
 /// SEC-16.

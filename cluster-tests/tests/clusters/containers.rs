@@ -1,10 +1,11 @@
 //! The cluster of `docker-compose.yml`, with clients on the host and in its network, while containers are
-//! killed, frozen and cut off. `.ci/containers` sets up Docker and runs this. `KILLS` sets how many
-//! leaders are killed to measure the gaps (default 2), which are printed.
+//! killed, frozen and cut off. `.ci/containers` sets up Docker and runs this.
 
 use std::time::Duration;
 
-use cluster_tests::{Containers, MachineLock, acknowledged_after, eventually};
+use cluster_tests::{
+    Containers, MachineLock, acknowledged_after, by_tier, eventually, record_duration,
+};
 use quorate_types::NodeId;
 use quorate_workload::{SentRecord, Writer, check, read_all};
 use tokio::io::AsyncWriteExt;
@@ -15,10 +16,6 @@ use tokio::time::{Instant, interval};
 
 const HOST_TOPIC: &str = "from-the-host";
 const INNER_TOPIC: &str = "from-a-container";
-/// Far above the promised gap (1 s; 2 s with the controller): a busy machine is no failure.
-const BOUND: Duration = Duration::from_secs(5);
-/// The gap for a frozen node, whose session must time out first (3 s).
-const SILENT_BOUND: Duration = Duration::from_secs(12);
 /// A failover is over after this time without a gap.
 const OVER: Duration = Duration::from_millis(1_500);
 /// Longer than a silent node's session.
@@ -168,12 +165,12 @@ async fn clients_on_the_host_and_in_the_network_outlive_kill_pause_and_disconnec
     cluster.unpause(node).await;
     restored(&cluster).await;
 
-    let mut cut_off = Vec::new();
-    for controller in [false, true] {
+    for (role, controller) in [("leader", false), ("controller", true)] {
         let node = victim(&cluster, controller).await;
         let at = Instant::now();
         cluster.disconnect(node).await;
-        cut_off.push(gap(&writer, at, SILENCE, "a leader was cut off").await);
+        let cut_off = gap(&writer, at, SILENCE, "a leader was cut off").await;
+        record_duration(&format!("gap after cutting off a {role}"), cut_off);
         cluster.connect(node).await;
         restored(&cluster).await;
     }
@@ -189,10 +186,10 @@ async fn clients_on_the_host_and_in_the_network_outlive_kill_pause_and_disconnec
     cluster.start_node(node).await;
     restored(&cluster).await;
 
-    println!("gap after a kill {killed:?}, after a clean stop {stopped:?}");
-    println!("gap after a pause {paused:?}, after each cut {cut_off:?}");
-    assert!(killed.max(stopped) <= BOUND);
-    assert!(cut_off.into_iter().chain([paused]).max() <= Some(SILENT_BOUND));
+    record_duration("gap after a kill", killed);
+    record_duration("gap after a pause", paused);
+    record_duration("gap after a clean stop", stopped);
+
     let sent = inner.finish().await;
     let stored = read_all(&cluster.view.client, INNER_TOPIC).await.unwrap();
     assert_eq!(check(&sent, &stored), []);
@@ -216,9 +213,9 @@ async fn clients_on_the_host_and_in_the_network_outlive_kill_pause_and_disconnec
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a container engine"]
-async fn the_gap_after_the_kill_of_a_leaders_container_is_short() {
+async fn the_gap_after_the_kill_of_a_leaders_container_is_measured_and_nothing_is_lost() {
     let _machine = MachineLock::exclusive();
-    let kills: u32 = std::env::var("KILLS").map_or(2, |kills| kills.parse().unwrap());
+    let kills = by_tier(2, 2, 10);
     let cluster = Containers::start().await;
     let writer = cluster.view.write_to(HOST_TOPIC).await;
     let mut table = vec!["kill  node  controller  gap (ms)".to_owned()];
@@ -241,7 +238,7 @@ async fn the_gap_after_the_kill_of_a_leaders_container_is_short() {
     }
     println!("{}", table.join("\n"));
     nothing_is_lost(&cluster, writer).await;
-    assert!(longest <= BOUND, "{longest:?}");
+    record_duration("longest gap", longest);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

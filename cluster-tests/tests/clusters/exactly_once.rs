@@ -1,15 +1,14 @@
 //! An idempotent producer loses answers, and leaders are killed and restarted: each record is in the log
 //! once, in order per key. Clients use proxies that forward requests but lose the answers and then cut the
 //! connection, at times drawn from a printed seed.
-//!
-//! `RECORDS` sets the number of records (default 20,000), `SEED` the times.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use cluster_tests::{Cluster, LossyProxy, acknowledged_after, eventually, metric};
+use cluster_tests::{Cluster, LossyProxy, acknowledged_after, by_tier, eventually, metric, seed};
 use parking_lot::Mutex;
 use quorate::NodePlan;
 use quorate_types::Endpoint;
@@ -61,10 +60,6 @@ impl Visit for Said<'_> {
     }
 }
 
-fn variable(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|given| given.parse().unwrap())
-}
-
 /// The number of records that a node has acknowledged since its start, duplicates included.
 async fn answered(node: &Endpoint) -> u64 {
     eventually("the node's figures", || {
@@ -75,9 +70,8 @@ async fn answered(node: &Endpoint) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_record_is_there_once_whatever_is_lost_on_the_way() {
-    let records = variable("RECORDS").unwrap_or(20_000);
-    let seed = variable("SEED").unwrap_or_else(rand::random);
-    println!("SEED={seed}");
+    let records = by_tier(5_000, 100_000, 1_000_000);
+    let seed = seed();
     let retries = Retries::default();
     tracing::subscriber::set_global_default(retries.clone()).unwrap();
     let mut nodes = NodePlan::on_free_ports(3).unwrap();
@@ -92,7 +86,8 @@ async fn each_record_is_there_once_whatever_is_lost_on_the_way() {
     }
     let binary = Path::new(BINARY);
     let mut cluster = Cluster::start_at(binary, &[], nodes).await;
-    let writer = cluster.write_to(TOPIC).await;
+    // Requests must be in flight whenever a connection is cut.
+    let writer = cluster.write_every(TOPIC, Duration::from_millis(2)).await;
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
     proxies.iter().for_each(|proxy| proxy.set_losing(true));
 
@@ -108,6 +103,15 @@ async fn each_record_is_there_once_whatever_is_lost_on_the_way() {
         cluster.all_active().await;
         cluster.all_in_sync(TOPIC).await;
     }
+
+    let has_lost_answers =
+        |proxy: &LossyProxy| proxy.connections_cut() > 0 && proxy.bytes_lost() > 0;
+    eventually("answers to be lost", || async {
+        let is_lost = proxies.iter().any(has_lost_answers);
+        is_lost.then_some(()).ok_or("nothing was lost on the way")
+    })
+    .await;
+
     // The last records are acknowledged through the lossy proxies, too.
     let history = writer.finish().await.unwrap();
     proxies.iter().for_each(|proxy| proxy.set_losing(false));
@@ -131,5 +135,4 @@ async fn each_record_is_there_once_whatever_is_lost_on_the_way() {
     let unknown = history.iter().find(|sent| sent.acknowledged.is_none());
     assert_eq!(unknown, None, "every record is acknowledged in the end");
     assert_eq!(stored.len(), history.len());
-    assert!(cut > 0 && lost > 0, "nothing was lost on the way");
 }

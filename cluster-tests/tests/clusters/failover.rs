@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, eventually};
+use cluster_tests::{Cluster, acknowledged_after, by_tier, eventually};
 use quorate_types::NodeId;
 use quorate_workload::{Writer, check, read_all};
 use serde_json::Value;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::BINARY;
 
 const TOPIC: &str = "numbered";
-const STOP: Duration = Duration::from_secs(30);
+const STOP: Duration = Duration::from_secs(60);
 
 async fn goes_on(writer: &Writer, after: &str) {
     let what = format!("acknowledged records after {after}");
@@ -76,7 +76,9 @@ async fn pages(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_records_survive_the_kill_of_any_node_and_of_all() {
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
-    let writer = cluster.write_to(TOPIC).await;
+    // Requests must be in flight whenever a node is killed.
+    let interval = Duration::from_millis(by_tier(8, 2, 2));
+    let writer = cluster.write_every(TOPIC, interval).await;
     goes_on(&writer, "the start").await;
 
     let leader = cluster.leader(TOPIC, 0).await;

@@ -1,6 +1,6 @@
 //! Members of a group, each in its own process, share six partitions. A third member joins, one is killed,
 //! all restart. The nodes of the coordinator, of the active controller and of a leader are killed between
-//! these steps in one round, and during them in the next. `ROUNDS` sets the number of rounds (default 2).
+//! these steps in one round, and during them in the next.
 //! Prints how long partitions paused.
 //!
 //! In the end every record was processed in order by one member at a time, and again only if a killed
@@ -11,7 +11,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_tests::{
-    Cluster, MemberAction, MemberProcess, MemberReport, acknowledged_after, eventually, monotonic,
+    Cluster, MemberAction, MemberProcess, MemberReport, acknowledged_after, by_tier, eventually,
+    monotonic,
 };
 use quorate_types::NodeId;
 use quorate_workload::{StoredRecord, Writer, WriterOptions, check, read_all};
@@ -22,12 +23,12 @@ use crate::BINARY;
 const TOPIC: &str = "shared";
 const GROUP: &str = "sharing";
 const PARTITIONS: u32 = 6;
-/// It must outlast a failover of the coordinator, which takes many seconds in a test build on a busy machine.
-const SESSION: Duration = Duration::from_secs(if cfg!(debug_assertions) { 15 } else { 6 });
-/// The longest pause of a partition that stays with its member while another joins.
-const STAYS: Duration = Duration::from_millis(500);
-/// Test builds may take this many times as long: a busy machine is no failure.
-const BUSY: u32 = if cfg!(debug_assertions) { 10 } else { 1 };
+
+/// The members' session timeout. It must outlast a failover of the coordinator, which takes many seconds in a debug build
+/// on a busy machine.
+fn session() -> Duration {
+    Duration::from_secs(by_tier(15, 6, 6))
+}
 
 /// The role of a node to kill.
 #[derive(Debug, Clone, Copy)]
@@ -58,9 +59,11 @@ struct Test {
 }
 
 impl Test {
+    /// Starts a cluster, a writer, and the members `a0` and `b0`.
     async fn start() -> Self {
-        let binary = Path::new(BINARY);
-        let cluster = Cluster::start(binary).await;
+        // The partitions of a killed member would never move if the node ignored the member's own session timeout.
+        let flags = ["--group-session-timeout", "10m"];
+        let cluster = Cluster::start_with(Path::new(BINARY), &flags).await;
         let created = cluster
             .client
             .create_topic(TOPIC, PARTITIONS, 3, BTreeMap::new())
@@ -70,22 +73,28 @@ impl Test {
             topic: TOPIC.to_owned(),
             partitions: PARTITIONS,
             keys: 60,
-            records: 2,
-            interval: Duration::from_millis(2),
+            records: by_tier(6, 2, 2),
+            interval: Duration::from_millis(by_tier(25, 2, 2)),
         };
         let writer = Writer::start(&cluster.client, options);
         acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
-        Self {
+
+        let mut test = Self {
             cluster,
             writer,
             members: BTreeMap::new(),
-        }
+        };
+        test.join("a0");
+        test.join("b0");
+        test.shares(&[3, 3]).await;
+        test.goes_on("two have joined").await;
+        test
     }
 
     fn join(&mut self, name: &str) {
         let binary = Path::new(env!("CARGO_BIN_EXE_group-member"));
         let nodes = self.cluster.processes.addresses();
-        let process = MemberProcess::start(binary, &nodes, (GROUP, TOPIC), SESSION);
+        let process = MemberProcess::start(binary, &nodes, (GROUP, TOPIC), session());
         let member = Member {
             process,
             killed: None,
@@ -252,9 +261,14 @@ impl Test {
             longest(moved.clone()),
         );
         assert_eq!(stayed.len(), 4, "{before:?}, then {after:?}");
-        if kill.is_none() {
-            let in_time = stayed.values().all(|pause| *pause <= STAYS * BUSY);
-            assert!(in_time, "{stayed:?}");
+        // A partition that stays with its member is never revoked, not even for a moment.
+        for (name, member) in &self.members {
+            for report in member.process.reports() {
+                if let MemberAction::GivenUp { partition } = report.what {
+                    let is_interrupted = report.at > since && stayed.contains_key(&partition);
+                    assert!(!is_interrupted, "{name} gave up partition {partition}");
+                }
+            }
         }
         self.is_over(killed, "the third has joined").await;
     }
@@ -279,12 +293,9 @@ impl Test {
         let moved: Vec<Duration> = delays.collect();
         println!("{name} was killed, and what it had moved {moved:?} later");
         assert_eq!(moved.len(), had.len());
-        // It was heard last a third of its session before, at most; and a coordinator that has only just
-        // taken over waits for as long as the former one can have answered, too.
-        let wrong = moved
-            .iter()
-            .find(|after| **after < SESSION / 2 || **after > SESSION * 2 * BUSY);
-        assert_eq!(wrong, None, "{SESSION:?}");
+        // Its last heartbeat was at most a third of its session before the kill.
+        let too_early = moved.iter().find(|after| **after < session() / 2);
+        assert_eq!(too_early, None, "the session is {:?}", session());
         self.is_over(killed, "a member was killed").await;
     }
 
@@ -426,13 +437,20 @@ fn of_partition(stored: &[StoredRecord], partition: u32) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_share_partitions_whoever_is_killed() {
-    let rounds: u32 = std::env::var("ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
+async fn members_keep_their_partitions_while_nodes_are_killed() {
     let mut test = Test::start().await;
-    test.join("a0");
-    test.join("b0");
-    test.shares(&[3, 3]).await;
-    test.goes_on("two have joined").await;
+    test.third_joins("c0", None).await;
+    for which in [Which::Coordinator, Which::Controller, Which::Leader] {
+        test.nothing_moves(which).await;
+    }
+    finish(test, &["a0", "b0", "c0"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for the sessions of four killed members"]
+async fn members_share_partitions_whoever_is_killed() {
+    let rounds = by_tier(2, 2, 6);
+    let mut test = Test::start().await;
     for round in 0..rounds {
         let third = format!("c{round}");
         let meanwhile = |which| (round % 2 == 1).then_some(which);
@@ -447,7 +465,11 @@ async fn members_share_partitions_whoever_is_killed() {
             .await;
         test.all_restart(round, meanwhile(Which::Leader)).await;
     }
+    finish(test, &[&format!("a{rounds}"), &format!("b{rounds}")]).await;
+}
 
+/// Lets the running members process all records and leave, and checks what every member has reported.
+async fn finish(test: Test, running_members: &[&str]) {
     let Test {
         cluster,
         writer,
@@ -457,7 +479,6 @@ async fn members_share_partitions_whoever_is_killed() {
     let client = &cluster.client;
     let stored = eventually("everything can be read", || read_all(client, TOPIC)).await;
     assert_eq!(check(&history, &stored)[..], []);
-    let last = [format!("a{rounds}"), format!("b{rounds}")];
     eventually("everything to be processed", || async {
         let numbers: BTreeSet<u64> = stored.iter().map(|record| record.number).collect();
         let mut left = numbers;
@@ -469,8 +490,8 @@ async fn members_share_partitions_whoever_is_killed() {
         left.is_empty().then_some(()).ok_or(format!("{left:?}"))
     })
     .await;
-    for name in &last {
-        members.get_mut(name).unwrap().process.leave().await;
+    for name in running_members {
+        members.get_mut(*name).unwrap().process.leave().await;
     }
     let owners = owned(&members);
     let mut twice = BTreeMap::<String, u64>::new();

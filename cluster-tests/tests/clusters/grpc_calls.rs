@@ -2,14 +2,14 @@
 //! recorded, since it passes them on.
 //!
 //! After a change that clients are meant to see: `cargo test --test clusters -- --ignored record_the_calls`.
-//! `RECORD_WITH` names another binary, for instance that of the version before.
+//! `BINARY_UNDER_TEST` names another binary, for instance that of the version before.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::{Buf, BufMut};
 use cluster_tests::hostile::batch;
-use cluster_tests::{Cluster, MachineLock};
+use cluster_tests::{Cluster, MachineLock, binary_under_test};
 use prost::Message;
 use quorate_proto::v1;
 use quorate_record::Compression;
@@ -229,9 +229,8 @@ async fn recorded_calls_get_the_same_answers_from_a_node_that_passes_them_on() {
 #[ignore = "records the present answers"]
 async fn record_the_calls() {
     let _machine = MachineLock::exclusive();
-    let binary = std::env::var("RECORD_WITH").unwrap_or_else(|_| BINARY.to_owned());
     let calls = [calls_to_leader(), calls_to_coordinator()].concat();
-    let answers = answers(Path::new(&binary), &calls).await;
+    let answers = answers(&binary_under_test(BINARY), &calls).await;
     let lines = calls
         .iter()
         .zip(answers)

@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, resident};
+use cluster_tests::{Cluster, by_tier, eventually, resident, seed};
 use quorate::NodePlan;
 use quorate_types::Endpoint;
 use rand::rngs::StdRng;
@@ -16,7 +16,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::BINARY;
 
@@ -24,12 +24,10 @@ const RECORDED: &str = include_str!("../../golden/kafka-frames.txt");
 const TOPIC: &str = "exchange";
 const CONSUMER_GROUP_HEARTBEAT: u8 = 68;
 /// How long a response may take: fetches wait for records.
-const SOON: Duration = Duration::from_secs(15);
+const SOON: Duration = Duration::from_secs(60);
 /// How long a client of damaged requests waits for responses.
 const PATIENCE: Duration = Duration::from_millis(100);
-/// How long damaged requests are sent.
-const DAMAGE: Duration = Duration::from_secs(4);
-/// The most that resident memory may grow meanwhile.
+/// The most that resident memory may grow because of them.
 const GROWTH: u64 = 64 << 20;
 
 /// A recorded request. Its response is complete, with the length in front.
@@ -213,11 +211,9 @@ async fn damaged_requests_disturb_nobody() {
     let id = node.cluster.processes.node_ids()[0];
     let pid = node.cluster.processes.pid(id).unwrap().unwrap();
     let before = resident(pid).unwrap();
-    let seed = rand::rng().next_u64();
-    println!("seed {seed}");
-    let mut random = StdRng::seed_from_u64(seed);
-    let (begun, mut sent) = (Instant::now(), 0);
-    while begun.elapsed() < DAMAGE {
+    let mut random = StdRng::seed_from_u64(seed());
+    let mut sent = 0;
+    for _ in 0..by_tier(500, 5_000, 5_000) {
         let request = &exchanges.choose(&mut random).unwrap().request;
         let mut connection = node.connect().await;
         for _ in 0..random.random_range(1..5) {

@@ -1,5 +1,11 @@
-//! Tests of clusters of real processes, which run in parallel. Tests that need more than the Rust toolchain are ignored
-//! here and run by a script in `.ci`.
+//! Tests of clusters of real processes, which run in parallel. None of them may depend on the speed of the machine.
+//!
+//! The reason of an ignored test begins with the way to run it:
+//!
+//! - `slow: ` tests mostly wait for a timeout of the server, and `.ci/run` runs them.
+//! - `nightly: ` tests take minutes, and `.ci/nightly` runs them.
+//! - `needs ` tests need more than the Rust toolchain, and have a script in `.ci`.
+//! - `records ` tests overwrite a golden file, and are run by hand.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod applications;

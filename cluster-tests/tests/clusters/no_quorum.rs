@@ -1,4 +1,4 @@
-//! Two of three nodes are down: no record is acknowledged, each request gets an answer within its
+//! Two of three nodes are down: no record is acknowledged, each request gets an answer after its own
 //! timeout, and the cluster recovers by itself once a second node is back.
 
 use std::collections::BTreeSet;
@@ -7,18 +7,53 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::{Cluster, acknowledged_after, eventually, metric, produce_raw, raw_key, ready};
-use quorate_proto::v1::Acks;
+use futures::future::join_all;
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
+use quorate_proto::v1::{Acks, PartitionDescription};
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId};
 use quorate_workload::SentRecord;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::BINARY;
 
 const TOPIC: &str = "no-quorum";
 const TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Below the default of `shutdown-timeout`.
-const TO_STOP: Duration = Duration::from_secs(8);
+/// With these flags, a node that ignores a request's timeout or waits for the missing nodes outlasts [`PATIENCE`].
+const LONG_TIMEOUTS: [&str; 4] = ["--produce-timeout", "5m", "--shutdown-timeout", "1h"];
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Writes a record to each partition through the last node, and asserts that none is acknowledged. `partitions` are from
+/// before the outage, and the records have the numbers from `first_number` on.
+async fn writes_fail(
+    cluster: &Cluster,
+    survivor: NodeId,
+    partitions: &[PartitionDescription],
+    first_number: u64,
+) -> Vec<SentRecord> {
+    let address = cluster.address_of(survivor);
+    let write = async |partition: &PartitionDescription| {
+        let id = partition.partition.unsigned_abs();
+        let number = first_number + u64::from(id);
+        let request = produce_raw(&address, (TOPIC, id), number, Acks::All, TIMEOUT);
+        let error = timeout(PATIENCE, request).await.unwrap().unwrap_err();
+
+        // Once the leader notices that it is cut off, it no longer claims to lead (R18).
+        let is_cut_off = format!("{error:?}").contains("the leader has lost contact");
+        let expected: &[ErrorCode] = if partition.leader == Some(survivor.get()) && !is_cut_off {
+            &[ErrorCode::RequestTimedOut, ErrorCode::NotEnoughReplicas]
+        } else {
+            &[ErrorCode::NotLeaderOrFollower]
+        };
+        assert!(expected.contains(&error.code().unwrap()), "{error:?}");
+
+        SentRecord {
+            key: raw_key(number),
+            number,
+            acknowledged: None,
+        }
+    };
+    join_all(partitions.iter().map(write)).await
+}
 
 /// The client learns why nothing is written, and what to do.
 async fn is_told_why(cluster: &Cluster) {
@@ -30,19 +65,15 @@ async fn is_told_why(cluster: &Cluster) {
     });
     let expected = "2 of 3 nodes are down. Start one of them";
     assert_eq!(outage.await, expected);
-    // A change of a topic fails soon, and for this reason.
-    let asked = Instant::now();
+
     let change = ("retention.ms".to_owned(), "3600000".to_owned());
     let altered = cluster
         .client
         .alter_topic(TOPIC, [change].into(), Vec::new());
     let why = altered.await.unwrap_err().to_string();
     assert!(why.contains(expected), "{why}");
-    assert!(
-        asked.elapsed() < Duration::from_secs(8),
-        "{:?}",
-        asked.elapsed()
-    );
+    // A change that has run into the quorum's timeout has another message.
+    assert!(why.contains("may still take effect later"), "{why}");
 }
 
 /// The metrics and the readiness of the last node agree with `cluster status`.
@@ -118,7 +149,7 @@ async fn can_be_read(cluster: &Cluster, survivor: NodeId) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
-    let mut cluster = Cluster::start(Path::new(BINARY)).await;
+    let mut cluster = Cluster::start_with(Path::new(BINARY), &LONG_TIMEOUTS).await;
     let writer = cluster.write_to(TOPIC).await;
     let begun = Instant::now();
     acknowledged_after(&writer, begun, "every partition to be written").await;
@@ -132,39 +163,16 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     for other in &dead {
         cluster.processes.kill(*other).unwrap();
     }
-    let killed = Instant::now();
-    let mut calls = Vec::new();
-    for (at, partition) in described.partitions.iter().enumerate() {
-        let number = 1_000_000_000 + at as u64;
-        let id = partition.partition.unsigned_abs();
-        let leads = partition.leader == Some(node.get());
-        let asked = Instant::now();
-        let answer = produce_raw(&address, (TOPIC, id), number, Acks::All, TIMEOUT).await;
-        let took = asked.elapsed();
-        let code = answer.as_ref().unwrap_err().code();
-        println!(
-            "led by the survivor {leads}: {code:?} after {} ms",
-            took.as_millis()
-        );
-        // Once the leader notices that it is cut off, it no longer claims to lead (R18).
-        let is_cut_off = format!("{answer:?}").contains("the leader has lost contact");
-        let expected: &[ErrorCode] = if leads && !is_cut_off {
-            &[ErrorCode::RequestTimedOut, ErrorCode::NotEnoughReplicas]
-        } else {
-            &[ErrorCode::NotLeaderOrFollower]
-        };
-        assert!(expected.contains(&code.unwrap()), "{answer:?}");
-        assert!(took < TIMEOUT + Duration::from_secs(2), "{took:?}");
-        calls.push(SentRecord {
-            key: raw_key(number),
-            number,
-            acknowledged: None,
-        });
-    }
-    assert!(!writer.all_acknowledged_after(killed + Duration::from_millis(100)));
+
+    // The first writes arrive before the node has noticed the outage, and the second ones after it.
+    let mut calls = writes_fail(&cluster, node, &described.partitions, 1_000_000_000).await;
+    let acknowledged = writer.acknowledged();
     is_told_why(&cluster).await;
     monitoring_shows_the_outage(&address).await;
     can_be_read(&cluster, node).await;
+    calls.extend(writes_fail(&cluster, node, &described.partitions, 2_000_000_000).await);
+    assert_eq!(writer.acknowledged(), acknowledged);
+
     let back = Instant::now();
     cluster.processes.start_node(dead[0]).unwrap();
     acknowledged_after(&writer, back, "every partition to continue with two nodes").await;
@@ -183,11 +191,8 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     for other in dead {
         cluster.processes.kill(other).unwrap();
     }
-    let told = Instant::now();
     cluster.processes.terminate(node).unwrap();
-    let ended = cluster.processes.wait_down(node, TO_STOP).await.unwrap();
-    assert!(ended.is_some_and(|status| status.success()), "{ended:?}");
-    println!("the last node stopped in {} ms", told.elapsed().as_millis());
+    cluster.stopped_cleanly(node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

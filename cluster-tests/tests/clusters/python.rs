@@ -9,7 +9,7 @@ use std::process::{Output, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, by_tier, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -216,7 +216,7 @@ impl Member {
     async fn ends_on(&mut self, signal: Signal) {
         let pid = Pid::from_raw(self.child.id().unwrap().cast_signed());
         kill(pid, signal).unwrap();
-        let ended = timeout(SESSION, self.child.wait()).await;
+        let ended = timeout(Duration::from_secs(60), self.child.wait()).await;
         let status = ended.expect("it ends in time").unwrap();
         assert!(status.success(), "it ended with {status} on {signal}");
     }
@@ -456,14 +456,16 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
 
     // A stopped member leaves at once, and the other one gets all partitions.
     committed(&cluster).await;
-    let stopped = Instant::now();
     second.ends_on(Signal::SIGTERM).await;
+    // A member that had not left would stay in the group for at least two thirds of its session.
+    let departure = eventually("the member to leave", || async {
+        let members = described(&cluster).await?.members;
+        let has_left = members.len() == 1;
+        has_left.then_some(()).ok_or(format!("{members:?}"))
+    });
+    let departure = timeout(SESSION * 2 / 3, departure).await;
+    departure.expect("the member leaves before its session ends");
     shared(&cluster, 1).await;
-    let took = stopped.elapsed();
-    assert!(
-        took < SESSION,
-        "it has not left: its session ended, after {took:?}"
-    );
     let last = history.last().unwrap().number;
     let writer = write(&cluster, last);
     goes_on(&writer, "the stop of a member").await;
@@ -487,7 +489,7 @@ async fn members_in_python_survive_the_kill_of_their_node_and_of_leaders() {
     .await;
 }
 
-/// `KILLS` sets how often the program is killed (default 9). After every third time, a node is killed too.
+/// The program is killed repeatedly. Every third time, a node is killed too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs python3 and grpcio"]
 async fn exactly_once_in_python_gives_each_input_one_output() {
@@ -526,7 +528,7 @@ async fn exactly_once_in_python_gives_each_input_one_output() {
             .unwrap()
     };
     let at_random = || tokio::time::sleep(Duration::from_millis(rand::random_range(300..900)));
-    for round in 1..=std::env::var("KILLS").map_or(9, |given| given.parse().unwrap()) {
+    for round in 1..=by_tier(9, 30, 100) {
         let mut program = start();
         at_random().await;
         if round % 3 == 0 {

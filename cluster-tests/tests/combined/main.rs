@@ -18,7 +18,7 @@ mod workload;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_tests::{MachineLock, variable};
+use cluster_tests::{MachineLock, Tier, by_tier, seed};
 use quorate_types::NodeId;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -35,6 +35,8 @@ use crate::workload::{ARCHIVE, LEDGER, SCRATCH, STATE, Workload};
 const SURVIVOR: NodeId = NodeId::new(5);
 /// The range of the duration of a round's faults, in milliseconds. The longer ones exceed the session timeout.
 const FAULT_MILLIS: std::ops::Range<u64> = 500..8_000;
+/// How long the rounds may continue after their planned duration, until everything has happened once.
+const MAX_OVERTIME: Duration = Duration::from_secs(600);
 /// The number of anomalies that a failed test prints.
 const PRINTED_ANOMALIES: usize = 30;
 
@@ -72,9 +74,7 @@ struct Run {
 
 impl Run {
     async fn start() -> Self {
-        let seed = variable("SEED", rand::random());
-        println!("SEED={seed}");
-        let mut rng = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed());
         let nodes = Nodes::start(&mut rng).await;
         let workload = Workload::start(nodes.admin.clone(), &mut rng).await;
         workload.wait_for_progress().await;
@@ -146,9 +146,18 @@ impl Run {
         self.nodes.assert_all_run();
     }
 
+    /// Whether the upgrade has finished, and each kind of fault and change has happened.
+    fn has_covered_everything(&self) -> bool {
+        self.nodes.is_upgraded() && self.counts.len() == Fault::ALL.len() + Change::ALL.len()
+    }
+
     /// Stops the clients and the nodes, and returns all anomalies, starting with those of `resource_use`.
     async fn finish(mut self, resource_use: &ResourceUse) -> Vec<String> {
-        let mut anomalies = resource_use.check();
+        let mut anomalies = Vec::new();
+        // In a run of minutes, a leak looks like a node that is still warming up.
+        if Tier::current() == Tier::Long {
+            anomalies.extend(resource_use.check());
+        }
         anomalies.extend(self.workload.finish().await);
         self.nodes.wait_until_in_sync().await;
         self.nodes.assert_all_run();
@@ -167,14 +176,16 @@ impl Run {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_features_survive_all_faults() {
     let _machine = MachineLock::exclusive();
-    let duration = Duration::from_secs(60 * variable("MINUTES", 10));
+    let duration = Duration::from_secs(60 * by_tier(2, 2, 120));
     let mut run = Run::start().await;
     let started = Instant::now();
 
     let mut resource_use = ResourceUse::default();
     let mut rounds = 0;
     let mut next_upgrade_step = duration / 20;
-    while started.elapsed() < duration {
+    while started.elapsed() < duration
+        || (!run.has_covered_everything() && started.elapsed() < duration + MAX_OVERTIME)
+    {
         let is_first_third = started.elapsed() < duration / 3;
         // The six steps of the upgrade are spread over the first third, so that both builds meet the faults together.
         if started.elapsed() > next_upgrade_step {
@@ -192,15 +203,12 @@ async fn all_features_survive_all_faults() {
     }
 
     println!("{rounds} rounds: {:?}", run.counts);
-    let kinds = run.counts.len();
-    let is_upgraded = run.nodes.is_upgraded();
+    let has_covered_everything = run.has_covered_everything();
     let anomalies = run.finish(&resource_use).await;
     assert_eq!(anomalies.len(), 0, "there are anomalies");
-    assert!(is_upgraded, "the run was too short for the upgrade");
-    let all_kinds = Fault::ALL.len() + Change::ALL.len();
-    assert_eq!(
-        kinds, all_kinds,
-        "the run was too short for all faults and changes"
+    assert!(
+        has_covered_everything,
+        "the upgrade, a fault or a change has not happened"
     );
 }
 

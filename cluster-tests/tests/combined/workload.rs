@@ -299,8 +299,32 @@ impl Workload {
         }
     }
 
+    /// Waits until reading a tiered topic needs the store. In a short run, its settings may have kept all records on the nodes.
+    async fn evict_first_records(&self, topic: &str) {
+        let client = &self.admin.client;
+        if local_start(client, topic, 0).await > 0 {
+            return;
+        }
+
+        let command = format!(
+            "topic alter {topic} --config local.retention.bytes=0 --config segment.bytes=16384"
+        );
+        eventually("a lower retention", || self.admin.try_run(&command)).await;
+        eventually(&format!("local deletion in {topic}"), || async {
+            match local_start(client, topic, 0).await {
+                0 => Err("the leader has all records"),
+                _ => Ok(()),
+            }
+        })
+        .await;
+    }
+
     /// Stops all clients, and returns the anomalies in their histories.
     pub async fn finish(&mut self) -> Vec<String> {
+        for topic in TIERED_TOPICS {
+            self.evict_first_records(topic).await;
+        }
+
         self.producer.stop().await;
         let mut anomalies = self.check_writers().await;
         let client = &self.admin.client;

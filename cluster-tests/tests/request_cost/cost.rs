@@ -5,6 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use cluster_tests::record_figure;
 use nix::time::{ClockId, clock_gettime};
 use peak_alloc::PeakAlloc;
 
@@ -26,7 +27,7 @@ const LARGER_ITEMS: [(&str, usize); 3] = [
     ("CreateTopics", 1_024),
 ];
 
-/// CPU times in a release build.
+/// CPU times in a release build. They are there to find work that is quadratic in the length of a list.
 const BASE_CPU: Duration = Duration::from_millis(50);
 const CPU_PER_BYTE: Duration = Duration::from_nanos(100);
 const CPU_PER_ITEM: Duration = Duration::from_micros(25);
@@ -150,17 +151,18 @@ impl fmt::Display for Cost {
     }
 }
 
-/// Prints the most expensive requests of each caller.
-pub fn print_worst(costs: &[Cost]) {
-    let print = |what: &str, figure: fn(&Cost) -> f64| {
+/// Records the cost of the most expensive requests of each caller, and prints which they are.
+pub fn record_worst(costs: &[Cost]) {
+    let record = |what: &str, unit: &str, figure: fn(&Cost) -> f64| {
         for caller in Caller::ALL {
             let own = costs.iter().filter(|cost| cost.caller == caller);
             if let Some(worst) = own.max_by(|a, b| figure(a).total_cmp(&figure(b))) {
-                println!("{what} {:.2}: {worst}", figure(worst));
+                record_figure(&format!("{what}, {caller:?}"), figure(worst), unit);
+                println!("  {worst}");
             }
         }
     };
-    print("fraction of the memory bound", Cost::memory_fraction);
-    print("fraction of the CPU bound", Cost::cpu_fraction);
-    print("memory per byte", Cost::memory_per_byte);
+    record("most memory", "of the bound", Cost::memory_fraction);
+    record("most CPU time", "of the bound", Cost::cpu_fraction);
+    record("most memory per byte", "bytes", Cost::memory_per_byte);
 }

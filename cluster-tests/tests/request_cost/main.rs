@@ -4,12 +4,9 @@
 //! every Kafka API that the node advertises, for every gRPC method and for every HTTP route. It sends them one at a time as an
 //! anonymous caller, as a user without ACLs and as a tenant.
 //!
-//! By default the lists are short. The newest version of an API gets every case from the tenant and from one of the other
-//! callers, and older versions get one case from each caller. These variables change that:
-//!
-//! - `ITEMS=200000` gives the lists their full length, which finds quadratic work and smaller costs per item.
-//! - `ALL_CASES=1` sends every case in every version.
-//! - `REQUESTS="Fetch v17"` selects requests by a part of their label, and prints the cost of each.
+//! The newest version of an API gets every case from the tenant and from one of the other callers, and older versions get one
+//! case from each caller. The long tier sends every case in every version. The lists of the quick tier are short, which finds
+//! data that is copied for each item. Finding quadratic work takes the longer lists of the other tiers, and a release build.
 //!
 //! The counters cover the whole process, so this binary must have only one test.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
@@ -24,11 +21,11 @@ mod outcomes;
 mod schema;
 mod values;
 
-use std::env;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster_tests::{Tier, by_tier};
 use tokio::time::timeout;
 
 use crate::cases::{Case, Generator, Variation};
@@ -38,9 +35,9 @@ use crate::schema::{Call, Caller, Layout, Protocol, Response, Value};
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
-/// Items of the tenant's requests, unless `ITEMS` is set.
-const DEFAULT_ITEMS: usize = 1_000;
-/// The same for the other callers, and for calls whose items are slow.
+/// The most items in a Kafka request (SEC-34).
+const MAX_ITEMS: usize = 200_000;
+/// The items of the shortest lists.
 const FEW_ITEMS: usize = 100;
 /// A request of a caller without permissions has at most 64 KiB (SEC-32).
 const STRANGER_BYTES: usize = 60_000;
@@ -160,20 +157,26 @@ impl Probe<'_> {
     }
 }
 
+/// The most items in a request of the tenant.
+fn tenant_items() -> usize {
+    by_tier(1_000, 50_000, MAX_ITEMS)
+}
+
 /// The most items in a request.
 fn max_items(call: &Call, caller: Caller) -> usize {
-    let items = env::var("ITEMS").ok().map(|items| items.parse().unwrap());
+    // For the other callers, and for calls whose items are slow.
+    let fewer_items = by_tier(FEW_ITEMS, 2_000, MAX_ITEMS);
     match (caller, call.protocol) {
-        (Caller::Tenant, _) if cost::has_round_trips(&call.name) => items.unwrap_or(FEW_ITEMS),
-        (Caller::Tenant, _) => items.unwrap_or(DEFAULT_ITEMS),
-        (_, Protocol::Grpc) => items.unwrap_or(FEW_ITEMS),
-        (_, Protocol::Kafka(_)) => items.unwrap_or(FEW_ITEMS).min(kafka::BASE_ITEMS),
+        (Caller::Tenant, _) if cost::has_round_trips(&call.name) => fewer_items,
+        (Caller::Tenant, _) => tenant_items(),
+        (_, Protocol::Grpc) => fewer_items,
+        (_, Protocol::Kafka(_)) => fewer_items.min(kafka::BASE_ITEMS),
     }
 }
 
 /// The requests for a call, beginning with its newest version.
 fn probes(call: &Call) -> Vec<Probe<'_>> {
-    let has_all_cases = env::var_os("ALL_CASES").is_some();
+    let has_all_cases = Tier::current() == Tier::Long;
 
     let mut probes = Vec::new();
     for (age, layout) in call.layouts.iter().rev().enumerate() {
@@ -228,21 +231,16 @@ async fn measure(node: &mut TestNode, probe: &Probe<'_>, failures: &mut Vec<Stri
     }
 }
 
-/// Measures the requests of the HTTP API whose labels contain `selection`, in the same way as [`measure`].
-async fn measure_http(
-    node: &mut TestNode,
-    selection: &str,
-    failures: &mut Vec<String>,
-) -> Vec<Cost> {
-    let items = env::var("ITEMS").map_or(DEFAULT_ITEMS, |items| items.parse().unwrap());
+/// Measures the requests of the HTTP API in the same way as [`measure`].
+async fn measure_http(node: &mut TestNode, failures: &mut Vec<String>) -> Vec<Cost> {
+    let items = tenant_items();
 
     let mut costs = Vec::new();
     for caller in Caller::ALL {
-        let mut probes = match caller {
+        let probes = match caller {
             Caller::Tenant => http::probes(caller, items, (items * 80).max(256 << 10)),
             _ => http::probes(caller, FEW_ITEMS, STRANGER_BYTES),
         };
-        probes.retain(|probe| probe.label().contains(selection));
 
         for probe in &probes {
             let (mut cost, mut outcome) = probe.send(node).await;
@@ -259,9 +257,6 @@ async fn measure_http(
                 Ok(()) => failures.push(cost.to_string()),
                 Err(error) => failures.push(format!("{}: {error}", cost.label)),
             }
-            if !selection.is_empty() {
-                println!("{cost}");
-            }
             costs.push(cost);
         }
     }
@@ -275,7 +270,6 @@ async fn every_request_costs_in_proportion_to_its_size() {
         PANICS.fetch_add(1, Ordering::SeqCst);
         print_panic(panic);
     }));
-    let selection = env::var("REQUESTS").ok();
 
     let mut node = TestNode::start().await;
     let mut calls = kafka::calls(&node.kafka).await;
@@ -284,19 +278,10 @@ async fn every_request_costs_in_proportion_to_its_size() {
     let mut failures = Vec::new();
     let mut costs = Vec::new();
     for call in &calls {
-        let mut probes = probes(call);
-        if let Some(text) = &selection {
-            probes.retain(|probe| probe.label().contains(text));
-        } else {
-            println!("{}: {} requests", call.name, probes.len());
-        }
-
+        let probes = probes(call);
+        println!("{}: {} requests", call.name, probes.len());
         for probe in &probes {
-            let cost = measure(&mut node, probe, &mut failures).await;
-            if selection.is_some() {
-                println!("{cost}");
-            }
-            costs.push(cost);
+            costs.push(measure(&mut node, probe, &mut failures).await);
         }
 
         let changes = [
@@ -309,13 +294,12 @@ async fn every_request_costs_in_proportion_to_its_size() {
             "Work",
             "AddPartitions",
         ];
-        if !probes.is_empty() && changes.iter().any(|word| call.name.contains(word)) {
+        if changes.iter().any(|word| call.name.contains(word)) {
             node.reset().await;
         }
     }
     node.reset().await;
-    let text = selection.as_deref().unwrap_or_default();
-    costs.extend(measure_http(&mut node, text, &mut failures).await);
+    costs.extend(measure_http(&mut node, &mut failures).await);
     node.stop().await;
 
     let versions: usize = calls.iter().map(|call| call.layouts.len()).sum();
@@ -324,8 +308,7 @@ async fn every_request_costs_in_proportion_to_its_size() {
         costs.len(),
         calls.len()
     );
-    assert!(!costs.is_empty(), "no request matches {selection:?}");
-    cost::print_worst(&costs);
+    cost::record_worst(&costs);
 
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert_eq!(PANICS.load(Ordering::SeqCst), 0, "the node panicked");

@@ -1,18 +1,16 @@
 //! How long offset commits wait after a group coordinator is killed, on the active controller's node or on
-//! another. Members of several groups commit all the time. `KILLS` sets the number of kills (default 2).
-//! Prints the gaps, and for the longest of each kind the logs of the surviving nodes (`LOG_LEVEL` sets
-//! their levels).
+//! another. Members of several groups commit all the time, and must keep their partitions. For the longest gap of
+//! each kind, the test prints the logs of the surviving nodes (`LOG_LEVEL` sets their levels).
 //!
 //! Meanwhile the test fetches committed offsets through all nodes: each fetch has every commit that was
 //! acknowledged before it, and none returns less than the one before.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs, eventually};
+use cluster_tests::{Cluster, GapStats, MachineLock, SurvivorLogs, by_tier, eventually};
 use parking_lot::Mutex;
 use quorate_client::{Client, GroupEvent, GroupOptions, OffsetToCommit, StartPosition};
 use quorate_types::{NodeId, Offset, PartitionId};
@@ -20,17 +18,13 @@ use quorate_workload::longest_gap;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, timeout};
 
-use crate::BINARY;
+use crate::steady::binary;
 
 pub const TOPIC: &str = "committed";
 const PARTITIONS: u32 = 6;
 const GROUPS: usize = 9;
 /// A member commits at this interval, but waits for the answer to its last commit.
 const EVERY: Duration = Duration::from_millis(3);
-/// The promised gaps: if another node is killed, and if the active controller's is.
-const PROMISED: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(2)];
-/// Test builds may take this many times as long: a busy machine is no failure.
-const BUSY: u32 = if cfg!(debug_assertions) { 10 } else { 1 };
 /// A failover is over after this time without a gap.
 const OVER: Duration = Duration::from_millis(1_500);
 
@@ -201,14 +195,13 @@ pub async fn coordinated(cluster: &Cluster, groups: &Committers) -> BTreeMap<Nod
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_go_on_soon_after_the_kill_of_a_coordinator() {
+async fn commits_continue_after_the_kill_of_a_coordinator() {
     let _machine = MachineLock::exclusive();
-    let kills: usize = std::env::var("KILLS").map_or(2, |kills| kills.parse().unwrap());
-    let binary = Path::new(BINARY);
+    let kills: usize = by_tier(2, 4, 50);
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());
     // Thousands of commits go through the metadata log: snapshots at the default interval suffice.
     let flags = ["--log-level", &levels, "--snapshot-every-entries", "10000"];
-    let mut cluster = Cluster::start_with(binary, &flags).await;
+    let mut cluster = Cluster::start_with(&binary(), &flags).await;
     cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let committers = Committers::start(&cluster.client, EVERY);
     let mut figures: [GapStats; 4] = Default::default();
@@ -271,15 +264,12 @@ async fn commits_go_on_soon_after_the_kill_of_a_coordinator() {
         "active controller, the coordinator",
     ];
     for (figures, kind) in figures.iter_mut().zip(kinds) {
-        figures.print(kind);
+        figures.record(kind);
     }
-    returns.print("while it comes back");
+    returns.record("while it comes back");
     for ((gap, lines), kind) in slowest.iter().zip(["another node", "active controller"]) {
         println!("the longest, {kind}, {} ms:", gap.as_millis());
         lines.iter().for_each(|line| println!("  {line}"));
     }
     println!("{} commits", last.values().sum::<u64>());
-    for (longest, promised) in slowest.iter().map(|(gap, _)| gap).zip(PROMISED) {
-        assert!(*longest <= promised * BUSY, "{longest:?}");
-    }
 }

@@ -1,6 +1,6 @@
-//! Runs `bench produce` and `bench consume` as fast as the machine can for `SECONDS` (default 8): no running node is
-//! fenced, however busy it is, the quorum elects nobody, and no record fails. Every few seconds the load moves to a new
-//! topic, so that the disk does not fill up. Prints the figures.
+//! Runs `bench produce` and `bench consume` as fast as the machine can: no running node is fenced, however busy it is, the
+//! quorum elects nobody, and no record fails. Every few seconds the load moves to a new topic, so that the disk does not
+//! fill up.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually};
+use cluster_tests::{Cluster, MachineLock, by_tier, eventually, record_figure};
 use quorate_client::Client;
 use quorate_proto::v1::list_offsets_request::{Latest, Position};
 use quorate_types::PartitionId;
@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::steady::{self, FLAGS, Watched, binary, variable};
+use crate::steady::{self, FLAGS, Watched, binary};
 
 /// The longest time that a topic is under load before it is deleted and the next one is created.
 pub const A_TOPIC: Duration = Duration::from_secs(10);
@@ -146,8 +146,9 @@ async fn no_live_node_is_fenced_at_full_load() {
     let _machine = MachineLock::exclusive();
     let cluster = start(steady::patience()).await;
     let watched = Watched::begin(&cluster).await;
-    let time = Duration::from_secs(variable("SECONDS", 8));
-    Load::new(&cluster).run(time, None).await;
+    let time = Duration::from_secs(by_tier(8, 20, 600));
+    let rate = Load::new(&cluster).run(time, None).await;
+    record_figure("write rate", rate, "records/s");
     watched.assert_no_alarm(&cluster).await;
     eventually("the deleted logs to be removed", || async {
         is_removed(cluster.processes.directory(), ".deleted-")

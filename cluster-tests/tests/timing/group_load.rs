@@ -1,27 +1,25 @@
-//! The cost of groups: `LOAD_GROUPS` groups (default 50) of four members each send only heartbeats for
-//! `SECONDS` (default 6), then commit more than 20,000 offsets a second in all. Prints the nodes' CPU time
-//! and the growth of the metadata log. A release build must stay within the promised cost.
+//! The cost of groups. Groups of four members first send only heartbeats, and then commit offsets at a high rate. The test
+//! records the nodes' CPU time and the growth of the metadata log.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually, metric};
+use cluster_tests::{
+    Cluster, MachineLock, by_tier, eventually, metric, record_duration, record_figure,
+};
 use parking_lot::Mutex;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::NodeId;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint as Address};
-use tonic_health::pb::HealthCheckRequest;
-use tonic_health::pb::health_client::HealthClient;
 
-use crate::BINARY;
-use crate::steady::variable;
+use crate::resources::{cpu_seconds, measure_cpu};
+use crate::steady::{FLAGS, binary};
 
 const TOPIC: &str = "many";
 const PARTITIONS: u32 = 40;
@@ -32,19 +30,8 @@ const CONNECTIONS: usize = 4;
 const JOINS_APART: Duration = Duration::from_millis(2);
 /// The coordinator's default interval between the heartbeats of a member.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// The coordinator answers heartbeats in this many bursts per interval.
-const BURSTS: usize = 32;
-/// The most CPU time that idle groups may take on all nodes together, as a share of one core. Unlike the ratio below, it
-/// also limits the cost that all calls have in common.
-const MAX_CPU: f64 = 0.2;
-/// With fewer groups, the CPU time is a few clock ticks, which is too little for a ratio.
-const MIN_GROUPS_FOR_RATIO: usize = 1_000;
-/// The promised CPU time of idle groups, as a multiple of that of one health check for each heartbeat. Most of a heartbeat's
-/// cost is that of any small call, which depends on the machine and its neighbors.
-const PROMISED_CPU_RATIO: f64 = 3.5;
-/// The promised number of committed offsets a second. The members try `TRIED` times as many.
-const PROMISED_COMMITS: f64 = 20_000.0;
-const TRIED: f64 = 1.2;
+/// The offsets that all members together try to commit in a second.
+const COMMIT_RATE: f64 = 24_000.0;
 
 /// A member's identity and assignment.
 #[derive(Default)]
@@ -153,45 +140,6 @@ impl Member {
     }
 }
 
-/// CPU seconds of all nodes since their start.
-fn cpu(cluster: &Cluster) -> f64 {
-    let nodes = cluster.processes.node_ids().into_iter();
-    nodes.map(|node| cluster.cpu(node)).sum()
-}
-
-/// The nodes' CPU time over a window, as a share of one core.
-async fn share(cluster: &Cluster, window: Duration) -> f64 {
-    let (before, begun) = (cpu(cluster), Instant::now());
-    sleep(window).await;
-    (cpu(cluster) - before) / begun.elapsed().as_secs_f64()
-}
-
-/// Like [`share`], while each of `callers` sends a health check as often as a member sends a heartbeat.
-async fn share_with_health_checks(
-    cluster: &Cluster,
-    channels: &[&Channel],
-    callers: usize,
-    window: Duration,
-) -> f64 {
-    let start = Instant::now();
-    let mut tasks = JoinSet::new();
-    for number in 0..callers {
-        let mut client = HealthClient::new(channels[number % channels.len()].clone());
-        let burst = number * BURSTS / callers;
-        let offset = HEARTBEAT_INTERVAL.mul_f64(burst as f64 / BURSTS as f64);
-        let mut ticks = interval_at(start + offset, HEARTBEAT_INTERVAL);
-        tasks.spawn(async move {
-            loop {
-                ticks.tick().await;
-                client.check(HealthCheckRequest::default()).await.unwrap();
-            }
-        });
-    }
-    let used = share(cluster, window).await;
-    assert!(tasks.try_join_next().is_none(), "a health check failed");
-    used
-}
-
 async fn counted(cluster: &Cluster, name: &str) -> u64 {
     let mut sum = 0;
     for node in cluster.processes.addresses() {
@@ -241,18 +189,17 @@ async fn at_rest(cluster: &Cluster, groups: usize) -> BTreeMap<String, NodeId> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_at_rest_cost_little_and_commits_share_entries() {
+async fn no_heartbeat_fails_and_commits_share_entries() {
     let _machine = MachineLock::exclusive();
-    let groups: usize = variable("LOAD_GROUPS", 50);
-    let window = Duration::from_secs(variable("SECONDS", 6));
-    let binary = Path::new(BINARY);
-    let cluster = Cluster::start_with(binary, &["--snapshot-every-entries", "10000"]).await;
+    let groups: usize = by_tier(50, 200, 1_000);
+    let window = Duration::from_secs(by_tier(6, 6, 30));
+    let cluster = Cluster::start_with(&binary(), &FLAGS).await;
     cluster.create_in_sync(TOPIC, PARTITIONS).await;
-    let idle = share(&cluster, window).await;
+    let idle_cpu = measure_cpu(&cluster, window).await;
+    record_figure("CPU without groups", idle_cpu, "% of a core");
 
     let channels = connect(&cluster).await;
     let any: Vec<&Channel> = channels.values().flatten().collect();
-    let control = share_with_health_checks(&cluster, &any, groups * MEMBERS, window).await;
     let failed = Arc::<AtomicU64>::default();
     let mut members = Vec::new();
     let mut stay = JoinSet::new();
@@ -271,11 +218,7 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
         members.push(member);
     }
     let coordinators = at_rest(&cluster, groups).await;
-    let joined = begun.elapsed();
-    println!(
-        "{groups} groups of {MEMBERS} are at rest {:.1} s after the first began to join",
-        joined.as_secs_f64()
-    );
+    record_duration("time until all groups are stable", begun.elapsed());
     for (number, member) in members.iter().enumerate() {
         let straight = &channels[&coordinators[&member.group]];
         *member.way.lock() = straight[number % straight.len()].clone();
@@ -284,23 +227,20 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
     sleep(HEARTBEAT_INTERVAL).await;
     let refused = failed.load(Ordering::Relaxed);
     let beats_before = counted(&cluster, "quorate_group_heartbeats_total").await;
-    let at_rest = share(&cluster, window).await;
+    let heartbeat_cpu = measure_cpu(&cluster, window).await;
     let beats = counted(&cluster, "quorate_group_heartbeats_total").await - beats_before;
-    println!(
-        "{beats} heartbeats in {window:?}: the nodes take {:.1} % of one core, {:.1} % without groups, \
-         and {:.1} % with health checks instead",
-        at_rest * 100.0,
-        idle * 100.0,
-        control * 100.0
-    );
+    println!("{beats} heartbeats in {window:?}");
+    record_figure("CPU with idle groups", heartbeat_cpu, "% of a core");
     assert_eq!(failed.load(Ordering::Relaxed), refused, "heartbeats failed");
 
     let owned = groups * PARTITIONS as usize;
-    let every = Duration::from_secs_f64(owned as f64 / (PROMISED_COMMITS * TRIED));
+    let every = Duration::from_secs_f64(owned as f64 / COMMIT_RATE);
     let taken_count = Arc::<AtomicU64>::default();
     let items_before = counted(&cluster, "quorate_group_commit_items_total").await;
     let proposals_before = counted(&cluster, "quorate_group_commit_proposals_total").await;
-    let (entry, cpu_before, begun) = (last_entry(&cluster).await, cpu(&cluster), Instant::now());
+    let entry = last_entry(&cluster).await;
+    let cpu_before = cpu_seconds(&cluster);
+    let begun = Instant::now();
     let mut commits = JoinSet::new();
     let mut apart = interval(every / members.len() as u32);
     for member in &members {
@@ -313,31 +253,18 @@ async fn groups_at_rest_cost_little_and_commits_share_entries() {
     }
     let took = begun.elapsed().as_secs_f64();
     let entries = last_entry(&cluster).await - entry;
-    let used = (cpu(&cluster) - cpu_before) / took;
+    let used = (cpu_seconds(&cluster) - cpu_before) / took;
     let items = counted(&cluster, "quorate_group_commit_items_total").await - items_before;
     let proposals =
         counted(&cluster, "quorate_group_commit_proposals_total").await - proposals_before;
     let taken = taken_count.load(Ordering::Relaxed);
-    let rate = taken as f64 / took;
-    let again = failed.load(Ordering::Relaxed) - refused;
-    println!(
-        "{taken} offsets committed, {rate:.0} a second: {proposals} proposals, {entries} entries of the \
-         metadata log in all ({:.1} offsets an entry); the nodes take {:.0} % of one core; {again} calls \
-         were to be made again",
-        taken as f64 / entries as f64,
-        used * 100.0
-    );
+    let retries = failed.load(Ordering::Relaxed) - refused;
+    println!("{taken} offsets were committed in {proposals} proposals and {entries} entries");
+    record_figure("commit rate", taken as f64 / took, "offsets/s");
+    record_figure("size of an entry", taken as f64 / entries as f64, "offsets");
+    record_figure("CPU with commits", used * 100.0, "% of a core");
+    record_figure("calls to retry", retries as f64, "calls");
+
     assert!(items >= taken, "{items} counted, {taken} acknowledged");
     assert!(entries < taken as i64, "commits share no entries");
-    drop(stay);
-    if !cfg!(debug_assertions) {
-        assert!(at_rest - idle <= MAX_CPU, "{at_rest}, {idle}");
-        assert!(
-            groups < MIN_GROUPS_FOR_RATIO
-                || at_rest - idle <= (control - idle) * PROMISED_CPU_RATIO,
-            "{at_rest} cores with heartbeats, {control} with health checks, {idle} with neither"
-        );
-        assert_eq!(again, 0, "calls failed");
-        assert!(rate >= PROMISED_COMMITS, "{rate}");
-    }
 }

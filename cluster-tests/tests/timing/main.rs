@@ -1,30 +1,28 @@
 //! Tests of clusters of real processes that measure time, CPU or memory. Each needs the machine to itself, and starts
 //! with [`cluster_tests::MachineLock::exclusive`].
 //!
-//! A plain `cargo test` leaves them out. `cargo test --test timing` runs them, as `.ci/long` does.
+//! They assert safety and the [promises] of README.md, and record every other figure. A plain `cargo test` leaves them out.
+//! `.ci/steps` assigns them to the steps of the nightly and long tiers. `BINARY_UNDER_TEST` names another `quorate` to measure.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod commit_gaps;
-mod crowded_group;
 mod cut_off;
 mod false_alarms;
 mod full_load;
 mod group_load;
 mod http_api;
-mod idle_streams;
+mod in_process;
 mod metadata_log;
 mod noisy_neighbor;
 mod overload;
 mod pauses;
 mod produce_gaps;
+mod promises;
 mod queues;
+mod resources;
 mod rolling_restart;
 mod size;
 mod steady;
 mod store;
-mod unread_subscriptions;
 mod vanished;
 mod voters;
-
-/// The program under test.
-const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");

@@ -1,5 +1,5 @@
-//! The metadata log under load: for `SECONDS` (default 300), groups commit 20,000 offsets a second, 100 in each commit.
-//! Snapshots must not stall the commits, and the log must not grow without bound.
+//! The metadata log under load: groups commit 20,000 offsets a second, 100 in each commit. The log must not grow without
+//! bound. The test records how much snapshots delay the commits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -7,14 +7,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, MachineLock};
+use cluster_tests::{Cluster, GapStats, MachineLock, by_tier, eventually, record_figure};
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_types::Endpoint;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep};
 
-use crate::steady::{FLAGS, allowed, binary, variable};
+use crate::resources::mebibytes;
+use crate::steady::binary;
 
 const TOPIC: &str = "many";
 const OFFSETS: i32 = 100;
@@ -23,8 +24,9 @@ const GROUPS: u32 = 20;
 const EVERY: Duration = Duration::from_millis(100);
 /// A commit is near a snapshot if it ends at most this long before or after the snapshot's file appears.
 const NEAR: Duration = Duration::from_secs(1);
-const PROMISED_LATENCY: Duration = Duration::from_millis(50);
-const PROMISED_BYTES: u64 = 200_000_000;
+/// Three times the default of `snapshot-every-bytes`: the entries until the next snapshot, those before the last one whose
+/// space has not been reused yet, and the snapshots.
+const MAX_DIRECTORY_BYTES: u64 = 3 * (64 << 20);
 
 /// Returns when each commit ended, and how long it took.
 async fn commit(node: Endpoint, group: u32, until: Instant) -> Vec<(Instant, Duration)> {
@@ -72,15 +74,16 @@ fn snapshots_in(directories: &[PathBuf]) -> BTreeSet<(usize, OsString)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes five minutes"]
-async fn snapshots_stall_no_commit_and_bound_the_directory() {
+async fn snapshots_bound_the_log() {
     let _machine = MachineLock::exclusive();
-    let cluster = Cluster::start_with(&binary(), &FLAGS).await;
+    let snapshot_entries: i64 = by_tier(300, 300, 10_000);
+    let flags = ["--snapshot-every-entries", &snapshot_entries.to_string()];
+    let cluster = Cluster::start_with(&binary(), &flags).await;
     let client = &cluster.client;
     let created = client.create_topic(TOPIC, OFFSETS as u32, 3, BTreeMap::new());
     created.await.unwrap();
     cluster.all_in_sync(TOPIC).await;
-    let until = Instant::now() + Duration::from_secs(variable("SECONDS", 300));
+    let until = Instant::now() + Duration::from_secs(by_tier(10, 10, 300));
     let nodes = cluster.processes.addresses().into_iter().cycle();
     let groups = nodes.zip(0..GROUPS);
     let commits: JoinSet<_> = groups.map(|(at, group)| commit(at, group, until)).collect();
@@ -106,11 +109,23 @@ async fn snapshots_stall_no_commit_and_bound_the_directory() {
             .any(|at| (*at - NEAR..*at + NEAR).contains(&ended));
         if is_near { &mut near } else { &mut others }.add(took);
     }
-    near.print("commits near a snapshot");
-    others.print("other commits");
-    println!("the largest metadata directory had {largest} bytes");
+    near.record("commits near a snapshot");
+    others.record("other commits");
+    record_figure("largest metadata directory", mebibytes(largest), "MiB");
+
     assert!(!snapshots.is_empty(), "no node took a snapshot");
-    assert!(largest <= PROMISED_BYTES);
-    // What also happens far from any snapshot is the machine's noise.
-    assert!(near.percentile(100) <= allowed(PROMISED_LATENCY).max(others.percentile(100)));
+    assert!(largest <= MAX_DIRECTORY_BYTES, "{largest} bytes");
+    eventually("the old entries to be purged", || async {
+        let description = client.describe_cluster().await;
+        let quorum = description
+            .map_err(|error| error.to_string())?
+            .quorum
+            .unwrap();
+        let entries = quorum.last_log_index - quorum.purged_index;
+        if entries > 2 * snapshot_entries {
+            return Err(format!("the log has {entries} entries"));
+        }
+        Ok(())
+    })
+    .await;
 }

@@ -1,9 +1,6 @@
 //! One tenant exhausts the shared limits of a secure cluster, one after the other (SEC-31 to SEC-37). Another tenant sees no
 //! error and loses nothing, no node is fenced, and memory stays within the bound that the nodes log at startup. At the end,
-//! `quorate user delete` disconnects the attacker within 2 s.
-//!
-//! `cargo test --release --test timing noisy_neighbor:: -- --ignored --nocapture` runs it. `SECONDS` (default 300) is divided
-//! among the phases. `PHASES=streams,aborts` selects some of them, and `BINARY_UNDER_TEST` names another `quorate`.
+//! `quorate user delete` disconnects the attacker.
 
 mod attacker;
 mod cluster;
@@ -13,23 +10,28 @@ mod victim;
 
 use std::time::Duration;
 
-use cluster_tests::{MachineLock, variable};
+use cluster_tests::{MachineLock, by_tier, record_duration, record_figure};
 use tokio::time::{Instant, sleep};
 
 use self::attacker::Attack;
 use self::cluster::{ATTACKER, SecureCluster};
 use self::phases::{Evidence, PHASES, Phase};
 use self::victim::Victim;
-use crate::steady::allowed;
 
-/// How long a phase may take to reach its limit, even if its part of `SECONDS` is shorter.
+/// How long a phase may take to reach its limit, even if its duration is shorter.
 const REACH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time for an operation of the victim. Its client retries, so a refusal would show only as a delay.
-const VICTIM_DELAY: Duration = Duration::from_secs(5);
-/// The longest time from the start of `quorate user delete` until the user's last connection is closed.
-const DISCONNECT_DELAY: Duration = Duration::from_secs(2);
+/// How long the attacker is watched after its user was deleted.
+const WATCH_TIME: Duration = Duration::from_secs(2);
 /// The pause between two rounds of the victim's new clients.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
+
+/// The longest time for an operation of the victim. Its client retries, so a refusal shows only as a delay, which lasts until
+/// the attacker loses what it holds. The shortest of the attacker's sessions and timeouts is 10 s. A debug build is too slow
+/// to tell the two apart.
+fn max_victim_delay() -> Duration {
+    let timeout = Duration::from_secs(10);
+    by_tier(Duration::MAX, timeout, timeout)
+}
 
 struct Scenario {
     cluster: SecureCluster,
@@ -86,11 +88,13 @@ impl Scenario {
 
         let observations = self.victim.take_observations(started);
         println!("  victim, slowest: {:.0?}", observations.slowest);
+        let slowest = *observations.slowest.values().max().unwrap();
+        record_duration(&format!("{}, slowest operation", phase.name), slowest);
         for error in observations.errors {
             self.fail(phase.name, &error);
         }
         for (operation, delay) in observations.slowest {
-            if delay > allowed(VICTIM_DELAY) {
+            if delay > max_victim_delay() {
                 self.fail(phase.name, &format!("{operation} took {delay:.1?}"));
             }
         }
@@ -101,8 +105,9 @@ impl Scenario {
     async fn check_nodes(&mut self, phase: &str) {
         let peaks = self.cluster.take_peak_memory_mib();
         let bound = self.cluster.logged_memory_bound_mib();
-        println!("  peak memory: {peaks:?} of {bound} MiB");
-        if peaks.iter().any(|peak| *peak > bound) {
+        let peak = *peaks.iter().max().unwrap();
+        record_figure(&format!("{phase}, peak memory"), peak as f64, "MiB");
+        if peak > bound {
             self.fail(phase, &format!("the nodes used {peaks:?} of {bound} MiB"));
         }
 
@@ -125,19 +130,19 @@ impl Scenario {
         {
             sleep(Duration::from_millis(20)).await;
         }
-        let delay = started.elapsed();
-        println!(
-            "user delete: {} connections were closed after {delay:.2?}",
-            connections.len()
+        record_duration(
+            "user delete, time until all connections are closed",
+            started.elapsed(),
         );
-        if delay > allowed(DISCONNECT_DELAY) {
-            self.fail("user delete", &format!("it took {delay:.2?}"));
+        // The attacker never closes its idle connections.
+        if !attacker::open_connections().is_disjoint(&connections) {
+            self.fail("user delete", "the attacker is still connected");
         }
 
         // The attacker keeps trying to connect.
         self.victim.start_new_clients(&self.cluster).await;
         let accepted = attack.accepted();
-        sleep(DISCONNECT_DELAY).await;
+        sleep(WATCH_TIME).await;
         if attack.accepted() > accepted {
             self.fail("user delete", "the attacker is still served");
         }
@@ -153,24 +158,10 @@ impl Scenario {
     }
 }
 
-fn selected_phases() -> Vec<&'static Phase> {
-    let Ok(names) = std::env::var("PHASES") else {
-        return PHASES.iter().collect();
-    };
-
-    let find = |name| {
-        let phase = PHASES.iter().find(|phase| phase.name == name);
-        phase.unwrap_or_else(|| panic!("{name} is not in {:?}", PHASES.map(|phase| phase.name)))
-    };
-    names.split(',').map(find).collect()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes five minutes; .ci/long runs it"]
 async fn a_tenant_that_exhausts_every_limit_does_not_harm_another() {
     let _machine = MachineLock::exclusive();
-    let phases = selected_phases();
-    let duration = Duration::from_secs(variable("SECONDS", 300)) / phases.len() as u32;
+    let duration = Duration::from_secs(by_tier(0, 2, 17));
 
     let cluster = SecureCluster::start().await;
     phases::prepare(&cluster).await;
@@ -181,7 +172,7 @@ async fn a_tenant_that_exhausts_every_limit_does_not_harm_another() {
         failures: Vec::new(),
     };
 
-    for (index, phase) in phases.into_iter().enumerate() {
+    for (index, phase) in PHASES.iter().enumerate() {
         scenario.attack(phase, duration, index % 3 == 0).await;
     }
     scenario.delete_attacker().await;

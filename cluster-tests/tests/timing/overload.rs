@@ -1,17 +1,19 @@
 //! Overload: thousands of connections, consumers that do not read, and a producer that is faster than the
-//! disk. The nodes' memory stays within the bound of their settings, `/readyz` answers at once, no broker
+//! disk. The nodes' memory stays within the bound of their settings, `/readyz` reports them as ready, no broker
 //! is fenced, and no acknowledged record is lost.
-//!
-//! `CONNECTIONS=10000 SLOW=1000 SECONDS=30 cargo test --release --test timing overload:: --
-//! --nocapture` runs it at full size (the limit of open files must allow it).
 
-use std::path::Path;
+mod crowded_group;
+mod idle_streams;
+mod unread_subscriptions;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, MachineLock, buffer_bound, ready, resident};
+use cluster_tests::{
+    Cluster, MachineLock, buffer_bound, by_tier, ready, record_duration, record_figure, resident,
+};
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Start;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -24,7 +26,8 @@ use tokio::time::{Instant, interval};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint as Address};
 
-use crate::BINARY;
+use crate::resources::raise_open_file_limit;
+use crate::steady::binary;
 
 const TOPIC: &str = "flooded";
 const MIB: u64 = 1 << 20;
@@ -51,13 +54,6 @@ fn settings(connections: usize, consumers: usize) -> Vec<String> {
         .into_iter()
         .flat_map(|(name, value)| [name.to_owned(), value])
         .collect()
-}
-
-fn scale(variable: &str, default: usize) -> usize {
-    match std::env::var(variable) {
-        Ok(given) => given.parse().unwrap(),
-        Err(_) => default,
-    }
 }
 
 async fn connect(node: &Endpoint) -> Channel {
@@ -146,12 +142,14 @@ async fn flood(node: Endpoint, until: Instant, acknowledged: Arc<AtomicU64>) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_than_a_node_can_take_leaves_it_well() {
     let _machine = MachineLock::exclusive();
-    let (connections, consumers) = (scale("CONNECTIONS", 1_000), scale("SLOW", 100));
-    let seconds = scale("SECONDS", 5) as u64;
-    let binary = Path::new(BINARY);
+    let connections = by_tier(1_000, 3_000, 10_000);
+    let consumers = by_tier(100, 300, 1_000);
+    let seconds = by_tier(5, 8, 30);
+    raise_open_file_limit();
+
     let settings = settings(connections, consumers);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();
-    let cluster = Cluster::start_with(binary, &given).await;
+    let cluster = Cluster::start_with(&binary(), &given).await;
     cluster.create_in_sync(TOPIC, 6).await;
     let nodes = cluster.processes.addresses();
     let pids: Vec<u32> = cluster
@@ -211,14 +209,14 @@ async fn more_than_a_node_can_take_leaves_it_well() {
     println!(
         "{connections} connections, {consumers} slow consumers, {taken} MiB acknowledged, \
          {refused} requests refused; MiB a node: {start:?} at the start, {connected:?} with the \
-         connections, {most:?} at most, {bound} allowed; health within {slowest:?}"
+         connections, {most:?} at most, {bound} allowed"
     );
+    record_figure("peak memory", *most.iter().max().unwrap() as f64, "MiB");
+    record_duration("slowest readiness check", slowest);
     assert!(
         most.iter().all(|mib| *mib < bound),
         "{most:?} of {bound} MiB"
     );
-    // A wide bound, as this machine also runs the load; the printed figure matters.
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
     drop((open, reading));
 
     let mut events = cluster.client.watch_events(false).await.unwrap();

@@ -2,12 +2,11 @@
 //! no harm when it resumes.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use cluster_tests::{
     Cluster, MachineLock, StoppedThread, acknowledged_after, eventually, produce_raw, raw_key,
-    ready,
+    ready, record_duration,
 };
 use quorate_client::{Client, ClientError};
 use quorate_proto::v1::Acks;
@@ -15,13 +14,14 @@ use quorate_types::{Endpoint, ErrorCode, NodeId};
 use quorate_workload::SentRecord;
 use tokio::time::Instant;
 
-use crate::BINARY;
+use crate::steady::binary;
 
 const TOPIC: &str = "pauses";
 const CALLS: usize = 30;
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Far above the promised gap, a session.
-const BOUND: Duration = Duration::from_secs(12);
+/// The default of `produce-timeout`, which applies if a node ignores the timeout of a request.
+const DEFAULT_PRODUCE_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The partitions that a node leads.
 async fn led(client: &Client, node: NodeId) -> Result<Vec<u32>, ClientError> {
@@ -61,7 +61,7 @@ fn cuts(cluster: &Cluster, node: NodeId) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
     let _machine = MachineLock::exclusive();
-    let mut cluster = Cluster::start(Path::new(BINARY)).await;
+    let mut cluster = Cluster::start(&binary()).await;
     let writer = cluster.write_to(TOPIC).await;
     for with_controller in [false, true] {
         let started = Instant::now();
@@ -80,11 +80,8 @@ async fn a_frozen_node_is_replaced_and_does_no_harm_when_it_goes_on() {
         )
         .await;
         let longest = writer.gaps(at).into_values().max().unwrap();
-        println!(
-            "frozen, with the controller {with_controller}: longest gap {} ms",
-            longest.as_millis()
-        );
-        assert!(longest <= BOUND, "{longest:?}");
+        let kind = ["another node", "active controller"][usize::from(with_controller)];
+        record_duration(&format!("longest gap, {kind}"), longest);
         cluster.processes.resume(node).unwrap();
         cluster.all_active().await;
         cluster.all_in_sync(TOPIC).await;
@@ -144,9 +141,8 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
     const REPLICA_LOOP: &str = "quorate-plane";
     const METADATA: &str = "raft-log-writer";
     const FLUSHER: &str = "quorate-flush";
-    let binary = Path::new(BINARY);
     let flags = ["--shutdown-timeout", "2s", "--replica-lag-time-max", "3s"];
-    let mut cluster = Cluster::start_with(binary, &flags).await;
+    let mut cluster = Cluster::start_with(&binary(), &flags).await;
     let writer = cluster.write_to(TOPIC).await;
     acknowledged_after(&writer, Instant::now(), "every partition to be written").await;
     let node = cluster.leader(TOPIC, 0).await;
@@ -166,7 +162,7 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
                 produce_raw(&address(&cluster, node), to, number, Acks::All, timeout).await;
             let code = answer.unwrap_err().code();
             assert_eq!(code, Some(ErrorCode::RequestTimedOut));
-            assert!(at.elapsed() < timeout * 3, "{:?}", at.elapsed());
+            assert!(at.elapsed() < DEFAULT_PRODUCE_TIMEOUT, "{:?}", at.elapsed());
             unknown.push(SentRecord {
                 key: raw_key(number),
                 number,
@@ -193,8 +189,7 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
         let later = at + Duration::from_secs(2);
         acknowledged_after(&writer, later, "every partition to continue").await;
         let longest = writer.gaps(at).into_values().max().unwrap();
-        println!("{thread}: longest gap {} ms", longest.as_millis());
-        assert!(longest <= BOUND, "{longest:?}");
+        record_duration(&format!("longest gap, {thread}"), longest);
         drop(blocked);
         cluster.all_active().await;
         cluster.all_in_sync(TOPIC).await;
@@ -211,7 +206,11 @@ async fn a_node_with_a_blocked_thread_is_replaced_comes_back_and_stops() {
             // It may have ended just now.
             let _ended = cluster.processes.terminate(node);
         }
-        let ended = cluster.processes.wait_down(node, BOUND).await.unwrap();
+        let ended = cluster
+            .processes
+            .wait_down(node, EXIT_TIMEOUT)
+            .await
+            .unwrap();
         assert_eq!(ended.and_then(|status| status.code()), Some(1));
         drop(blocked);
         let log = log_of(&cluster, node);

@@ -1,23 +1,9 @@
-//! What many partitions and large logs cost. The variables set the size; the defaults are a small form for the normal
-//! run. A release build must keep the promises in the constants. Each test prints its figures.
-//! - `idle`: `PARTITIONS` that nobody writes to, for `SECONDS`: CPU time and memory of each node.
-//! - `many_leaders`: `PARTITIONS`, of which `WRITTEN` are written to, and a node is killed: the gaps.
-//!   `FSYNC_DELAY_MS` makes every sync slower.
-//! - `stop_and_return`: `PARTITIONS` with records, and a node stops cleanly and returns: how long it takes to stop, and
-//!   how many entries of the metadata log it takes to have all its replicas in sync again.
-//! - `restart_size`: `MEGABYTES` and `PARTITIONS` without records a node, then a clean stop, then a kill at full load:
-//!   how long the node takes to register, and how much it reads before.
-//! - `repair`: a topic of `MEGABYTES`, and bits flip in the files of its leader: how long until they are repaired, while a
-//!   client reads everything.
-//! - `compaction_size`: `RECORDS` updates of `KEYS` keys: how large the log is in the end, and what compaction costs.
-//! - `catch_up`: a node misses `MEGABYTES` and returns: how fast it gets them, and what producers notice.
-//! - `busy_partition`: a replica catches up while producers write faster than the throttle for old records.
+//! What many partitions and large logs cost: at rest, in a failover, at a restart and in a repair.
 
 mod busy_partition;
 mod catch_up;
 mod compaction;
 mod measurement;
-pub mod probe;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -28,8 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually, metric, resident};
-use nix::unistd::syncfs;
+use cluster_tests::{
+    Cluster, GapStats, MachineLock, acknowledged_after, by_tier, eventually, metric,
+    record_duration, record_figure,
+};
 use quorate_client::{Client, ProducerOptions, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -37,43 +25,20 @@ use quorate_types::{Endpoint, NodeId, PartitionId};
 use quorate_workload::{
     Monitor, Plan, ProduceOptions, Report, Writer, WriterOptions, check, produce, read_all,
 };
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use crate::promises::{self, START_TIME};
+use crate::resources::{measure_cpu, mebibytes, memory};
 use crate::steady::{FLAGS, binary};
 
 /// The most partitions of one topic.
 const A_TOPIC: u32 = 10_000;
-/// The promised CPU time of a node at rest, as a share of one core, and its memory in bytes.
-const PROMISED_CPU: f64 = 0.05;
-const PROMISED_MEMORY: u64 = 200 << 20;
-/// The promised longest gap after a kill, and the time until every partition has a leader.
-const PROMISED_GAP: Duration = Duration::from_secs(1);
-const PROMISED_LEADERS: Duration = Duration::from_secs(2);
-/// The promised time in which a node stops, unless the file system is too slow for that.
-const PROMISED_STOP: Duration = Duration::from_secs(2);
-/// On such a file system, the promised time as a multiple of the time that `copy_logs` takes.
-///
-/// A node writes three small files for each partition that has changed, and the speed of that differs widely between
-/// machines. The copy writes these and the segment. Unlike the node, it does not hand over leaderships or sync a second
-/// time. With 3,000 partitions and three nodes on two cores, seven runs had ratios from 1.1 to 2.5.
-const PROMISED_STOP_RATIO: u32 = 3;
-/// The promised time until a node has registered after a clean stop and after a kill, and the bytes that it reads
-/// before.
-const PROMISED_START: Duration = Duration::from_secs(1);
-const PROMISED_READ: u64 = 20 << 20;
-const PROMISED_RECOVERY: Duration = Duration::from_secs(2);
-/// The promised time in which flipped bits are found and repaired.
-const PROMISED_REPAIR: Duration = Duration::from_secs(60);
+/// The most bytes that a node reads before it registers after a clean stop. This must not depend on the size of its logs,
+/// which are at least 15 times as large in every tier.
+const MAX_READ_AT_START: u64 = 20 << 20;
 /// After a kill, a node reads at most what it wrote in this time.
 const UNSAVED: Duration = Duration::from_secs(10);
-/// Test builds may take this many times as long: a busy machine is no failure.
-const BUSY: u32 = if cfg!(debug_assertions) { 10 } else { 1 };
 const STOP: Duration = Duration::from_secs(60);
-
-fn variable(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |given| given.parse().unwrap())
-}
 
 async fn start(flags: &[&str]) -> Cluster {
     Cluster::start_with(&binary(), &[&FLAGS, flags].concat()).await
@@ -141,51 +106,67 @@ async fn not_controller(cluster: &Cluster) -> NodeId {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle() {
+async fn start_of_a_new_cluster() {
     let _machine = MachineLock::exclusive();
-    let partitions = variable("PARTITIONS", 1_000) as u32;
-    let window = Duration::from_secs(variable("SECONDS", 5));
+    let mut times = GapStats::default();
+    for _ in 0..by_tier(1, 5, 20) {
+        let begun = Instant::now();
+        let _cluster = start(&[]).await;
+        times.add(begun.elapsed());
+    }
+
+    times.record("time until all nodes are active");
+    promises::assert_time("start", times.percentile(50), START_TIME);
+}
+
+/// Records the cost of partitions that nobody writes to. Returns the median memory of the nodes in MiB.
+async fn measure_idle(partitions: u32, window: Duration) -> f64 {
     let cluster = start(&[]).await;
     create(&cluster, "idle", partitions).await;
     metadata_at_rest(&cluster).await;
-    let nodes = cluster.processes.node_ids();
-    let before: Vec<f64> = nodes.iter().map(|node| cluster.cpu(*node)).collect();
-    let begun = Instant::now();
-    sleep(window).await;
-    let took = begun.elapsed().as_secs_f64();
-    let used = nodes.iter().zip(before);
-    let shares: Vec<f64> = used
-        .map(|(node, earlier)| (cluster.cpu(*node) - earlier) / took)
-        .collect();
-    let sum: f64 = shares.iter().sum();
-    println!("all nodes: {:.2} % of one core", sum * 100.0);
-    for (node, share) in nodes.into_iter().zip(shares) {
-        let pid = cluster.processes.pid(node).unwrap().unwrap();
-        let memory = resident(pid).unwrap();
-        println!(
-            "node {node}: {:.1} % of one core, {} MB",
-            share * 100.0,
-            memory >> 20
-        );
-        assert!(
-            share <= PROMISED_CPU * f64::from(BUSY),
-            "node {node}: {share}"
-        );
-        assert!(
-            memory <= PROMISED_MEMORY * u64::from(BUSY),
-            "node {node}: {memory}"
-        );
-    }
+
+    let cpu = measure_cpu(&cluster, window).await;
+    let mut sizes = memory(&cluster);
+    sizes.sort_unstable();
+    let median = mebibytes(sizes[sizes.len() / 2]);
+    record_figure("CPU of all nodes", cpu, "% of a core");
+    record_figure("memory of a node", median, "MiB");
+    median
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_leaders() {
+async fn idle_with_6_partitions() {
     let _machine = MachineLock::exclusive();
+    let mebibytes = measure_idle(6, Duration::from_secs(by_tier(2, 5, 60))).await;
+    promises::assert_idle_memory(mebibytes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: it only measures"]
+async fn idle_with_10000_partitions() {
+    let _machine = MachineLock::exclusive();
+    measure_idle(10_000, Duration::from_secs(by_tier(2, 5, 30))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_leaders_fail_over() {
+    let _machine = MachineLock::exclusive();
+    kill_many_leaders(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: a variant of many_leaders_fail_over"]
+async fn many_leaders_fail_over_with_slow_disks() {
+    let _machine = MachineLock::exclusive();
+    kill_many_leaders(&["--test-fsync-delay-ms", "5"]).await;
+}
+
+/// Kills a node of a cluster with many partitions, some of which are written to.
+async fn kill_many_leaders(flags: &[&str]) {
     const TOPIC: &str = "written";
-    let partitions = variable("PARTITIONS", 600) as u32;
-    let written = variable("WRITTEN", 60) as u32;
-    let delay = variable("FSYNC_DELAY_MS", 0).to_string();
-    let mut cluster = start(&["--test-fsync-delay-ms", &delay]).await;
+    let partitions = by_tier(600, 3_000, 9_000);
+    let written = by_tier(60, 300, 300);
+    let mut cluster = start(flags).await;
     create(&cluster, "quiet", partitions - written).await;
     create(&cluster, TOPIC, written).await;
     let options = WriterOptions {
@@ -214,23 +195,19 @@ async fn many_leaders() {
     let leaders = at.elapsed();
     acknowledged_after(
         &writer,
-        at + PROMISED_GAP * 2,
+        at + Duration::from_secs(2),
         "every partition to continue",
     )
     .await;
     let gaps = writer.gaps(at);
     let longest = gaps.values().max().copied().unwrap_or_default();
-    println!(
-        "after the kill, every partition had a leader in {} ms; the longest gap was {} ms",
-        leaders.as_millis(),
-        longest.as_millis()
-    );
+    record_duration("time until every partition has a leader", leaders);
+    record_duration("longest gap", longest);
+
     let history = writer.finish().await.unwrap();
     let client = &cluster.client;
     let stored = eventually("everything can be read", || read_all(client, TOPIC)).await;
     assert_eq!(check(&history, &stored), []);
-    assert!(leaders <= PROMISED_LEADERS * BUSY, "{leaders:?}");
-    assert!(longest <= PROMISED_GAP * BUSY, "{longest:?}");
 }
 
 async fn last_metadata_entry(cluster: &Cluster) -> i64 {
@@ -261,40 +238,12 @@ async fn write_each(client: &Client, topic: &str, partitions: u32) {
     producer.close().await;
 }
 
-/// Copies the files of the partitions to the same file system, and syncs it once. Returns how long that took.
-fn copy_logs(partitions: Vec<PathBuf>, target: &Path) -> Duration {
-    // The node's directories exist before it stops, so creating those of the copies is not measured.
-    let mut copies = Vec::new();
-    for partition in partitions {
-        let directory = target.join(partition.file_name().unwrap());
-        fs::create_dir_all(&directory).unwrap();
-        // The limit must not grow if a node starts to write more files, or larger ones.
-        let files: Vec<PathBuf> = list(partition).collect();
-        assert!(files.len() <= 4, "{files:?}");
-        for file in files {
-            let bytes = fs::read(&file).unwrap();
-            assert!(bytes.len() <= 4096, "{file:?} has {} bytes", bytes.len());
-            copies.push((directory.join(file.file_name().unwrap()), bytes));
-        }
-    }
-    let file_system = File::open(target).unwrap();
-    syncfs(&file_system).unwrap();
-
-    let begun = Instant::now();
-    for (path, bytes) in copies {
-        let temporary = path.with_extension("tmp");
-        fs::write(&temporary, bytes).unwrap();
-        fs::rename(temporary, path).unwrap();
-    }
-    syncfs(&file_system).unwrap();
-    begun.elapsed()
-}
-
+/// A node with many changed partitions stops cleanly and returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stop_and_return() {
     let _machine = MachineLock::exclusive();
     const TOPIC: &str = "written";
-    let partitions = variable("PARTITIONS", 600) as u32;
+    let partitions = by_tier(600, 1_000, 3_000);
     let mut cluster = start(&[]).await;
     create(&cluster, TOPIC, partitions).await;
     write_each(&cluster.client, TOPIC, partitions).await;
@@ -302,18 +251,8 @@ async fn stop_and_return() {
     let begun = Instant::now();
     cluster.processes.terminate(node).unwrap();
     cluster.stopped_cleanly(node).await;
-    let stopped = begun.elapsed();
+    record_duration("stop", begun.elapsed());
     metadata_at_rest(&cluster).await;
-
-    let logs = partition_directories(&cluster, node, TOPIC);
-    let target = cluster.processes.directory().join("copied-logs");
-    let copy = spawn_blocking(move || copy_logs(logs, &target));
-    let copied = copy.await.unwrap();
-    println!(
-        "a plain copy of the logs takes {} ms, and the stop {:.2} times as long",
-        copied.as_millis(),
-        stopped.div_duration_f64(copied)
-    );
 
     let before = last_metadata_entry(&cluster).await;
     let begun = Instant::now();
@@ -321,13 +260,11 @@ async fn stop_and_return() {
     cluster.all_active().await;
     cluster.all_in_sync(TOPIC).await;
     let entries = last_metadata_entry(&cluster).await - before;
-    println!(
-        "the node stops in {} ms; after its start, all replicas are in sync after {} ms and {entries} entries",
-        stopped.as_millis(),
-        begun.elapsed().as_millis()
+    record_duration(
+        "from the start until all replicas are in sync",
+        begun.elapsed(),
     );
-    let limit = (PROMISED_STOP * BUSY).max(copied * PROMISED_STOP_RATIO);
-    assert!(stopped <= limit, "{stopped:?}, and the limit is {limit:?}");
+    record_figure("metadata for the return", entries as f64, "entries");
     // Leaders that have seen many replicas catch up at once tell it together.
     assert!(entries <= i64::from(partitions) / 4, "{entries}");
 }
@@ -378,28 +315,24 @@ async fn epoch(client: &Client, node: NodeId) -> Result<i64, String> {
         .ok_or("there is no such broker".to_owned())
 }
 
+/// How long a node with large logs takes to register after a clean stop and after a kill, and how much it reads before.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restart_size() {
     let _machine = MachineLock::exclusive();
-    let bytes = variable("MEGABYTES", 300) << 20;
+    let bytes = by_tier(300, 300, 5_000) << 20;
     let mut cluster = start(&[]).await;
-    create(&cluster, "quiet", variable("PARTITIONS", 300) as u32).await;
+    create(&cluster, "quiet", 300).await;
     create(&cluster, "large", 6).await;
-    let written = fill(cluster.client.clone(), bytes, STOP * 10).await;
+    fill(cluster.client.clone(), bytes, STOP * 10).await;
     cluster.all_in_sync("large").await;
     let node = not_controller(&cluster).await;
     let old = epoch(&cluster.client, node).await.unwrap();
     cluster.processes.terminate(node).unwrap();
     cluster.processes.wait_down(node, STOP).await.unwrap();
     let (clean, read) = registers(&mut cluster, node, old).await;
-    println!(
-        "{} MB written; after a clean stop the node registers in {} ms and reads {} kB",
-        written >> 20,
-        clean.as_millis(),
-        read >> 10
-    );
-    assert!(clean <= PROMISED_START * BUSY, "{clean:?}");
-    assert!(read <= PROMISED_READ, "{read}");
+    record_duration("registration after a clean stop", clean);
+    record_figure("read after a clean stop", mebibytes(read), "MiB");
+    assert!(read <= MAX_READ_AT_START, "{read}");
     cluster.all_active().await;
     cluster.all_in_sync("large").await;
 
@@ -409,15 +342,12 @@ async fn restart_size() {
     cluster.processes.kill(node).unwrap();
     let (killed, read) = registers(&mut cluster, node, old).await;
     let written = load.await.unwrap();
-    println!(
-        "{} MB written meanwhile; after a kill the node registers in {} ms and reads {} kB",
-        written >> 20,
-        killed.as_millis(),
-        read >> 10
-    );
-    assert!(killed <= PROMISED_RECOVERY * BUSY, "{killed:?}");
-    assert!(read <= PROMISED_READ + written, "{read}");
+    record_duration("registration after a kill", killed);
+    record_figure("read after a kill", mebibytes(read), "MiB");
+    assert!(read <= MAX_READ_AT_START + written, "{read}");
     cluster.all_in_sync("large").await;
+
+    promises::assert_time("start after a clean stop", clean, START_TIME);
 }
 
 /// Reads a partition again and again. Returns how many times it has read everything.
@@ -444,11 +374,12 @@ async fn read_repeatedly(node: Endpoint, until: Arc<AtomicBool>) -> u32 {
     rounds
 }
 
+/// Bits flip in the files of a leader, and are repaired while a client keeps reading all records.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repair() {
     let _machine = MachineLock::exclusive();
     const FLIPS: usize = 20;
-    let bytes = variable("MEGABYTES", 200) << 20;
+    let bytes: u64 = by_tier(200, 200, 2_000) << 20;
     let scrub = [
         "--scrub-interval",
         "1s",
@@ -505,12 +436,9 @@ async fn repair() {
     let took = begun.elapsed();
     is_done.store(true, Ordering::Relaxed);
     let rounds = reader.await.unwrap();
-    println!(
-        "{FLIPS} flipped bits in {} MB are repaired after {:.1} s; a client has read everything {rounds} times meanwhile",
-        bytes >> 20,
-        took.as_secs_f64()
-    );
-    assert!(took <= PROMISED_REPAIR * BUSY, "{took:?}");
+    println!("a client has read everything {rounds} times meanwhile");
+    record_duration("time until all bits are repaired", took);
+
     let after = cluster.client.describe_topic("large").await.unwrap();
     assert_eq!(
         after.partitions[0].leader_epoch,

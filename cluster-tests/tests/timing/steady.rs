@@ -1,23 +1,19 @@
-//! What the tests of failover times share: a cluster under a steady load, and the figures that they print.
-//!
-//! `BINARY_UNDER_TEST` names another `quorate` to measure. It must keep the promises of a release build.
+//! What the tests of failover times share: a cluster under a steady load, and the gaps that they record.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, GapStats, acknowledged_after, eventually};
+use cluster_tests::{
+    Cluster, GapStats, acknowledged_after, binary_under_test, by_tier, eventually, record_duration,
+};
 use quorate_proto::v1;
 use quorate_types::{Endpoint, NodeId, PartitionId};
 use quorate_workload::{SentRecord, Violation, Writer, WriterOptions, check, read_all};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
-
-pub use cluster_tests::variable;
-
-use crate::BINARY;
 
 pub const TOPIC: &str = "steady";
 pub const PARTITIONS: u32 = 6;
@@ -29,25 +25,13 @@ const UNTIL_WITNESS: Duration = Duration::from_secs(4);
 const REPLICATED: Duration = Duration::from_millis(200);
 
 pub fn binary() -> PathBuf {
-    std::env::var_os("BINARY_UNDER_TEST").map_or(BINARY.into(), PathBuf::from)
+    binary_under_test(env!("CARGO_BIN_EXE_quorate-under-test"))
 }
 
-pub fn is_test_build() -> bool {
-    cfg!(debug_assertions) && std::env::var_os("BINARY_UNDER_TEST").is_none()
-}
-
-/// Test builds may take ten times as long as promised: a busy machine is no failure.
-pub fn allowed(promised: Duration) -> Duration {
-    promised * if is_test_build() { 10 } else { 1 }
-}
-
-/// Test builds get twice the session, and so twice the limit for silence: a busy machine adds to every stall.
+/// The quick tier gets twice the session, and so twice the limit for silence: a debug build and a busy machine add to
+/// every stall.
 pub fn patience() -> &'static [&'static str] {
-    if is_test_build() {
-        &["--broker-session-timeout", "6s"]
-    } else {
-        &[]
-    }
+    by_tier(&["--broker-session-timeout", "6s"], &[], &[])
 }
 
 pub fn joined(addresses: &[Endpoint]) -> String {
@@ -175,42 +159,26 @@ pub fn longest(
     counted.map(|(_, gap)| *gap).max().unwrap_or_default()
 }
 
-/// One gap a round for each kind of failure, with the longest that is promised.
+/// The gaps of a test's rounds, by their kind.
 #[derive(Default)]
-pub struct Figures {
-    kinds: BTreeMap<String, GapStats>,
-    broken_promises: Vec<String>,
-}
+pub struct Figures(BTreeMap<String, GapStats>);
 
 impl Figures {
     /// Also prints the gap, so that a run that fails later keeps its figures.
-    pub fn add(&mut self, kind: &str, gap: Duration, promised: Option<Duration>) {
-        let line = format!("{kind}: {} ms", gap.as_millis());
-        println!("  {line}");
-        if promised.is_some_and(|bound| gap > allowed(bound)) {
-            self.broken_promises.push(line);
-        }
-        self.kinds.entry(kind.to_owned()).or_default().add(gap);
+    pub fn add(&mut self, kind: &str, gap: Duration) {
+        println!("  {kind}: {} ms", gap.as_millis());
+        self.0.entry(kind.to_owned()).or_default().add(gap);
     }
 
-    /// Also requires nine in ten of the gaps of `kind` to be at most `promised`.
-    pub fn check_p90(&mut self, kind: &str, promised: Duration) {
-        let p90 = self.kinds.get_mut(kind).unwrap().percentile(90);
-        if p90 > allowed(promised) {
-            let line = format!("{kind}: p90 {} ms", p90.as_millis());
-            self.broken_promises.push(line);
-        }
+    /// Panics if there is no gap of this kind.
+    pub fn median(&mut self, kind: &str) -> Duration {
+        self.0.get_mut(kind).unwrap().percentile(50)
     }
 
-    pub fn print(&mut self) {
-        for (kind, gaps) in &mut self.kinds {
-            gaps.print(kind);
+    pub fn record(&mut self) {
+        for (kind, gaps) in &mut self.0 {
+            gaps.record(kind);
         }
-    }
-
-    pub fn assert_promises(&self) {
-        let broken = &self.broken_promises;
-        assert!(broken.is_empty(), "longer than promised: {broken:#?}");
     }
 }
 
@@ -258,12 +226,12 @@ impl Watched {
             println!("{}: {}", event.text, event.cause);
         }
         println!(
-            "in {} s: {} fencings, {elections} elections, leader epochs from {:?} to {epochs:?}, longest gap {} ms",
+            "in {} s: {} fencings, {elections} elections, leader epochs from {:?} to {epochs:?}",
             self.since.elapsed().as_secs(),
             fenced.len(),
             self.leader_epochs,
-            gap.as_millis()
         );
+        record_duration("longest gap", gap);
         assert_eq!(violations(cluster, self.writer, &[]).await, []);
         assert_eq!((fenced.len(), epochs), (0, self.leader_epochs));
         elections

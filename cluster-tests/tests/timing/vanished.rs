@@ -1,31 +1,60 @@
-//! How long clients wait when a machine vanishes without a word, or one link does. Each of `TIMES` rounds (default 2)
-//! gives one gap of each kind: the longest among the partitions or groups concerned. Every other round hits the active
-//! controller. The failure lasts `AWAY` seconds (default 2), or until our own clients continue.
-//!
-//! To measure, set `AWAY=15`: a node that is back within 10 s was a false alarm, and its limit doubles (M30).
+//! How long clients wait when a machine or a link fails. Each round gives one gap of each kind: the longest among the
+//! partitions or groups concerned. Every other round hits the active controller.
 
 mod kafka_writers;
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, Namespaces};
+use cluster_tests::{Cluster, MachineLock, Namespaces, by_tier};
 use quorate_types::NodeId;
 use quorate_workload::Writer;
 use tokio::time::Instant;
 
 use self::kafka_writers::KafkaWriters;
 use crate::commit_gaps::{self, Committers};
-use crate::steady::{self, FLAGS, Figures, PARTITIONS, TOPIC, binary, longest, variable};
+use crate::promises::{self, KAFKA_CRASH_GAP, UNREACHABLE_GAP};
+use crate::steady::{self, FLAGS, Figures, PARTITIONS, TOPIC, binary, longest};
 
-/// The promised gaps if a machine vanishes, and if one link does.
-const PROMISED: Option<Duration> = Some(Duration::from_secs(1));
-const PROMISED_FOR_LINK: Option<Duration> = Some(Duration::from_millis(1_500));
-/// A leader that does not reach the controller cannot change its ISR, so its session decides (M28).
-const PROMISED_FOR_SESSION: Option<Duration> = Some(Duration::from_millis(3_500));
 const COMMIT_EVERY: Duration = Duration::from_millis(25);
+/// The kind of the longest gap of any partition.
+const ALL_PARTITIONS: &str = "all partitions";
 
-fn away() -> Duration {
-    Duration::from_secs(variable("AWAY", 2))
+#[derive(Clone, Copy)]
+enum Failure<'a> {
+    Kill,
+    Freeze,
+    Unplug(&'a Namespaces),
+}
+
+impl Failure<'_> {
+    fn begin(self, cluster: &mut Cluster, node: NodeId) {
+        let (result, state) = match self {
+            Self::Kill => (cluster.processes.kill(node), "killed"),
+            Self::Freeze => (cluster.processes.pause(node), "frozen"),
+            Self::Unplug(namespaces) => (namespaces.unplug(node), "unplugged"),
+        };
+        result.unwrap();
+        println!("node {node} is {state}");
+    }
+
+    fn end(self, cluster: &mut Cluster, node: NodeId) {
+        match self {
+            Self::Kill => cluster.processes.start_node(node).unwrap(),
+            Self::Freeze => cluster.processes.resume(node).unwrap(),
+            Self::Unplug(namespaces) => namespaces.plug_in(node).unwrap(),
+        }
+    }
+
+    /// The shortest duration of the failure. It lasts until all clients have continued.
+    ///
+    /// A node that is back within 10 s without a restart was a false alarm, and its limit doubles (M30). That distorts no
+    /// gap in the first three rounds, because each of them hits another node.
+    fn duration(self) -> Duration {
+        match self {
+            Self::Kill => Duration::from_secs(2),
+            Self::Freeze | Self::Unplug(_) => Duration::from_secs(by_tier(2, 2, 15)),
+        }
+    }
 }
 
 struct Clients {
@@ -35,12 +64,12 @@ struct Clients {
 }
 
 impl Clients {
-    async fn start(cluster: &Cluster) -> Self {
+    async fn start(cluster: &Cluster, kafka: KafkaWriters) -> Self {
         cluster.create_in_sync(commit_gaps::TOPIC, PARTITIONS).await;
         Self {
             writer: steady::write(cluster).await,
             committers: Committers::start(&cluster.client, COMMIT_EVERY),
-            kafka: KafkaWriters::start(cluster).await,
+            kafka,
         }
     }
 
@@ -51,79 +80,111 @@ impl Clients {
     }
 }
 
-/// Takes a node away and brings it back: its cable if there are `namespaces`, else its process.
-async fn vanish(
+/// Takes a node away, and brings it back after all clients have continued without it.
+async fn fail_node(
     cluster: &mut Cluster,
     clients: &Clients,
     node: NodeId,
-    namespaces: Option<&Namespaces>,
+    failure: Failure<'_>,
     figures: &mut Figures,
 ) {
     let is_controller = cluster.controller().await == node;
     let lost = ["another node", "active controller"][usize::from(is_controller)];
-    let way = namespaces.map_or("frozen", |_| "unplugged");
-    println!("node {node} is {way}");
     let led = steady::led(cluster, TOPIC, node).await;
     let kafka_led = clients.kafka.led(cluster, node).await;
     let coordinated = commit_gaps::coordinated(cluster, &clients.committers).await;
 
     let at = Instant::now();
-    match namespaces {
-        Some(network) => network.unplug(node).unwrap(),
-        None => cluster.processes.pause(node).unwrap(),
-    }
-    steady::write_for(&clients.writer, away()).await;
-    clients.committers.acknowledged_after(at + away()).await;
+    failure.begin(cluster, node);
+    steady::write_for(&clients.writer, failure.duration()).await;
+    let end = at + failure.duration();
+    clients.committers.acknowledged_after(end).await;
+    clients.kafka.acknowledged_after(end).await;
 
     let gaps = clients.writer.gaps(at);
     let commits = clients.committers.gaps(at);
     let its_groups = coordinated[&node].iter().map(|group| commits[group]);
+    figures.add(ALL_PARTITIONS, longest(&gaps, |_| true));
     for (role, gap) in [
         ("leader", longest(&gaps, |it| led.contains(it))),
         ("follower", longest(&gaps, |it| !led.contains(it))),
         ("coordinator", its_groups.max().unwrap()),
     ] {
-        figures.add(&format!("{role}, {lost}"), gap, PROMISED);
+        figures.add(&format!("{lost} as {role}"), gap);
     }
     clients.kafka.add_gaps(at, &kafka_led, figures);
-    match namespaces {
-        Some(network) => network.plug_in(node).unwrap(),
-        None => cluster.processes.resume(node).unwrap(),
-    }
+
+    failure.end(cluster, node);
 }
 
-/// With `namespaces`, two rounds that unplug a node alternate with two that freeze one.
-async fn machines_vanish(mut cluster: Cluster, namespaces: Option<&Namespaces>) {
-    let clients = Clients::start(&cluster).await;
+/// Runs the rounds, two with each of the `failures` in turn. Asserts that nothing is lost, and returns the gaps.
+async fn fail_nodes(
+    mut cluster: Cluster,
+    kafka: KafkaWriters,
+    failures: &[Failure<'_>],
+    rounds: usize,
+) -> Figures {
+    let clients = Clients::start(&cluster, kafka).await;
     let mut figures = Figures::default();
-    for round in 0..variable("TIMES", 2) {
+    let mut previous = None;
+    for round in 0..rounds {
         clients.settle(&cluster).await;
         let nodes = steady::controller_first(&cluster).await;
-        let node = nodes[if round % 2 == 1 { 0 } else { 1 + round / 4 % 2 }];
-        let cable = namespaces.filter(|_| round % 4 < 2);
-        vanish(&mut cluster, &clients, node, cable, &mut figures).await;
+        let node = if round % 2 == 0 {
+            nodes[0]
+        } else if previous == Some(nodes[1]) {
+            nodes[2]
+        } else {
+            nodes[1]
+        };
+        previous = Some(node);
+
+        let failure = failures[round / 2 % failures.len()];
+        fail_node(&mut cluster, &clients, node, failure, &mut figures).await;
     }
-    figures.print();
-    clients.kafka.check_percentiles(&mut figures);
+    figures.record();
+
     cluster.all_active().await;
     clients.committers.finish().await;
     assert_eq!(steady::violations(&cluster, clients.writer, &[]).await, []);
-    figures.assert_promises();
+    figures
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_machines() {
     let _machine = MachineLock::exclusive();
-    machines_vanish(Cluster::start_with(&binary(), &FLAGS).await, None).await;
+    let cluster = Cluster::start_with(&binary(), &FLAGS).await;
+
+    let kafka = KafkaWriters::none(&cluster).await;
+    let mut figures = fail_nodes(cluster, kafka, &[Failure::Freeze], by_tier(2, 3, 10)).await;
+    promises::assert_time("gap", figures.median(ALL_PARTITIONS), UNREACHABLE_GAP);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root for network namespaces: .ci/vanished"]
+#[ignore = "needs root and Kafka's clients: .ci/vanished"]
 async fn unplugged_and_frozen_machines() {
     let _machine = MachineLock::exclusive();
     let namespaces = Namespaces::create(&binary()).unwrap();
     let cluster = Cluster::start_at(&namespaces.launcher(), &FLAGS, namespaces.plans()).await;
-    machines_vanish(cluster, Some(&namespaces)).await;
+
+    let kafka = KafkaWriters::for_unreachable_machines(&cluster).await;
+    let failures = [Failure::Unplug(&namespaces), Failure::Freeze];
+    let mut figures = fail_nodes(cluster, kafka, &failures, by_tier(2, 3, 50)).await;
+    promises::assert_time("gap", figures.median(ALL_PARTITIONS), UNREACHABLE_GAP);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Kafka's clients: .ci/vanished"]
+async fn killed_processes_with_kafka_clients() {
+    let _machine = MachineLock::exclusive();
+    let cluster = Cluster::start_with(&binary(), &FLAGS).await;
+
+    let kafka = KafkaWriters::with_default_settings(&cluster).await;
+    let kinds = kafka.leader_kinds();
+    let mut figures = fail_nodes(cluster, kafka, &[Failure::Kill], by_tier(2, 5, 20)).await;
+    for kind in kinds {
+        promises::assert_time(&kind, figures.median(&kind), KAFKA_CRASH_GAP);
+    }
 }
 
 /// Both ends of a link lead partitions that the other end follows.
@@ -133,32 +194,40 @@ async fn one_cut_link() {
     /// The ends of the links, with the controller as 0. A third cut of a link within a minute would cost
     /// `replica-lag-time-max` (R6), so a new cluster starts after these.
     const LINKS: [(usize, usize); 4] = [(1, 2), (0, 1), (1, 2), (0, 2)];
+    /// A leader that did not notice a silent follower would wait this long, so half of it tells the two apart.
+    const LAG_TIME_MAX: Duration = Duration::from_secs(30);
+    let lag_time_max = format!("{}s", LAG_TIME_MAX.as_secs());
+    let flags = [FLAGS, ["--replica-lag-time-max", &lag_time_max]].concat();
+    let cuts = by_tier(2, 2, 50);
+    let duration = Duration::from_secs(by_tier(2, 2, 5));
+
     let mut figures = Figures::default();
-    let mut violations = Vec::new();
-    let times = variable("TIMES", 2);
-    for done in (0..times).step_by(LINKS.len()) {
-        let (cluster, network) = Cluster::start_apart(&binary(), &FLAGS, 3, Duration::ZERO).await;
+    for done in (0..cuts).step_by(LINKS.len()) {
+        let (cluster, network) = Cluster::start_apart(&binary(), &flags, 3, Duration::ZERO).await;
         let writer = steady::write(&cluster).await;
         let nodes = steady::controller_first(&cluster).await;
-        for (one, other) in LINKS.into_iter().take(times - done) {
+        for (one, other) in LINKS.into_iter().take(cuts - done) {
             steady::settle(&cluster, &writer).await;
             let ends = [nodes[one], nodes[other]];
-            let (kind, promised) = if ends.contains(&cluster.controller().await) {
-                ("link to the active controller", PROMISED_FOR_SESSION)
+            // A leader that does not reach the controller cannot change its ISR, so its session decides (M28).
+            let kind = if ends.contains(&cluster.controller().await) {
+                "link to the active controller"
             } else {
-                ("link between two other nodes", PROMISED_FOR_LINK)
+                "link between two other nodes"
             };
+
             println!("the link between nodes {} and {} is cut", ends[0], ends[1]);
             let at = Instant::now();
             network.separate(ends[0], ends[1]);
-            steady::write_for(&writer, away()).await;
-            figures.add(kind, longest(&writer.gaps(at), |_| true), promised);
+            steady::write_for(&writer, duration).await;
+            let gap = longest(&writer.gaps(at), |_| true);
+            figures.add(kind, gap);
+            assert!(gap < LAG_TIME_MAX / 2, "{kind}: {gap:?}");
             network.restore();
         }
+
         cluster.all_active().await;
-        violations.extend(steady::violations(&cluster, writer, &[]).await);
+        assert_eq!(steady::violations(&cluster, writer, &[]).await, []);
     }
-    figures.print();
-    assert_eq!(violations, []);
-    figures.assert_promises();
+    figures.record();
 }

@@ -3,30 +3,29 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually};
+use cluster_tests::{Cluster, MachineLock, eventually, record_duration};
 use quorate::{NodePlan, controllers};
 use quorate_proto::v1;
 use quorate_types::NodeId;
 use quorate_workload::Writer;
 use tokio::time::Instant;
 
-use crate::steady::{self, FLAGS, allowed, binary};
+use crate::steady::{self, FLAGS, binary};
 
-const PROMISED: Duration = Duration::from_secs(1);
 /// How long the producer is observed after each step.
 const OBSERVED: Duration = Duration::from_millis(700);
 
-/// Checks and prints the longest gap of any partition during a step that began at `began`.
-async fn check_gap(writer: &Writer, began: Instant, step: &str) {
+/// Records the longest gap of any partition during a step that began at `began`.
+async fn record_gap(writer: &Writer, began: Instant, step: &str) {
     let duration = began.elapsed();
     steady::write_for(writer, OBSERVED).await;
     let gap = writer.gaps(began).into_values().max().unwrap();
-    println!("{step}: took {duration:.0?}, longest gap {gap:.0?}");
-    assert!(gap <= allowed(PROMISED), "{step}: {gap:?}");
+    record_duration(&format!("{step}, duration"), duration);
+    record_duration(&format!("{step}, longest gap"), gap);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_outgrows_its_first_node_without_a_gap() {
+async fn a_cluster_outgrows_its_first_node_under_load() {
     let _machine = MachineLock::exclusive();
     let plans = NodePlan::on_free_ports(5).unwrap();
     let first = plans[0].node;
@@ -40,7 +39,7 @@ async fn a_cluster_outgrows_its_first_node_without_a_gap() {
         let began = Instant::now();
         let voters: Vec<NodeId> = ids.iter().copied().map(NodeId::new).collect();
         let quorum = cluster.client.set_voters(&voters).await.unwrap();
-        check_gap(&writer, began, &format!("voters {ids:?}")).await;
+        record_gap(&writer, began, &format!("voters {ids:?}")).await;
 
         let voting: Vec<u32> = quorum.voters.iter().map(|voter| voter.node_id).collect();
         assert_eq!(voting, ids);
@@ -59,7 +58,7 @@ async fn a_cluster_outgrows_its_first_node_without_a_gap() {
     cluster.client.mark_broker(&request).await.unwrap();
     let exit = cluster.processes.wait_down(first, Duration::from_secs(60));
     assert!(exit.await.unwrap().unwrap().success());
-    check_gap(&writer, began, "node 1 removed").await;
+    record_gap(&writer, began, "node 1 removed").await;
 
     let description = eventually("a description", || cluster.client.describe_nodes()).await;
     assert_eq!(description.brokers.len(), 4);

@@ -1,5 +1,5 @@
 //! Eight writers increment one counter by read and conditional append, while the partition's leaders are killed. Half of
-//! them use gRPC, and the others HTTP. `KILLS` changes the number of kills at full size.
+//! them use gRPC, and the others HTTP.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use cluster_tests::hostile::Refusal;
 use cluster_tests::http::{HttpConnection, HttpRequest};
 use cluster_tests::queues::restart_node;
-use cluster_tests::{Cluster, eventually, variable};
+use cluster_tests::{Cluster, by_tier, eventually, record_duration};
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
 use quorate_proto::v1::partition_start::Start;
@@ -224,7 +224,9 @@ async fn await_increments(by_protocol: &[Arc<AtomicU64>]) {
     }
 }
 
-async fn increment_during_kills(kills: usize) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn eight_writers_increment_one_counter_during_kills() {
+    let kills = by_tier(2, 10, 30);
     let mut cluster = Cluster::start(&binary()).await;
     create_topic(&cluster, TOPIC, 1).await;
     let nodes = cluster.processes.addresses();
@@ -271,9 +273,10 @@ async fn increment_during_kills(kills: usize) {
     let failed = total - refused - (grpc + http) as usize;
     println!(
         "{kills} kills: the counter is {}; {grpc} writes were acknowledged over gRPC and {http} over HTTP, \
-         {refused} were refused, and {failed} failed; {INCREMENTS} increments after a kill took at most {longest_wait:.1?}",
+         {refused} were refused, and {failed} failed",
         log.entries.len()
     );
+    record_duration("longest wait for increments after a kill", longest_wait);
     assert!(refused > 0, "the writers never competed");
 }
 
@@ -292,15 +295,4 @@ fn check(log: &LogCopy, attempts: &[Attempts]) {
             assert!(!keys.contains(key), "{key} was refused, but written");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn eight_writers_increment_one_counter_during_kills() {
-    increment_during_kills(2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a minute; .ci/long runs it"]
-async fn eight_writers_increment_one_counter_at_full_size() {
-    increment_during_kills(variable("KILLS", 30)).await;
 }

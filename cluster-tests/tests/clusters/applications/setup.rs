@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use cluster_tests::http::HttpRequest;
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, binary_under_test, eventually};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::transactions_client::TransactionsClient;
@@ -17,7 +17,7 @@ use crate::BINARY;
 pub const FUTURE_MS: i64 = 10_000_000_000_000;
 
 pub fn binary() -> PathBuf {
-    std::env::var_os("BINARY_UNDER_TEST").map_or(BINARY.into(), PathBuf::from)
+    binary_under_test(BINARY)
 }
 
 /// Starts three nodes that keep their leaders and in-sync replicas even on a busy machine.

@@ -3,6 +3,7 @@
 mod protocols;
 mod queues;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -10,6 +11,7 @@ use std::time::Duration;
 use cluster_tests::Cluster;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quorate::NodePlan;
 use quorate_client::{ProducerOptions, ProducerRecord};
 use quorate_types::PartitionId;
 use serde_json::{Value, json};
@@ -33,9 +35,16 @@ struct Shell {
 }
 
 impl Shell {
-    async fn start() -> Self {
-        let cluster = Cluster::start(Path::new(BINARY)).await;
-        cluster.create_in_sync(TOPIC, PARTITIONS).await;
+    /// Starts a cluster with a replica of the topic on every node.
+    async fn start(node_count: u32) -> Self {
+        let plans = NodePlan::on_free_ports(node_count).unwrap();
+        let cluster = Cluster::start_at(Path::new(BINARY), &[], plans).await;
+        let creation = cluster
+            .client
+            .create_topic(TOPIC, PARTITIONS, node_count, BTreeMap::new());
+        creation.await.unwrap();
+        cluster.all_in_sync(TOPIC).await;
+
         let nodes = cluster.processes.addresses();
         let bootstrap: Vec<String> = nodes.iter().map(ToString::to_string).collect();
         Self {
@@ -124,7 +133,7 @@ impl Shell {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_read_commit_and_leave_and_groups_are_reset_and_deleted() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(3).await;
     shell.write(10).await;
     assert_eq!(shell.read().await, 30);
     assert_eq!(shell.read().await, 0, "all was committed");
@@ -235,7 +244,7 @@ async fn members_read_commit_and_leave_and_groups_are_reset_and_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_stopped_while_it_writes_has_committed_what_it_wrote() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(1).await;
     shell.write(3_000).await;
     let consume = ["consume", TOPIC, "--group", GROUP, "--from", "beginning"];
     let mut member = shell.command(&consume).spawn().unwrap();
@@ -256,7 +265,7 @@ async fn a_member_that_is_stopped_while_it_writes_has_committed_what_it_wrote() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_output_nobody_takes_leaves_and_commits_none_of_it() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(1).await;
     let producer = shell.cluster.client.producer(ProducerOptions::default());
     // More than the capacity of a pipe.
     let value = vec![b'v'; 1_000_000];
@@ -288,7 +297,7 @@ async fn a_member_whose_output_nobody_takes_leaves_and_commits_none_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wrong_commands_about_groups_say_why_and_change_nothing() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(1).await;
     let reset = ["group", "reset-offsets", GROUP, "--topic"];
     for (arguments, code, why) in [
         (&[TOPIC][..], 2, "--to-offset"),
@@ -364,7 +373,7 @@ async fn wrong_commands_about_groups_say_why_and_change_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_set_before_a_group_exists_and_remain_after_it() {
     const KEY: &str = "consumer.session.timeout.ms";
-    let shell = Shell::start().await;
+    let shell = Shell::start(3).await;
     let setting = json!({ "name": KEY, "value": "6000", "is_set": true });
     let listed = json!([{ "group": GROUP, "settings": [setting] }]);
     let alter = ["group", "alter", GROUP];

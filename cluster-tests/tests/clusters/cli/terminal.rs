@@ -25,6 +25,16 @@ struct Shell {
 }
 
 impl Shell {
+    async fn start() -> Self {
+        let cluster = Cluster::start(Path::new(BINARY)).await;
+        let endpoints = cluster.processes.addresses();
+        let nodes: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
+        Self {
+            cluster,
+            bootstrap: nodes.join(","),
+        }
+    }
+
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
         command
@@ -66,13 +76,7 @@ impl Shell {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_terminal_is_told_what_it_needs() {
-    let cluster = Cluster::start(Path::new(BINARY)).await;
-    let endpoints = cluster.processes.addresses();
-    let nodes: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
-    let mut shell = Shell {
-        cluster,
-        bootstrap: nodes.join(","),
-    };
+    let mut shell = Shell::start().await;
     for topic in ["first", "second"] {
         let create = ["topic", "create", topic, "--partitions", "2"];
         shell.succeeds(&create, b"").await;
@@ -84,7 +88,6 @@ async fn a_terminal_is_told_what_it_needs() {
     flags_that_do_not_fit_the_input_are_refused(&shell).await;
     a_reader_that_has_had_enough_is_noticed(&shell).await;
     names_are_completed(&shell).await;
-    a_partition_without_a_leader_holds_up_no_other(&mut shell).await;
     an_interrupted_writer_counts(&mut shell).await;
 }
 
@@ -190,16 +193,24 @@ async fn a_reader_that_has_had_enough_is_noticed(shell: &Shell) {
 async fn names_are_completed(shell: &Shell) {
     for (line, name) in [("topic describe fi", "first"), ("group describe ", "g")] {
         let words: Vec<&str> = line.split(' ').collect();
-        let mut complete = shell.command(&[&["--", "quorate"][..], &words].concat());
-        complete.env("QUORATE_COMPLETE", "bash");
-        complete.env("_CLAP_COMPLETE_INDEX", words.len().to_string());
-        let output = timeout(BOUND, complete.output()).await.unwrap().unwrap();
-        let offered = String::from_utf8(output.stdout).unwrap();
-        assert!(offered.lines().any(|line| line == name), "{offered}");
+        // Completion offers nothing if the cluster is slow to respond.
+        eventually(&format!("{line:?} to be completed"), || async {
+            let mut complete = shell.command(&[&["--", "quorate"][..], &words].concat());
+            complete.env("QUORATE_COMPLETE", "bash");
+            complete.env("_CLAP_COMPLETE_INDEX", words.len().to_string());
+            let output = timeout(BOUND, complete.output()).await.unwrap().unwrap();
+            let offered = String::from_utf8(output.stdout).unwrap();
+            let is_offered = offered.lines().any(|line| line == name);
+            is_offered.then_some(()).ok_or(offered)
+        })
+        .await;
     }
 }
 
-async fn a_partition_without_a_leader_holds_up_no_other(shell: &mut Shell) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: a consumer waits 15 s for a leader"]
+async fn a_partition_without_a_leader_holds_up_no_other() {
+    let mut shell = Shell::start().await;
     let create = ["topic", "create", "single", "--partitions", "3"];
     let single = ["--replication-factor", "1"];
     shell.succeeds(&[&create[..], &single].concat(), b"").await;
@@ -233,8 +244,6 @@ async fn a_partition_without_a_leader_holds_up_no_other(shell: &mut Shell) {
     assert_eq!(read.stdout, b"a\na\n", "{told}");
     assert_eq!(read.status.code(), Some(1));
     assert!(told.contains("cannot read single-0"), "{told}");
-    shell.cluster.processes.start_node(down).unwrap();
-    shell.cluster.all_active().await;
 }
 
 async fn an_interrupted_writer_counts(shell: &mut Shell) {

@@ -18,7 +18,7 @@ use crate::BINARY;
 
 const TOPIC: &str = "damaged";
 const PARTITIONS: u32 = 3;
-const STOP: Duration = Duration::from_secs(30);
+const STOP: Duration = Duration::from_secs(60);
 const VICTIM: NodeId = NodeId::new(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,28 +134,33 @@ impl Test {
             partitions: PARTITIONS,
             keys: 12,
             records: 6,
-            interval: Duration::from_millis(20),
+            interval: Duration::from_millis(30),
         };
         let writer = Writer::start(&cluster.client, options);
-        eventually("several segments", || async {
-            let so_far = writer.acknowledged();
-            (so_far > 1_500)
-                .then_some(())
-                .ok_or(format!("{so_far} acknowledged"))
-        })
-        .await;
+        cluster.all_in_sync(TOPIC).await;
         let topic = cluster.client.describe_topic(TOPIC).await.unwrap();
         let preferred = topic
             .partitions
             .iter()
             .position(|partition| partition.replicas[0] == VICTIM.get());
-        Self {
+        let test = Self {
             votes: vec![cluster.vote(VICTIM).await],
             cluster,
             writer,
             reads: Vec::new(),
             partition: preferred.unwrap(),
-        }
+        };
+
+        // Until the victim has opened its log, the partition has no directory.
+        acknowledged_after(&test.writer, Instant::now(), "acknowledged records").await;
+        eventually("several segments", || async {
+            match test.segment_count() {
+                3.. => Ok(()),
+                count => Err(format!("there are {count}")),
+            }
+        })
+        .await;
+        test
     }
 
     fn data(&self) -> PathBuf {
@@ -163,6 +168,15 @@ impl Test {
             .processes
             .directory()
             .join(format!("node-{VICTIM}"))
+    }
+
+    /// The number of segments that the victim has of its partition.
+    fn segment_count(&self) -> usize {
+        let entries = fs::read_dir(self.folder()).unwrap();
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| path.extension() == Some("log".as_ref()))
+            .count()
     }
 
     fn folder(&self) -> PathBuf {
@@ -300,16 +314,23 @@ impl Test {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_damaged_file_comes_back_repaired_or_says_why_it_does_not_start() {
     let mut test = Test::start().await;
-    test.case("a partition's directory", Harm::Gone).await;
-    test.case("closed segment", Harm::Flip).await;
     test.case("active segment", Harm::Flip).await;
     test.case("sled db", Harm::Flip).await;
+    test.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: restarts nodes for three more kinds of damage"]
+async fn a_node_comes_back_after_damage_to_a_directory_a_closed_segment_or_its_start_count() {
+    let mut test = Test::start().await;
+    test.case("a partition's directory", Harm::Gone).await;
+    test.case("closed segment", Harm::Flip).await;
     test.case("start-count", Harm::Half).await;
     test.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: every kind of file, flipped and cut, some minutes"]
+#[ignore = "nightly: restarts a node for each of 30 kinds of damage"]
 async fn every_kind_of_file_is_flipped_and_cut() {
     let _machine = MachineLock::exclusive();
     let mut test = Test::start().await;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::hostile::batch;
-use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
+use cluster_tests::{Cluster, MachineLock, acknowledged_after, by_tier, eventually};
 use quorate::NodeState;
 use quorate_client::ProducerOptions;
 use quorate_proto::v1;
@@ -29,7 +29,7 @@ const FULL: NodeId = NodeId::new(1);
 const SIZE: u64 = 64 << 20;
 /// Space for records on the one full disk when the load begins.
 const LEFT: u64 = 6 << 20;
-const STOP: Duration = Duration::from_secs(30);
+const STOP: Duration = Duration::from_secs(60);
 
 /// A tmpfs that is unmounted with the test.
 struct Mount(PathBuf);
@@ -64,7 +64,7 @@ impl Drop for Mount {
 
 /// Sends a large batch to each partition of a topic; returns the error codes.
 async fn send_large(cluster: &Cluster) -> Vec<Result<(), String>> {
-    let value = vec![7; 200 << 10];
+    let value = vec![7; 500 << 10];
     let large = batch(Compression::None, 1_000, &[&value[..]]);
     let nodes = cluster.processes.addresses();
     let mut answers = Vec::new();
@@ -201,16 +201,13 @@ async fn when_all_disks_are_full_nodes_live_and_start_and_a_deleted_topic_makes_
     drop(mounts);
 }
 
-/// `DISK_MB` is the size of each node's disk, and `SECONDS` how long clients write at full rate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn with_retention_a_small_disk_takes_writes_at_full_rate() {
     let _machine = MachineLock::exclusive();
-    let variable = |name: &str, default: u64| {
-        std::env::var(name).map_or(default, |given| given.parse().unwrap())
-    };
-    let size = variable("DISK_MB", 256) << 20;
-    let duration = Duration::from_secs(variable("SECONDS", 15));
+    const RECORD_BYTES: u64 = 1_000;
+    let size = by_tier(256, 256, 512) << 20;
+    let bytes_to_write = by_tier(2, 10, 100) * size;
     let mut mounts = Vec::new();
     let binary = Path::new(BINARY);
     let mut cluster = Cluster::start_in(binary, &[], |directory| {
@@ -227,18 +224,18 @@ async fn with_retention_a_small_disk_takes_writes_at_full_rate() {
         topic: TOPIC.to_owned(),
         plan: Plan {
             warm_up: Duration::ZERO,
-            duration,
-            records: None,
+            duration: Duration::from_secs(3_600),
+            records: Some(bytes_to_write / RECORD_BYTES),
             rate: None,
         },
-        record_bytes: 1_000,
+        record_bytes: RECORD_BYTES as usize,
         max_in_flight: 10_000,
         producer: ProducerOptions::default(),
         one_per_request: false,
     };
     let clients = [cluster.client.clone()];
     let report = produce(&clients, &options, &Arc::default()).await.unwrap();
-    let written = report.records * 1_000;
+    let written = report.records * RECORD_BYTES;
     let least = mounts.iter().map(Mount::available).min().unwrap();
     println!(
         "{} MB written to disks of {} MB, {} MB are free",
@@ -249,9 +246,14 @@ async fn with_retention_a_small_disk_takes_writes_at_full_rate() {
     assert_eq!((report.failed, report.first_error), (0, None));
     assert!(written > size, "the disks were never full");
     cluster.all_in_sync(TOPIC).await;
-    let topic = cluster.client.describe_topic(TOPIC).await.unwrap();
-    let log = topic.partitions[0].log.unwrap();
-    assert!(log.size <= size / 5 + 2 * (size / 32), "{log:?}");
+    eventually("the log to be within its limit", || async {
+        let topic = cluster.client.describe_topic(TOPIC).await.unwrap();
+        match topic.partitions[0].log {
+            Some(log) if log.size <= size / 5 + 2 * (size / 32) => Ok(()),
+            log => Err(format!("{log:?}")),
+        }
+    })
+    .await;
     all_run(&mut cluster);
     drop(cluster);
     drop(mounts);

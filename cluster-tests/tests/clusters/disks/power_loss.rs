@@ -1,7 +1,6 @@
 //! Three nodes lose power at the same instant, several times, while clients write. With `durability=fsync`
 //! no acknowledged record is lost, moved or repeated, no ISR is ever empty, no election is unclean, and
-//! all replicas get back in sync by themselves (R9, R13). `ROUNDS` sets the number of power losses
-//! (default 3), `SEED` the random choices.
+//! all replicas get back in sync by themselves (R9, R13). `SEED` repeats the random choices.
 //!
 //! The nodes' disks are those of [`cluster_tests::power`], which are tested here too, through the kernel.
 //! A topic without syncs must lose acknowledged records: otherwise these tests could not fail.
@@ -13,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cluster_tests::power::{PowerCluster, PowerDisk};
-use cluster_tests::{MachineLock, acknowledged_after, eventually};
+use cluster_tests::{MachineLock, acknowledged_after, by_tier, eventually, seed};
 use quorate_client::Client;
 use quorate_workload::{History, Violation, Writer, WriterOptions, check, read_all, read_from};
 use rand::rngs::StdRng;
@@ -30,10 +29,6 @@ const LOAD: std::ops::Range<u64> = 300..1_500;
 const AGAIN: std::ops::Range<u64> = 0..3_000;
 /// Durations of a sync in milliseconds, one drawn for each round. A longer one leaves more unsynced data.
 const SYNCS: [u64; 4] = [0, 2, 10, 40];
-
-fn number(name: &str, default: u64) -> u64 {
-    std::env::var(name).map_or(default, |number| number.parse().unwrap())
-}
 
 fn binary() -> &'static Path {
     Path::new(BINARY)
@@ -118,8 +113,8 @@ async fn ends(client: &Client) -> BTreeMap<u32, i64> {
 #[ignore = "needs root and FUSE"]
 async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
     let _machine = MachineLock::exclusive();
-    let (rounds, seed) = (number("ROUNDS", 3), number("SEED", 1));
-    let mut random = StdRng::seed_from_u64(seed);
+    let rounds = by_tier(3, 8, 20);
+    let mut random = StdRng::seed_from_u64(seed());
     let mut cluster = PowerCluster::start(binary(), &mut random).await;
     make_topic(&cluster.client, "fsync").await;
     whole_and_never_without_isr(&cluster).await;
@@ -167,7 +162,7 @@ async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
             })
             .collect();
         println!(
-            "round {round} (seed {seed}, syncs of {sync:?}, twice {again}): {before} acknowledged before; {}; written \
+            "round {round} (syncs of {sync:?}, twice {again}): {before} acknowledged before; {}; written \
              after {} ms, in sync after {} ms; {} sent, {} stored",
             dropped.join("; "),
             written.as_millis(),
@@ -198,7 +193,7 @@ async fn acknowledged_records_survive_a_power_loss_of_all_nodes() {
 /// Counts the acknowledged records that a topic loses with a power loss that keeps no unsynced data.
 /// Calls `before` under load, right before it.
 async fn lost_at(durability: &str, before: impl FnOnce(&mut PowerCluster)) -> usize {
-    let mut random = StdRng::seed_from_u64(number("SEED", 1));
+    let mut random = StdRng::seed_from_u64(seed());
     let mut cluster = PowerCluster::start(binary(), &mut random).await;
     make_topic(&cluster.client, durability).await;
     whole_and_never_without_isr(&cluster).await;

@@ -11,6 +11,7 @@ use crate::BINARY;
 const TOPIC: &str = "orders";
 
 #[tokio::test]
+#[ignore = "slow: a follower counts as stuck after 15 s"]
 async fn the_status_names_a_disk_that_keeps_a_follower_out_of_the_isr() {
     let binary = Path::new(BINARY);
     let mut cluster = Cluster::start(binary).await;

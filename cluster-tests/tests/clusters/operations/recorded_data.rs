@@ -66,7 +66,7 @@ fn archives() -> Vec<PathBuf> {
 /// Extracts an archive into `root`, and moves its objects to `store`, which must be an empty directory.
 fn unpack(archive: &Path, root: &Path, store: &TestStore) {
     println!(
-        "{}; CONTRIBUTING.md says when to record it again",
+        "{}; cluster-tests/README.md says when to record it again",
         archive.display()
     );
     tar("--extract", archive, root, &[]);
@@ -94,6 +94,15 @@ fn restore(root: &Path, store: &TestStore, nodes: &[NodePlan]) {
 async fn stop(cluster: &mut Cluster) {
     cluster.processes.terminate(NODE).unwrap();
     cluster.stopped_cleanly(NODE).await;
+}
+
+async fn stop_and_verify(cluster: &mut Cluster) {
+    stop(cluster).await;
+    let data_dir = cluster.processes.directory().join("node-1");
+    let verify = format!("log verify {}", data_dir.display());
+    CommandResult::of(Path::new(BINARY), &verify)
+        .await
+        .success();
 }
 
 /// Lists the topics' settings and records, and the committed offsets.
@@ -228,13 +237,24 @@ async fn the_recorded_data_directories_are_read_and_written() {
 
         write(&cluster.client, "later").await;
         contents_after(&cluster, "later").await;
+        stop_and_verify(&mut cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
+async fn the_recorded_data_directories_continue_their_uploads() {
+    for archive in archives() {
+        let store = TestStore::directory();
+        let flags = ["--store", store.location()];
+        let prepare = |root: &Path| unpack(&archive, root, &store);
+        let mut cluster = Cluster::start_one_in(Path::new(BINARY), &flags, prepare).await;
+
+        write(&cluster.client, "later").await;
+        contents_after(&cluster, "later").await;
         // The node uploads only if it finds the recorded marker, which nothing writes again.
         wait_for_uploads(&cluster.client).await;
-        stop(&mut cluster).await;
-        let verify = format!("log verify {}", root.join("node-1").display());
-        CommandResult::of(Path::new(BINARY), &verify)
-            .await
-            .success();
+        stop_and_verify(&mut cluster).await;
     }
 }
 
@@ -257,7 +277,7 @@ async fn the_recorded_stores_are_restored_and_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "overwrites the golden file of this version"]
+#[ignore = "records the golden file of this version"]
 async fn record_a_data_directory() {
     // The directory gets both a snapshot of the metadata and entries after it.
     let flags = ["--snapshot-every-entries", "10"];

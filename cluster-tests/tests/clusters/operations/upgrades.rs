@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, CommandResult, acknowledged_after, eventually, variable};
+use cluster_tests::{Cluster, CommandResult, acknowledged_after, by_tier, eventually, seed};
 use quorate_client::{Client, ClientOptions, OffsetToCommit};
 use quorate_proto::v1;
 use quorate_types::{NodeId, Offset, PartitionId};
@@ -190,13 +190,12 @@ impl Upgrade {
     }
 }
 
-/// `KILLS` is the number of kills in each of the four phases (default 1), and `SEED` chooses their nodes and times.
+/// Nodes are killed in each of the four phases. `SEED` chooses the nodes and the times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: restarts nodes at least 13 times under load"]
 async fn up_back_up_and_finish_under_load_and_kills_loses_nothing() {
-    let kills: usize = variable("KILLS", 1);
-    let seed = variable("SEED", rand::random());
-    println!("SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
+    let kills = by_tier(1, 3, 10);
+    let mut rng = StdRng::seed_from_u64(seed());
 
     // With frequent snapshots, each build also reads and receives those of the other.
     let mut upgrade = Upgrade::begin(&["--snapshot-every-entries", "20"]).await;

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, acknowledged_after, eventually, variable};
+use cluster_tests::{Cluster, acknowledged_after, by_tier, eventually, record_duration, seed};
 use quorate::NodePlan;
 use quorate_client::{Client, ClientError, ClientOptions};
 use quorate_proto::v1;
@@ -162,13 +162,11 @@ async fn wrong_voters_are_refused_by_name_and_a_weak_quorum_is_reported() {
     );
 }
 
-/// `KILLS` sets the number of changes (default 2), and `SEED` chooses them.
+/// `SEED` chooses the changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_that_is_killed_during_a_change_leaves_a_quorum_of_the_old_or_the_new_voters() {
-    let kills = variable("KILLS", 2);
-    let seed = variable("SEED", rand::random());
-    println!("SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
+    let kills = by_tier(2, 10, 50);
+    let mut rng = StdRng::seed_from_u64(seed());
     let mut cluster = start(5).await;
     let writer = cluster.write_to(TOPIC).await;
     let all = cluster.processes.node_ids();
@@ -243,10 +241,9 @@ async fn commit_an_entry(cluster: &Cluster) -> Result<(), ClientError> {
     cluster.client.cluster_settings(&request).await.map(drop)
 }
 
-/// `REPLACE_AFTER` sets `replace-after` in seconds (default 2).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_replaces_a_dead_voter_which_returns_as_an_observer() {
-    let replace_after = Duration::from_secs(variable("REPLACE_AFTER", 2));
+    let replace_after = Duration::from_secs(by_tier(2, 2, 10));
     let mut cluster = start(4).await;
     let setting = format!("replace-after={}s", replace_after.as_secs());
     succeeds(&cluster, &["cluster", "set", &setting]).await;
@@ -268,9 +265,8 @@ async fn an_observer_replaces_a_dead_voter_which_returns_as_an_observer() {
     })
     .await;
     let elapsed = gone_at.elapsed();
-    println!("{setting}: three living voters after {elapsed:.1?}");
     assert!(elapsed >= replace_after, "the vote moved too early");
-    assert!(elapsed <= replace_after + Duration::from_secs(20));
+    record_duration("delay beyond replace-after", elapsed - replace_after);
 
     cluster.processes.kill(dead).unwrap();
     cluster.processes.start_node(dead).unwrap();

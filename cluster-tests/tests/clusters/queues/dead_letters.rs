@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cluster_tests::queues::{Queue, WorkAction, Workers, number_of};
-use cluster_tests::{Cluster, describe_raw, eventually, variable};
+use cluster_tests::{Cluster, by_tier, describe_raw, eventually};
 use quorate_client::RecordHeader;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::queues::setup::{
-    ALLOWS_DEAD_LETTERS, DEAD_LETTER_TOPIC, NO_DELIVERY_LIMIT, calm_cluster, full_size_cluster,
-    kill_leader, small_cluster,
+    ALLOWS_DEAD_LETTERS, DEAD_LETTER_TOPIC, NO_DELIVERY_LIMIT, calm_cluster, cluster_for_tier,
+    kill_leader,
 };
 
 const COPY_RECORDS: (&str, &str) = ("errors.deadletterqueue.copy.record.enable", "true");
@@ -132,10 +132,14 @@ async fn only_dead_records_become_dead_letters_and_none_is_lost() {
     );
 }
 
-async fn rejects_with_kills(mut cluster: Cluster, records_per_kill: u64, kills: u64) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_reject_gives_one_dead_letter() {
     const PARTITIONS: u64 = 3;
     const DEAD_PARTITIONS: u64 = 2;
+    let records_per_kill = by_tier(300, 1_000, 1_000);
+    let kills = by_tier(2, 4, 10);
 
+    let mut cluster = cluster_for_tier().await;
     let queue = Queue::create(&cluster, "rejects", PARTITIONS as u32).await;
     let dead = dead_letter_topic(&cluster, &queue, DEAD_PARTITIONS as u32).await;
     queue.configure(&[COPY_RECORDS, NO_DELIVERY_LIMIT]).await;
@@ -189,15 +193,4 @@ async fn rejects_with_kills(mut cluster: Cluster, records_per_kill: u64, kills: 
         assert!(error("message").contains("reject"), "{headers:?}");
     }
     assert_eq!(letters.len() as u64, records);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_reject_gives_one_dead_letter() {
-    rejects_with_kills(small_cluster().await, 300, 2).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a minute"]
-async fn each_reject_gives_one_dead_letter_at_full_size() {
-    rejects_with_kills(full_size_cluster().await, 1_000, variable("KILLS", 10)).await;
 }

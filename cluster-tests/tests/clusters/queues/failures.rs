@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use cluster_tests::queues::{Queue, WorkAction, Workers, restart_node, timed};
-use cluster_tests::{Cluster, eventually, variable};
+use cluster_tests::{Cluster, by_tier, eventually};
 use quorate::NodePlan;
 use quorate_client::WorkerOptions;
 use quorate_proto::v1;
@@ -107,28 +107,14 @@ async fn crowd_on_one_partition(size: CrowdSize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_workers_share_one_partition() {
-    crowd_on_one_partition(CrowdSize {
-        workers: 12,
-        max_records: 500,
-        work_millis: 10..=50,
-        records_per_step: 120,
-        steps_until_all_work: 20,
-        rounds: 1,
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes several minutes"]
-async fn many_workers_share_one_partition_at_full_size() {
-    for max_records in [1, 500] {
+    for max_records in by_tier(&[500][..], &[1, 500], &[1, 500]) {
         crowd_on_one_partition(CrowdSize {
-            workers: 100,
-            max_records,
-            work_millis: 10..=1_000,
-            records_per_step: 1_000,
-            steps_until_all_work: 1,
-            rounds: variable("ROUNDS", 5),
+            workers: by_tier(12, 100, 100),
+            max_records: *max_records,
+            work_millis: 10..=by_tier(50, 1_000, 1_000),
+            records_per_step: by_tier(120, 1_000, 1_000),
+            steps_until_all_work: by_tier(20, 1, 1),
+            rounds: by_tier(1, 1, 5),
         })
         .await;
     }

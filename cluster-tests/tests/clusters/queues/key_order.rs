@@ -2,23 +2,23 @@
 
 use std::time::Duration;
 
+use cluster_tests::by_tier;
 use cluster_tests::queues::{Queue, WorkAction, Workers};
-use cluster_tests::{Cluster, variable};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::queues::setup::{
-    KEY_ORDER, LONG_LOCKS, NO_DELIVERY_LIMIT, full_size_cluster, kill_leader, small_cluster,
+    KEY_ORDER, LONG_LOCKS, NO_DELIVERY_LIMIT, cluster_for_tier, kill_leader,
 };
 
-struct OrderSize {
-    keys: u64,
-    workers: usize,
-    records_per_kill: u64,
-    kills: u64,
-}
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_key_stays_in_order() {
+    let keys = by_tier(30, 1_000, 1_000);
+    let worker_count = by_tier(8, 50, 50);
+    let records_per_kill = by_tier(400, 10_000, 10_000);
+    let kills = by_tier(2, 3, 10);
 
-async fn order_with_releases_and_kills(mut cluster: Cluster, size: OrderSize) {
+    let mut cluster = cluster_for_tier().await;
     let queue = Queue::create(&cluster, "ordered", 1).await;
     queue.configure(&[KEY_ORDER, NO_DELIVERY_LIMIT]).await;
     let release_one_in_ten = |_, _| {
@@ -29,59 +29,38 @@ async fn order_with_releases_and_kills(mut cluster: Cluster, size: OrderSize) {
         };
         (action, Duration::from_millis(rand::random_range(0..10)))
     };
-    let mut workers = Workers::start(&queue, size.workers, 5, release_one_in_ten).await;
+    let mut workers = Workers::start(&queue, worker_count, 5, release_one_in_ten).await;
     let started = Instant::now();
 
-    let step = size.records_per_kill;
-    let random_key = |_| Some(format!("key-{}", rand::random_range(0..size.keys)));
-    for kill in 0..size.kills {
-        let first = kill * step;
+    let random_key = |_| Some(format!("key-{}", rand::random_range(0..keys)));
+    for kill in 0..kills {
+        let first = kill * records_per_kill;
         queue
-            .produce_with(first..first + step, random_key, &[])
+            .produce_with(first..first + records_per_kill, random_key, &[])
             .await;
-        workers.settle(first + step / 4).await;
+        workers.settle(first + records_per_kill / 4).await;
         kill_leader(&mut cluster, &queue).await;
     }
 
-    let records = size.kills * step;
+    let records = kills * records_per_kill;
     workers.settle(records).await;
     assert_eq!(queue.finished().await, 0);
     let history = workers.stop().await;
     history.assert_accepted(0..records);
     history.assert_key_order(0..records);
     println!(
-        "{} kills in {:.1?}: {}",
-        size.kills,
+        "{kills} kills in {:.1?}: {}",
         started.elapsed(),
         history.summary()
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_key_stays_in_order() {
-    let size = OrderSize {
-        keys: 30,
-        workers: 8,
-        records_per_kill: 400,
-        kills: 2,
-    };
-    order_with_releases_and_kills(small_cluster().await, size).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a minute"]
-async fn each_key_stays_in_order_at_full_size() {
-    let size = OrderSize {
-        keys: 1_000,
-        workers: 50,
-        records_per_kill: 10_000,
-        kills: variable("KILLS", 10),
-    };
-    order_with_releases_and_kills(full_size_cluster().await, size).await;
-}
-
 /// Every tenth record has the hot key, and a worker keeps the first of them.
-async fn stuck_hot_key(mut cluster: Cluster, other_records: u64, max_locks: &str) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stuck_key_holds_up_no_other() {
+    let other_records: u64 = by_tier(900, 50_000, 500_000);
+    // More records are held back than may be locked.
+    let max_locks = by_tier("50", "2000", "2000");
     let hot_records = other_records.div_ceil(9);
     let records = 10 * hot_records;
     let is_hot = |number: u64| number.is_multiple_of(10);
@@ -93,6 +72,7 @@ async fn stuck_hot_key(mut cluster: Cluster, other_records: u64, max_locks: &str
         }
     };
 
+    let mut cluster = cluster_for_tier().await;
     let queue = Queue::create(&cluster, "hot-key", 1).await;
     let max_locks = ("share.partition.max.record.locks", max_locks);
     queue
@@ -135,21 +115,4 @@ async fn stuck_hot_key(mut cluster: Cluster, other_records: u64, max_locks: &str
     let history = workers.stop().await;
     history.assert_accepted(0..records);
     history.assert_key_order(0..records);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stuck_key_holds_up_no_other() {
-    // More records are held back than may be locked.
-    stuck_hot_key(small_cluster().await, 900, "50").await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes several minutes"]
-async fn a_stuck_key_holds_up_no_other_at_full_size() {
-    stuck_hot_key(
-        full_size_cluster().await,
-        variable("RECORDS", 500_000),
-        "2000",
-    )
-    .await;
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::hostile::batch;
 use cluster_tests::queues::{Queue, WorkAction, Workers, number_of};
-use cluster_tests::{Cluster, describe_raw, eventually};
+use cluster_tests::{Cluster, by_tier, describe_raw, eventually};
 use quorate_client::{Compression, ProducerRecord, TransactionOptions};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
@@ -12,7 +12,7 @@ use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::{NodeId, Offset, PartitionId, Timestamp};
 use tokio::time::Instant;
 
-use crate::queues::setup::{LONG_LOCKS, calm_cluster, full_size_cluster, small_cluster};
+use crate::queues::setup::{LONG_LOCKS, calm_cluster, small_cluster};
 
 /// Transactions of ten records alternate between commit and abort, and the log ends with an aborted one.
 async fn aborted_records(cluster: &Cluster) {
@@ -149,14 +149,8 @@ async fn gaps_and_large_batches_stop_nothing() {
         aborted_records(&cluster),
         compacted_records(&cluster),
         deleted_records(&cluster),
-        one_zstd_batch(&cluster, 5_000)
+        one_zstd_batch(&cluster, by_tier(5_000, 50_000, 50_000))
     );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "belongs to the long tests"]
-async fn a_zstd_batch_stops_nothing_at_full_size() {
-    one_zstd_batch(&full_size_cluster().await, 50_000).await;
 }
 
 /// Waits until `node` sees that the first partition has only this replica in sync, and as its leader.

@@ -1,5 +1,4 @@
-//! Queues over gRPC. The scenarios run at a small size by default. The ignored tests, whose names end in `at_full_size`,
-//! run them at the promised size and print their figures. `timing/queues.rs` checks the time limits.
+//! Queues over gRPC. `timing/queues.rs` measures how soon records are delivered.
 //!
 //! `BINARY_UNDER_TEST` names another `quorate` to test.
 

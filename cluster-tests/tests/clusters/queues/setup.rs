@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use cluster_tests::queues::{Queue, restart_node};
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, binary_under_test, by_tier, eventually};
 
 use crate::BINARY;
 
@@ -19,7 +19,7 @@ pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 pub const FLAGS: [&str; 2] = ["--snapshot-every-entries", "10000"];
 
 pub fn binary() -> PathBuf {
-    std::env::var_os("BINARY_UNDER_TEST").map_or(BINARY.into(), PathBuf::from)
+    binary_under_test(BINARY)
 }
 
 /// Starts three nodes that take frequent snapshots of the metadata, so that restarts load queues from them.
@@ -27,8 +27,10 @@ pub async fn small_cluster() -> Cluster {
     Cluster::start(&binary()).await
 }
 
-pub async fn full_size_cluster() -> Cluster {
-    Cluster::start_with(&binary(), &FLAGS).await
+/// Starts three nodes for a test that grows with the tier. The quick tier gets a [`small_cluster`].
+pub async fn cluster_for_tier() -> Cluster {
+    let flags = by_tier(&[][..], &FLAGS, &FLAGS);
+    Cluster::start_with(&binary(), flags).await
 }
 
 /// Starts three nodes that keep their leaders even on a busy machine, because a change of leaders ends all locks.

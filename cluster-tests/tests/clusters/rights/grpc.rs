@@ -21,7 +21,7 @@ use tonic::{Request, Status};
 use super::{Actor, SESSION_TIMEOUT, assert_none, client_of, grant, sets_of_rights, start};
 use crate::grpc_calls::RawCodec;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 /// Neither a topic nor a group. The refusal does not depend on that (SEC-26).
 const MISSING: &str = "rights-missing";
 

@@ -1,11 +1,11 @@
-//! A user that was created on one node logs in at another at once, and has its rights there (SEC-18). `TIMES` sets the number
-//! of users (default 30). A tenth as many are created while the node that they log in at is behind.
+//! A user that was created on one node logs in at another at once, and has its rights there (SEC-18). Some users are created
+//! while the node that they log in at is behind.
 
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, variable};
+use cluster_tests::{Cluster, by_tier, eventually};
 use quorate_auth::{Mode, Operation, Policy, ResourceType};
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_proto::v1;
@@ -19,7 +19,7 @@ use crate::BINARY;
 
 /// Other nodes learn of a commit this much later than the active controller's node answers.
 const HELD_BACK: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_user_logs_in_at_any_node_at_once() {
@@ -53,7 +53,9 @@ async fn a_new_user_logs_in_at_any_node_at_once() {
     .await;
     fs::create_dir(root.join("user")).unwrap();
     fs::copy(root.join("root/ca.crt"), root.join("user/ca.crt")).unwrap();
-    let (times, mut nodes) = (variable("TIMES", 30), cluster.processes.node_ids());
+
+    let times = by_tier(30, 100, 1_000);
+    let mut nodes = cluster.processes.node_ids();
     for number in 0..times + times / 10 {
         if number < times {
             nodes.shuffle(&mut rand::rng());

@@ -164,6 +164,7 @@ async fn a_node_without_the_store_is_not_ready_but_an_outage_stops_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow: a request counts as failing after 20 s"]
 async fn a_deletion_that_keeps_failing_is_reported_with_its_size() {
     let cluster = start_cluster(1).await;
     cluster.create_topic(TOPIC, 1, 1, &[]).await;

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use cluster_tests::binary_under_test;
 use cluster_tests::store::{TieredCluster, wait_until_uploaded, write_records};
 
 use crate::BINARY;
@@ -15,7 +16,7 @@ pub const SMALL_TAIL: [(&str, &str); 2] = [
 pub const ROUND: u64 = 500;
 
 pub fn binary() -> PathBuf {
-    std::env::var_os("BINARY_UNDER_TEST").map_or(BINARY.into(), PathBuf::from)
+    binary_under_test(BINARY)
 }
 
 pub async fn start_cluster(nodes: u32) -> TieredCluster {

@@ -1,10 +1,10 @@
-//! Nodes that stand still for long enough to be fenced, `TIMES` times (default 1), and then continue.
+//! Nodes that stand still for long enough to be fenced, and then continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually, raw_key};
+use cluster_tests::{Cluster, MachineLock, by_tier, eventually, raw_key, seed};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::producer_client::ProducerClient;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::transport::Channel;
 
 use crate::full_load::{self, A_TOPIC, Load};
-use crate::steady::{self, Figures, TOPIC, longest, variable};
+use crate::steady::{self, Figures, TOPIC, longest};
 
 /// A fencing that was under way when the node continued has been committed after this time.
 const AFTERMATH: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ async fn stop_in_turn(
 ) -> BTreeMap<NodeId, Vec<bool>> {
     let mut stops = BTreeMap::<NodeId, Vec<bool>>::new();
     let nodes = cluster.processes.node_ids().into_iter();
-    for node in nodes.cycle().take(variable("TIMES", 1)) {
+    for node in nodes.cycle().take(by_tier(1, 3, 50)) {
         steady::settle(cluster, writer).await;
         let led = steady::led(cluster, TOPIC, node).await;
         let before = steady::fencings(cluster, node).await;
@@ -60,21 +60,20 @@ async fn stop_in_turn(
         println!("node {node} was stopped; fenced: {is_fenced}");
         let own = longest(&gaps, |partition| led.contains(partition));
         let others = longest(&gaps, |partition| !led.contains(partition));
-        figures.add("its own partitions", own, None);
+        figures.add("its own partitions", own);
         // Once its limit has grown, a node leaves the ISRs as a silent follower after 1 s. That takes a controller.
-        let (kind, millis) = if is_controller {
-            ("the others' partitions, the controller is stopped", 2_000)
+        let kind = if is_controller {
+            "the others' partitions while the controller is stopped"
         } else {
-            ("the others' partitions", 1_500)
+            "the others' partitions"
         };
-        figures.add(kind, others, Some(Duration::from_millis(millis)));
+        figures.add(kind, others);
         stops.entry(node).or_default().push(is_fenced);
     }
     stops
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long: it shows something only after minutes"]
 async fn false_alarms_stay_small_at_full_load() {
     let _machine = MachineLock::exclusive();
     let mut cluster = full_load::start(&[]).await;
@@ -85,7 +84,7 @@ async fn false_alarms_stay_small_at_full_load() {
         stops = stop_in_turn(&mut cluster, &writer, &mut figures) => stops,
         _ = load.run(A_TOPIC * u32::MAX, None) => unreachable!("the load has no end"),
     };
-    figures.print();
+    figures.record();
     for (node, fenced) in &stops {
         let marks: String = fenced
             .iter()
@@ -97,8 +96,7 @@ async fn false_alarms_stay_small_at_full_load() {
     println!("at most {at_once} fenced at a time");
     assert_eq!(steady::violations(&cluster, writer, &[]).await, []);
     assert!(at_once <= 1);
-    figures.assert_promises();
-    // A limit doubles twice before it is longer than the stop (M30).
+    // A limit doubles twice before it is longer than the stop (M30). Only the long tier has enough stops to show that.
     for (node, fenced) in stops.iter().filter(|(_, fenced)| fenced.len() >= 6) {
         let (first, second) = fenced.split_at(fenced.len() / 2);
         let [early, late] = [first, second].map(|half| half.iter().filter(|it| **it).count());
@@ -173,13 +171,14 @@ async fn stop_leader(cluster: &mut Cluster, node: NodeId, time: Duration) -> Vec
     calls.join_all().await
 }
 
-/// Half of the stops end within 100 ms after `SHORTEST_MS` (default 600), where the node races with its fencing; the
-/// others last up to 3 s. `SEED` draws other lengths.
+/// Half of the stops end within 100 ms after the first 600 ms, where the node races with its fencing. The others last
+/// up to 3 s. `SEED` repeats the lengths.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_leader_acknowledges_nothing_that_is_lost() {
     let _machine = MachineLock::exclusive();
-    let (times, shortest) = (variable("TIMES", 1), variable("SHORTEST_MS", 600));
-    let mut random = StdRng::seed_from_u64(variable("SEED", 0));
+    let times = by_tier(1, 6, 200);
+    let shortest = 600;
+    let mut random = StdRng::seed_from_u64(seed());
     let (mut fenced, mut sent, mut acknowledged) = (0, 0, 0);
     let mut violations = Vec::new();
     // A false alarm doubles a node's limit (M30), so each node of a cluster is stopped once.

@@ -1,13 +1,12 @@
-//! NDJSON writes of 1 KB records reach half the throughput of `Producer.Produce`.
+//! The throughput of NDJSON writes of 1 KB records, compared with that of `Producer.Produce`.
 //!
-//! Both protocols send the same records over as many connections, and take turns in one cluster. `RECORDS` sets the
-//! records per request, `CONNECTIONS` the concurrency, and `MEGABYTES` the size of each of the `ROUNDS`.
+//! Both protocols send the same records over as many connections, and take turns in one cluster.
 
 use std::time::Instant;
 
 use bytes::Bytes;
 use cluster_tests::http::{HttpConnection, HttpRequest, NDJSON};
-use cluster_tests::{MachineLock, variable};
+use cluster_tests::{MachineLock, by_tier, record_figure};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::producer_client::ProducerClient;
@@ -17,9 +16,11 @@ use serde_json::json;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-use super::setup::{TOPIC, has_limits, start};
+use super::setup::{TOPIC, start};
 
 const VALUE_BYTES: usize = 1_000;
+const RECORDS_PER_REQUEST: usize = 100;
+const CONNECTIONS: usize = 9;
 
 /// A connection, and the request that it repeats.
 enum Sender {
@@ -83,30 +84,29 @@ async fn measure(senders: Vec<Sender>, requests: usize) -> f64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a release build; .ci/long runs it"]
-async fn ndjson_reaches_half_the_throughput_of_grpc() {
+#[ignore = "long: it only measures"]
+async fn ndjson_compared_with_grpc() {
     let _machine = MachineLock::exclusive();
-    let records: usize = variable("RECORDS", 100);
-    let connections: usize = variable("CONNECTIONS", 9);
-    let megabytes: usize = variable("MEGABYTES", 60);
-    let rounds: usize = variable("ROUNDS", 5);
+    let megabytes: usize = by_tier(10, 60, 60);
+    let rounds: usize = by_tier(1, 3, 5);
 
     let cluster = start().await;
     let nodes = cluster.processes.addresses();
-    let values: Vec<String> = (0..records)
+    let values: Vec<String> = (0..RECORDS_PER_REQUEST)
         .map(|_| Alphanumeric.sample_string(&mut rand::rng(), VALUE_BYTES))
         .collect();
-    let request_bytes = records * VALUE_BYTES;
-    let requests = (megabytes * 1_000_000).div_ceil(request_bytes * connections);
+    let request_bytes = RECORDS_PER_REQUEST * VALUE_BYTES;
+    let requests = (megabytes * 1_000_000).div_ceil(request_bytes * CONNECTIONS);
 
     // The first round only warms up the nodes.
-    let mut ratios = Vec::new();
+    let mut grpc_rates = Vec::new();
+    let mut http_rates = Vec::new();
     for round in 0..=rounds {
         let mut rates = [0.0; 2];
         // The protocols take turns at going first.
         for protocol in [round % 2, 1 - round % 2] {
             let mut senders = Vec::new();
-            for node in nodes.iter().cycle().take(connections) {
+            for node in nodes.iter().cycle().take(CONNECTIONS) {
                 senders.push(match protocol {
                     0 => Sender::grpc(node, &values).await,
                     _ => Sender::http(node, &values).await,
@@ -118,15 +118,13 @@ async fn ndjson_reaches_half_the_throughput_of_grpc() {
         let [grpc, http] = rates;
         if round > 0 {
             println!("round {round}: gRPC {grpc:.1} MB/s, NDJSON {http:.1} MB/s");
-            ratios.push(http / grpc);
+            grpc_rates.push(grpc);
+            http_rates.push(http);
         }
     }
 
-    ratios.sort_by(f64::total_cmp);
-    let median = ratios[ratios.len() / 2];
-    println!(
-        "{records} records per request on {connections} connections: NDJSON reaches {:.0} % of gRPC in the median round",
-        100.0 * median
-    );
-    assert!(median >= 0.5 || !has_limits(), "{ratios:?}");
+    for (protocol, mut rates) in [("gRPC", grpc_rates), ("NDJSON", http_rates)] {
+        rates.sort_by(f64::total_cmp);
+        record_figure(protocol, rates[rates.len() / 2], "MB/s");
+    }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually};
+use cluster_tests::{Cluster, MachineLock, Tier, eventually, record_duration, record_figure};
 use quorate_client::ProducerOptions;
 use quorate_proto::v1;
 use quorate_types::NodeId;
@@ -96,13 +96,18 @@ async fn assert_joins_isr(
         tokio::join!(produce(&clients, &options, &busy), steady_writer, join);
 
     let report = report.unwrap();
-    println!(
-        "in sync after {duration:.1?}, while producers wrote {:.1} MB/s; longest produce to the other partitions: {:.0} ms",
-        report.mb_per_second,
-        steady_report.latency.max_ms.unwrap()
-    );
+    let slowest = steady_report.latency.max_ms.unwrap();
+    record_duration("time until the replica is in sync", duration);
+    record_figure("write rate", report.mb_per_second, "MB/s");
+    record_figure("slowest write to the other partitions", slowest, "ms");
+
     assert_eq!(report.first_error, None);
-    assert!(report.records_per_second >= 0.9 * RECORDS_PER_SECOND);
+    // A replica that catches up only because the producers were held back proves nothing.
+    let has_kept_pace = report.records_per_second >= 0.9 * RECORDS_PER_SECOND;
+    assert!(
+        has_kept_pace || Tier::current() == Tier::Quick,
+        "{report:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

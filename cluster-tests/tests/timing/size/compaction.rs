@@ -1,10 +1,13 @@
-//! What compaction costs, and what it leaves: `RECORDS` updates of `KEYS` keys, while a node is killed.
+//! What compaction costs, and what it leaves. Random keys are updated while a node is killed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, eventually, metric, resident};
+use cluster_tests::{
+    Cluster, MachineLock, Tier, by_tier, eventually, metric, record_duration, record_figure,
+    resident,
+};
 use quorate_client::{Client, ProducerOptions, ProducerRecord};
 use quorate_types::{NodeId, PartitionId};
 use rand::rngs::StdRng;
@@ -12,20 +15,19 @@ use rand::{Rng, SeedableRng};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-use super::measurement::measure;
-use super::{BUSY, create, not_controller, segment_files, start, variable};
+use super::measurement::record_latency;
+use super::{create, not_controller, segment_files, start};
+use crate::resources::mebibytes;
 
 const TOPIC: &str = "compacted";
 const PARTITIONS: u32 = 3;
 const VALUE: [u8; 100] = [b'v'; 100];
 /// Lengths, time and offset of a record in a batch, in bytes.
 const OVERHEAD: usize = 9;
-/// The promised size of the log, as a multiple of the last records of all keys.
-const PROMISED_SIZE: f64 = 1.2;
-/// The promised additional memory of a node in bytes.
-const PROMISED_MEMORY: u64 = 80 << 20;
-/// The slowest produces may take at most this many times as long, in the median window.
-const PROMISED_SLOWDOWN: f64 = 1.5;
+/// The log counts as compacted at this multiple of the last records of all keys, which leaves space for batch headers.
+const COMPACTED_SIZE: f64 = 1.2;
+/// A node's budget for compaction in bytes (`COMPACTION_KEYS` in `src/config/src/node.rs`).
+const MEMORY_BUDGET: u64 = 144 << 20;
 /// Compaction may take this many times as long as the writes did, because it reads each record twice and runs for only a
 /// fifth of the time. It always gets `MIN_TIMEOUT`.
 const TIMEOUT_FACTOR: f64 = 10.0;
@@ -128,7 +130,7 @@ async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64
         peak = peak.max(most_memory(cluster));
         let sizes = nodes.iter().map(|node| stored(cluster, *node));
         let size = sizes.max().unwrap() as f64 / live as f64;
-        if size <= PROMISED_SIZE {
+        if size <= COMPACTED_SIZE {
             return (size, peak);
         }
         let took = begun.elapsed();
@@ -141,10 +143,9 @@ async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_size() {
     let _machine = MachineLock::exclusive();
-    let records = variable("RECORDS", 300_000);
-    // The small form is compacted within a single window.
-    let measured = Duration::from_secs(if records < 1_000_000 { 0 } else { 46 });
-    let keys = variable("KEYS", 30_000);
+    let records = by_tier(300_000, 600_000, 20_000_000);
+    let keys = by_tier(30_000, 60_000, 3_000_000);
+    let window = Duration::from_secs(by_tier(2, 4, 46));
     let mut cluster = start(&[]).await;
     create(&cluster, "steady", 6).await;
     create(&cluster, "plain", PARTITIONS).await;
@@ -156,8 +157,7 @@ async fn compaction_size() {
     let (_, highest) = watch(load, &cluster).await;
     // The newest records of each log are in memory. These do not fill a segment, so nothing is compacted yet.
     update(client.clone(), TOPIC, records / 70, keys).await;
-    let ((), before) = measure(&cluster, "without compaction", sleep(measured)).await;
-    let before = before.median();
+    record_latency(&cluster, "produce without compaction", sleep(window)).await;
     // Its newest records are in memory, too.
     let memory = highest.max(most_memory(&cluster));
 
@@ -190,25 +190,19 @@ async fn compaction_size() {
     altered.await.unwrap();
     let begun = Instant::now();
     close_segments(&client).await;
-    let ((), during) = measure(&cluster, "with compaction", sleep(measured)).await;
-    let during = during.median();
+    record_latency(&cluster, "produce with compaction", sleep(window)).await;
     let timeout = Duration::from_secs_f64(took * TIMEOUT_FACTOR).max(MIN_TIMEOUT);
     let (size, last) = compacted(&cluster, live, timeout).await;
-    let peak = highest.max(last);
-    println!(
-        "{records} updates of {keys} keys in {took:.0} s; then a node has {} MB, and {:.0} s later {size:.2} times the {} MB of \
-         the last records; p99 of a produce {before:.1} ms without compaction, {during:.1} ms with it; memory {} MB, then {} MB",
-        full >> 20,
-        begun.elapsed().as_secs_f64(),
-        live >> 20,
-        memory >> 20,
-        peak >> 20,
+    let growth = highest.max(last).saturating_sub(memory);
+    record_figure("write rate", records as f64 / took, "records/s");
+    record_figure("log after the writes", mebibytes(full), "MiB");
+    record_duration("time until the log is compacted", begun.elapsed());
+    record_figure("compacted log", size, "times the last records");
+    record_figure("growth of a node's memory", mebibytes(growth), "MiB");
+
+    // A debug build falls behind the writes, so its other buffers fill too.
+    assert!(
+        growth <= MEMORY_BUDGET || Tier::current() == Tier::Quick,
+        "a node grew by {growth} bytes"
     );
-    if !cfg!(debug_assertions) {
-        assert!(
-            during <= before * PROMISED_SLOWDOWN,
-            "{before} ms, {during} ms"
-        );
-    }
-    assert!(peak <= memory + PROMISED_MEMORY * u64::from(BUSY), "{peak}");
 }

@@ -1,6 +1,5 @@
 //! Measurements of reads from the store (TS-12, TS-13, TS-15). They use the records that `history` has written.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::http::HttpRequest;
@@ -8,32 +7,34 @@ use cluster_tests::queues::restart_node;
 use cluster_tests::store::{
     RECORD_BYTES, TieredCluster, check_record, check_records, local_start, timestamp_at,
 };
-use cluster_tests::{GapStats, eventually, resident, variable};
+use cluster_tests::{GapStats, by_tier, eventually, record_figure};
 use quorate_client::{
     Client, ClientOptions, ConsumerOptions, ProducerOptions, ProducerRecord, TopicPartition,
     TopicPartitionOffset,
 };
 use quorate_record::BatchHeader;
 use quorate_types::{Offset, PartitionId};
-use quorate_workload::Monitor;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep, timeout_at};
 
 use crate::noisy_neighbor::kafka::{FETCH_VERSION, KafkaConnection, check, fetch_request};
-use crate::size::probe::probe_machine;
-use crate::store::figures::StoreFigures;
+use crate::resources::{mebibytes, memory, memory_growth};
 use crate::store::setup::{TOPIC, megabytes};
 
 const FIRST: PartitionId = PartitionId::new(0);
 const CURRENT: &str = "current";
-/// The number of new records whose latency is measured, and the interval between them.
-const NEW_RECORDS: usize = 2_000;
 const NEW_RECORD_INTERVAL: Duration = Duration::from_millis(10);
-/// After gigabytes of writes, a virtual disk can stall every sync for a quarter of a second. The time in which a sync outside
-/// the nodes takes longer than this does not count toward the latency of a new record.
-const DISK_STALL: Duration = Duration::from_millis(100);
-/// How long the readers at random offsets read.
-const READ_TIME: Duration = Duration::from_secs(30);
+/// The delay of each request to the store while new records are read.
+const STORE_DELAY: Duration = Duration::from_secs(2);
+/// The longest wait for records.
+const PATIENCE: Duration = Duration::from_secs(100);
+/// A binary search among the objects stays below this at every size, while a scan at the full size does not.
+const MAX_LOOKUP_REQUESTS: u64 = 20;
+/// The number of readers at random offsets.
+const READERS: usize = 200;
+/// What readers may take of the default `memory`, in bytes: a sixteenth for blocks from the store (TS-15), and two elevenths
+/// for responses (`fetch-bytes`).
+const READ_BUDGET: u64 = (1408 / 16 + 1408 * 2 / 11) << 20;
 
 /// Reads and checks one whole partition, while each request to the store takes `delay` longer.
 pub async fn measure_throughput(
@@ -41,8 +42,6 @@ pub async fn measure_throughput(
     partition: u32,
     end: u64,
     delay: Duration,
-    bound: f64,
-    figures: &mut StoreFigures,
 ) {
     cluster.store.delay(delay);
     let started = Instant::now();
@@ -50,12 +49,8 @@ pub async fn measure_throughput(
     let rate = megabytes(end * RECORD_BYTES) / started.elapsed().as_secs_f64();
     cluster.store.delay(Duration::ZERO);
 
-    figures.at_least(
-        &format!("one partition with {} ms of delay", delay.as_millis()),
-        rate,
-        bound,
-        "MB/s",
-    );
+    let name = format!("one partition with {} ms of delay", delay.as_millis());
+    record_figure(&name, rate, "MB/s");
 }
 
 /// The number of reads that all nodes have sent to the store.
@@ -75,7 +70,7 @@ async fn store_reads(cluster: &TieredCluster) -> u64 {
 }
 
 /// A unit test of `replication` counts the requests for 10,000 objects, which would take hours to write here.
-pub async fn count_lookup_requests(cluster: &TieredCluster, end: u64, figures: &mut StoreFigures) {
+pub async fn count_lookup_requests(cluster: &TieredCluster, end: u64) {
     let partition = TopicPartition::new(TOPIC, FIRST);
     let mut max_requests = 0;
     for _ in 0..20 {
@@ -92,16 +87,15 @@ pub async fn count_lookup_requests(cluster: &TieredCluster, end: u64, figures: &
     let paths = cluster.store.objects_of(TOPIC).await;
     let objects = paths.iter().filter(|path| path.contains("/0/")).count();
     assert!(max_requests > 0, "no lookup has reached the store");
-    figures.at_most(
-        &format!("a lookup by time among {objects} objects"),
-        max_requests as f64,
-        20.0,
-        "requests",
+    record_figure("lookup by time", max_requests as f64, "requests");
+    assert!(
+        max_requests <= MAX_LOOKUP_REQUESTS,
+        "{max_requests} requests for {objects} objects"
     );
 }
 
 /// Writes records at a steady rate, and returns the time at which each was sent.
-async fn write_new_records(client: Client, partition: PartitionId) -> Vec<Instant> {
+async fn write_new_records(client: Client, partition: PartitionId, count: usize) -> Vec<Instant> {
     let producer = client.producer(ProducerOptions {
         linger: Duration::ZERO,
         ..ProducerOptions::default()
@@ -113,7 +107,7 @@ async fn write_new_records(client: Client, partition: PartitionId) -> Vec<Instan
 
     let mut ticks = interval(NEW_RECORD_INTERVAL);
     let mut times = Vec::new();
-    for _ in 0..NEW_RECORDS {
+    for _ in 0..count {
         ticks.tick().await;
         times.push(Instant::now());
         producer.send(CURRENT, record).await.unwrap();
@@ -123,10 +117,7 @@ async fn write_new_records(client: Client, partition: PartitionId) -> Vec<Instan
 }
 
 /// Kafka's consumers fetch all partitions of a node in one request, so a slow store could delay the new records too.
-pub async fn measure_new_records_beside_old_ones(
-    cluster: &TieredCluster,
-    figures: &mut StoreFigures,
-) {
+pub async fn measure_new_records_beside_old_ones(cluster: &TieredCluster) {
     cluster.set("balance", "off").await;
     cluster.create_topic(CURRENT, 3, 3, &[]).await;
     let (leader, current) = eventually("a node that leads both partitions", || async {
@@ -156,23 +147,20 @@ pub async fn measure_new_records_beside_old_ones(
     })
     .await;
 
-    let monitor = Arc::<Monitor>::default();
-    let stop_guard = monitor.stop.clone().drop_guard();
-    let file = tempfile::tempfile_in(cluster.processes.directory()).unwrap();
-    let probe = spawn_blocking(move || probe_machine(&file, &monitor));
-
-    cluster.store.delay(Duration::from_secs(2));
+    cluster.store.delay(STORE_DELAY);
+    let count = by_tier(600, 600, 2_000);
     let writer = tokio::spawn(write_new_records(
         cluster.client.clone(),
         PartitionId::new(current.unsigned_abs()),
+        count,
     ));
-    let deadline = Instant::now() + 5 * NEW_RECORD_INTERVAL * NEW_RECORDS as u32;
+    let deadline = Instant::now() + PATIENCE;
     let mut old_offset = 0;
     let mut arrivals = Vec::new();
-    while arrivals.len() < NEW_RECORDS {
+    while arrivals.len() < count || old_offset == 0 {
         assert!(
             Instant::now() < deadline,
-            "only {} new records have arrived",
+            "only {} new and {old_offset} old records have arrived",
             arrivals.len()
         );
         let mut request = fetch_request(TOPIC, 0, old_offset);
@@ -197,32 +185,19 @@ pub async fn measure_new_records_beside_old_ones(
         }
     }
     cluster.store.delay(Duration::ZERO);
-    drop(stop_guard);
-    let probe = probe.await.unwrap();
 
     let mut latencies = GapStats::default();
-    let mut without_stalls = GapStats::default();
     for (sent_at, arrived_at) in writer.await.unwrap().into_iter().zip(arrivals) {
-        let latency = arrived_at - sent_at;
-        latencies.add(latency);
-        without_stalls.add(latency - probe.stalled_time(&(sent_at..arrived_at), DISK_STALL));
+        latencies.add(arrived_at - sent_at);
     }
-    latencies.print("latencies of new records");
-    without_stalls.print("the same without stalls of the disk");
-    let p99 = without_stalls.percentile(99).as_secs_f64() * 1e3;
-    figures.at_most("p99 of new records with 2 s of delay", p99, 100.0, "ms");
-    // The nodes themselves could cause the stalls.
-    let p99 = latencies.percentile(99).as_secs_f64() * 1e3;
-    figures.at_most("the same with stalls of the disk", p99, 500.0, "ms");
-    figures.at_least(
-        "old records read meanwhile",
-        megabytes(old_offset as u64 * RECORD_BYTES),
-        0.1,
-        "MB",
-    );
+    latencies.record("latency of new records beside a slow store");
+    // If fetches waited for the store, half of the new records would wait for more than half of its delay.
+    let p90 = latencies.percentile(90);
+    assert!(p90 < STORE_DELAY / 2, "new records took {p90:?}");
 }
 
-/// Reads and checks records from `start` until the deadline, and returns their number.
+/// Reads and checks records from `start` until the deadline, and returns their number. Waits longer for the first ones,
+/// because no reader may starve.
 async fn read_until(client: Client, start: u64, deadline: Instant) -> u64 {
     let position = TopicPartitionOffset {
         topic: TOPIC.to_owned(),
@@ -236,35 +211,40 @@ async fn read_until(client: Client, start: u64, deadline: Instant) -> u64 {
     let mut consumer = client.consumer(vec![position], options);
 
     let mut next = start;
-    while let Ok(fetched) = timeout_at(deadline, consumer.poll()).await {
+    loop {
+        let patience = if next == start {
+            PATIENCE
+        } else {
+            Duration::ZERO
+        };
+        let Ok(fetched) = timeout_at(deadline + patience, consumer.poll()).await else {
+            break;
+        };
         for record in fetched.unwrap().unwrap().records {
             check_record(0, next, &record);
             next += 1;
         }
     }
+
+    assert!(next > start, "a reader got no record");
     next - start
 }
 
 /// All readers read one partition, so one node serves them all.
-pub async fn measure_many_readers(cluster: &mut TieredCluster, figures: &mut StoreFigures) {
+pub async fn measure_many_readers(cluster: &mut TieredCluster) {
     // Otherwise the memory that earlier reads have left behind would hide the growth.
     let nodes = cluster.processes.node_ids();
     for node in &nodes {
         cluster.processes.kill(*node).unwrap();
         restart_node(cluster, *node, TOPIC).await;
     }
-    let memory = || -> Vec<u64> {
-        let pids = nodes
-            .iter()
-            .map(|node| cluster.processes.pid(*node).unwrap().unwrap());
-        pids.map(|pid| resident(pid).unwrap()).collect()
-    };
-    let initial_memory = memory();
+    let initial_memory = memory(cluster);
 
     let remote_records = local_start(&cluster.client, TOPIC, 0).await;
-    let deadline = Instant::now() + READ_TIME;
+    let read_time = Duration::from_secs(by_tier(8, 8, 30));
+    let deadline = Instant::now() + read_time;
     let mut readers = JoinSet::new();
-    for _ in 0..variable("READERS", 200) {
+    for _ in 0..READERS {
         let client = Client::new(cluster.processes.addresses(), ClientOptions::default()).unwrap();
         readers.spawn(read_until(
             client,
@@ -276,29 +256,17 @@ pub async fn measure_many_readers(cluster: &mut TieredCluster, figures: &mut Sto
     let mut max_growth = 0;
     while Instant::now() < deadline {
         sleep(Duration::from_millis(50)).await;
-        for (now, initial) in memory().into_iter().zip(&initial_memory) {
-            max_growth = now.saturating_sub(*initial).max(max_growth);
-        }
+        max_growth = memory_growth(cluster, &initial_memory).max(max_growth);
     }
 
     let counts = readers.join_all().await;
     let total = megabytes(counts.iter().sum::<u64>() * RECORD_BYTES);
     let reads = store_reads(cluster).await;
-    println!(
-        "{} readers at random offsets read {total:.0} MB in {READ_TIME:?}, with {reads} requests",
-        counts.len()
-    );
-    let stuck_readers = counts.iter().filter(|count| **count == 0).count();
-    figures.at_most(
-        "readers without any record",
-        stuck_readers as f64,
-        0.0,
-        "readers",
-    );
-    figures.at_most(
-        "growth of a node's memory",
-        megabytes(max_growth),
-        250.0,
-        "MB",
+    println!("{READERS} readers at random offsets read {total:.0} MB with {reads} requests");
+    record_figure("all readers", total / read_time.as_secs_f64(), "MB/s");
+    record_figure("growth of a node's memory", mebibytes(max_growth), "MiB");
+    assert!(
+        max_growth <= READ_BUDGET,
+        "a node grew by {max_growth} bytes"
     );
 }

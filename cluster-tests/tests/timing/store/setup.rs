@@ -1,20 +1,19 @@
 //! The cluster and the sizes that the tests share.
 
+use cluster_tests::by_tier;
 use cluster_tests::store::{RECORD_BYTES, TieredCluster};
-use cluster_tests::variable;
 
 use crate::steady::{FLAGS, binary};
 
 pub const MEGABYTE: u64 = 1_000_000;
 pub const TOPIC: &str = "history";
 
-/// Starts three nodes with an empty topic whose replicas keep 64 MB.
+/// Starts three nodes with an empty topic whose replicas keep [`local_bytes`].
 pub async fn start_cluster(partitions: u32) -> TieredCluster {
     let cluster = TieredCluster::start(&binary(), 3, &FLAGS).await;
     cluster.set("store-interval", "2s").await;
 
-    // A smaller run needs a smaller limit, or none of its reads would reach the store.
-    let local_bytes = (64 * MEGABYTE).min(total_bytes() / 60).to_string();
+    let local_bytes = local_bytes().to_string();
     cluster
         .create_topic(
             TOPIC,
@@ -27,7 +26,12 @@ pub async fn start_cluster(partitions: u32) -> TieredCluster {
 }
 
 pub fn total_bytes() -> u64 {
-    variable("MEGABYTES", 4_000) * MEGABYTE
+    by_tier(400, 400, 4_000) * MEGABYTE
+}
+
+/// The topic's `local.retention.bytes`. A smaller run needs a smaller limit, or none of its reads would reach the store.
+pub fn local_bytes() -> u64 {
+    (64 * MEGABYTE).min(total_bytes() / 60)
 }
 
 /// The number of records in each partition that add up to [`total_bytes`].

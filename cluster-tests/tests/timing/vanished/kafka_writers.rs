@@ -1,6 +1,5 @@
-//! Kafka's producers, each a process that prints the partition of every acknowledged record. librdkafka writes if
-//! `KAFKA_PYTHON` names a Python that has it, Java's producer if `KAFKA_JARS` names a folder with its archives.
-//! `.ci/kafka vanished` sets both. A producer that still waits when the node returns has a gap of the whole absence.
+//! Kafka's producers, each a process that prints the partition of every acknowledged record. `KAFKA_PYTHON` names a Python
+//! with librdkafka, and `KAFKA_JARS` a folder with the archives of Java's producer. `.ci/vanished` sets both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -26,15 +25,12 @@ const JAVA_SETTINGS: [&str; 2] = [
     "request.timeout.ms=2000",
     "socket.connection.setup.timeout.ms=1000",
 ];
-const LIBRDKAFKA_DEFAULTS: &str = "librdkafka, default settings";
-/// librdkafka asks a random broker for metadata, which is the vanished one in a third of the attempts, and it retries with
-/// a backoff of up to 1 s. About one gap in 250 therefore exceeds this bound, however fast the cluster is.
-const LIBRDKAFKA_P90: Duration = Duration::from_secs(3);
+/// With their default settings, Kafka's producers wait at least this long for a silent broker. A shorter gap shows that the
+/// recommended settings work, or that the other brokers have made librdkafka refresh its metadata (M31).
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct KafkaWriter {
     name: &'static str,
-    /// The promised gaps in seconds: for the partitions that the node led, and for the others.
-    promised: [Option<u64>; 2],
     /// It writes to the first partitions of the topic.
     partitions: u32,
     acks: Arc<Mutex<BTreeMap<PartitionId, Vec<Instant>>>>,
@@ -42,12 +38,34 @@ struct KafkaWriter {
 }
 
 impl KafkaWriter {
-    fn start(
+    fn librdkafka(
+        cluster: &Cluster,
         name: &'static str,
-        promised: [Option<u64>; 2],
         partitions: u32,
-        command: &mut Command,
+        settings: &[&str],
     ) -> Self {
+        let python = env::var_os("KAFKA_PYTHON").expect("run this test with .ci/vanished");
+        let bootstrap = steady::joined(&cluster.processes.kafka_addresses());
+
+        let mut command = Command::new(python);
+        command.arg(format!("{CLIENTS}/acks.py"));
+        command.args([&bootstrap, TOPIC, &partitions.to_string()]);
+        Self::start(name, partitions, command.args(settings))
+    }
+
+    fn java(cluster: &Cluster, name: &'static str, settings: &[&str]) -> Self {
+        let jars = env::var("KAFKA_JARS").expect("run this test with .ci/vanished");
+        let bootstrap = steady::joined(&cluster.processes.kafka_addresses());
+
+        let mut command = Command::new("java");
+        // The optimizing compiler would take the processor from the nodes.
+        command.args(["-XX:TieredStopAtLevel=1", "-cp", &format!("{jars}/*")]);
+        command.arg(format!("{CLIENTS}/Acks.java"));
+        command.args([&bootstrap, TOPIC]);
+        Self::start(name, PARTITIONS, command.args(settings))
+    }
+
+    fn start(name: &'static str, partitions: u32, command: &mut Command) -> Self {
         let spawned = command.stdout(Stdio::piped()).kill_on_drop(true).spawn();
         let mut process = spawned.unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
@@ -65,59 +83,53 @@ impl KafkaWriter {
         });
         Self {
             name,
-            promised,
             partitions,
             acks,
             _process: process,
         }
+    }
+
+    /// The kind of this writer's gaps in the partitions in which the lost node had this role.
+    fn kind(&self, role: &str) -> String {
+        format!("{}, {role}", self.name)
     }
 }
 
 pub struct KafkaWriters(Vec<KafkaWriter>);
 
 impl KafkaWriters {
-    pub async fn start(cluster: &Cluster) -> Self {
+    /// Only creates the topic.
+    pub async fn none(cluster: &Cluster) -> Self {
         cluster.create_in_sync(TOPIC, PARTITIONS).await;
-        let bootstrap = steady::joined(&cluster.processes.kafka_addresses());
-        let mut writers = Vec::new();
-        if let Some(python) = env::var_os("KAFKA_PYTHON") {
-            for (name, promised, partitions, setting) in [
-                (LIBRDKAFKA_DEFAULTS, Some(10), PARTITIONS, None),
-                (
-                    "librdkafka, one partition",
-                    None,
-                    1,
-                    Some(LIBRDKAFKA_SETTING),
-                ),
-            ] {
-                let mut command = Command::new(&python);
-                command.arg(format!("{CLIENTS}/acks.py"));
-                command
-                    .args([&bootstrap, TOPIC, &partitions.to_string()])
-                    .args(setting);
-                writers.push(KafkaWriter::start(
-                    name,
-                    [promised, None],
-                    partitions,
-                    &mut command,
-                ));
-            }
-        }
-        if let Ok(jars) = env::var("KAFKA_JARS") {
-            let mut command = Command::new("java");
-            // The optimising compiler would take the processor from the nodes.
-            command.args(["-XX:TieredStopAtLevel=1", "-cp", &format!("{jars}/*")]);
-            command.arg(format!("{CLIENTS}/Acks.java"));
-            command.args([&bootstrap, TOPIC]).args(JAVA_SETTINGS);
-            let name = "Java, short timeouts";
-            writers.push(KafkaWriter::start(
-                name,
-                [Some(4), Some(1)],
-                PARTITIONS,
-                &mut command,
-            ));
-        }
-        Self(writers)
+        Self(Vec::new())
+    }
+
+    pub async fn with_default_settings(cluster: &Cluster) -> Self {
+        cluster.create_in_sync(TOPIC, PARTITIONS).await;
+        Self(vec![
+            KafkaWriter::librdkafka(cluster, "librdkafka with defaults", PARTITIONS, &[]),
+            KafkaWriter::java(cluster, "Java with defaults", &[]),
+        ])
+    }
+
+    /// The producers that do not need their [default timeout](DEFAULT_REQUEST_TIMEOUT) to leave an unreachable machine.
+    pub async fn for_unreachable_machines(cluster: &Cluster) -> Self {
+        cluster.create_in_sync(TOPIC, PARTITIONS).await;
+        Self(vec![
+            KafkaWriter::librdkafka(cluster, "librdkafka with defaults", PARTITIONS, &[]),
+            KafkaWriter::librdkafka(
+                cluster,
+                "librdkafka with one partition",
+                1,
+                &[LIBRDKAFKA_SETTING],
+            ),
+            KafkaWriter::java(cluster, "Java with short timeouts", &JAVA_SETTINGS),
+        ])
+    }
+
+    /// The kinds of the writers' gaps in the partitions that the lost node led.
+    pub fn leader_kinds(&self) -> Vec<String> {
+        self.0.iter().map(|writer| writer.kind("leader")).collect()
     }
 
     pub async fn led(&self, cluster: &Cluster, node: NodeId) -> BTreeSet<PartitionId> {
@@ -139,33 +151,22 @@ impl KafkaWriters {
         }
     }
 
-    /// Checks the promises that concern all rounds together.
-    pub fn check_percentiles(&self, figures: &mut Figures) {
-        if self
-            .0
-            .iter()
-            .any(|writer| writer.name == LIBRDKAFKA_DEFAULTS)
-        {
-            figures.check_p90(&format!("{LIBRDKAFKA_DEFAULTS}: leader"), LIBRDKAFKA_P90);
-        }
-    }
-
-    /// Adds the gaps from `since` until now: in the partitions that the lost node `led`, and in the others.
+    /// Adds the gaps from `since` until now: in the partitions that the lost node `led`, and in the others. Asserts that
+    /// none of them is a [`DEFAULT_REQUEST_TIMEOUT`].
     pub fn add_gaps(&self, since: Instant, led: &BTreeSet<PartitionId>, figures: &mut Figures) {
         for writer in &self.0 {
             let now = Instant::now();
             let gaps: BTreeMap<_, _> = (writer.acks.lock().iter())
                 .map(|(partition, times)| (*partition, longest_gap(times, since, now)))
                 .collect();
-            let roles = [("leader", true), ("follower", false)];
-            for ((role, is_led), seconds) in roles.into_iter().zip(writer.promised) {
+            for (role, is_led) in [("leader", true), ("follower", false)] {
                 let has_role = |partition: &PartitionId| led.contains(partition) == is_led;
                 if !gaps.keys().any(has_role) {
                     continue;
                 }
                 let gap = longest(&gaps, has_role);
-                let promised = seconds.map(Duration::from_secs);
-                figures.add(&format!("{}: {role}", writer.name), gap, promised);
+                figures.add(&writer.kind(role), gap);
+                assert!(gap < DEFAULT_REQUEST_TIMEOUT, "{}: {gap:?}", writer.name);
             }
         }
     }

@@ -372,8 +372,8 @@ async fn a_client_that_stops_reading_or_sending_gets_a_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits a minute for the node's timeout; .ci/long runs it"]
-async fn a_reader_that_stops_is_disconnected_at_full_size() {
+#[ignore = "slow: the node closes an idle connection after a minute"]
+async fn a_reader_that_stops_is_disconnected() {
     let cluster = single_node(&["--max-streams", "16"]).await;
     let node = &cluster.processes.addresses()[0];
     let (stalled, _bystanders) = stall_a_stream(&cluster).await;
@@ -382,7 +382,7 @@ async fn a_reader_that_stops_is_disconnected_at_full_size() {
     let read = HttpRequest::read(TOPIC, "");
     let mut ticks = interval(Duration::from_secs(1));
     while let Err(problem) = EventStream::start(node, read.clone()).await {
-        assert!(start.elapsed() < Duration::from_secs(120), "{problem}");
+        assert!(start.elapsed() < Duration::from_secs(180), "{problem}");
         ticks.tick().await;
     }
     println!(

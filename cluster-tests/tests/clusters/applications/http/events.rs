@@ -192,7 +192,7 @@ async fn a_throttled_stream_does_not_delay_another(cluster: &Cluster) {
     let quota = Change::SetQuota(v1::Quota {
         client_id: Some("slow".to_owned()),
         name: "consumer_byte_rate".to_owned(),
-        value: Some(2_000.0),
+        value: Some(400.0),
         ..v1::Quota::default()
     });
     cluster.client.alter_security([quota], false).await.unwrap();
@@ -210,7 +210,7 @@ async fn a_throttled_stream_does_not_delay_another(cluster: &Cluster) {
         fast_streams.push(EventStream::start(node, read).await.unwrap());
     }
 
-    // Each record takes nine seconds of the quota.
+    // Each record takes 45 s of the quota, so a stream that shares the delay cannot meet the deadline of 40 s.
     let write = HttpRequest::write(topic, "", "text/plain", "x".repeat(18_000));
     let fast = async {
         for offset in 0..RECORDS {
@@ -220,7 +220,7 @@ async fn a_throttled_stream_does_not_delay_another(cluster: &Cluster) {
             }
         }
     };
-    timeout(Duration::from_secs(15), fast).await.unwrap();
+    timeout(Duration::from_secs(40), fast).await.unwrap();
 
     let slow = async {
         for _ in 0..RECORDS {
@@ -284,7 +284,8 @@ async fn an_event_stream_survives_a_kill_and_ends_with_a_shutdown() {
         }
         cluster.stopped_cleanly(ids[0]).await;
     };
-    timeout(Duration::from_secs(25), end).await.unwrap();
+    // The poll would end by itself after its `wait_ms`.
+    timeout(Duration::from_secs(28), end).await.unwrap();
 
     feed.write(&nodes[2], 3).await;
     let mut stream = feed.resume(&nodes[1], &stream).await;
@@ -292,8 +293,8 @@ async fn an_event_stream_survives_a_kill_and_ends_with_a_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits 15 s until the stream looks for new partitions; .ci/long runs it"]
-async fn an_open_stream_finds_new_partitions_at_full_size() {
+#[ignore = "slow: a stream looks for new partitions every 15 s"]
+async fn an_open_stream_finds_new_partitions() {
     let cluster = calm_cluster().await;
     let mut feed = Feed::create(&cluster, "growing", 1).await;
     let nodes = cluster.processes.addresses();

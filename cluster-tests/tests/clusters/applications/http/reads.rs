@@ -127,7 +127,8 @@ async fn a_long_poll_returns_when_a_record_arrives(cluster: &Cluster) {
         let query = format!("partition={partition}");
         let write = HttpRequest::write(topic, &query, "text/plain", "new");
         write.send(&nodes[1]).await.ok();
-        page = timeout(Duration::from_secs(20), poll).await.unwrap().ok();
+        // A poll that missed the record would end after its `wait_ms`.
+        page = timeout(Duration::from_secs(28), poll).await.unwrap().ok();
         assert_eq!(column(&page, "partition"), json!([partition]));
     }
 }

@@ -118,7 +118,7 @@ async fn expect_page(shell: &Shell, texts: &[&str]) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_member_is_shown_with_its_protocol() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(3).await;
     let coordinator = create_group(&shell).await;
     expect_members(&shell, false, &[]).await;
 

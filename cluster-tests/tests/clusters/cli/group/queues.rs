@@ -35,7 +35,7 @@ async fn produce_delayed(shell: &Shell, delay: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_takes_only_the_records_that_it_prints() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(3).await;
     shell.write(100).await;
 
     let mut records = consume(&shell, &["--max", "1"]).await;
@@ -65,7 +65,7 @@ async fn a_worker_takes_only_the_records_that_it_prints() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_queue_shows_its_workers_and_delayed_records() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(3).await;
     produce_delayed(&shell, "1h").await;
     produce_delayed(&shell, "1s").await;
 
@@ -113,7 +113,7 @@ async fn a_queue_shows_its_workers_and_delayed_records() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_accepts_all_records_and_leaves_nothing_behind() {
-    let shell = Shell::start().await;
+    let shell = Shell::start(1).await;
 
     for flags in [["--keys", "50"], ["--rate", "1000"]] {
         let bench = ["bench", "queue", "--records", "1000", "--workers", "4"];

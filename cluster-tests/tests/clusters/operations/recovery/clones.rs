@@ -94,6 +94,7 @@ async fn a_clone_changes_nothing_in_the_store_and_its_recovery_is_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn an_original_gets_the_store_back_from_a_clone_that_ran_while_it_was_stopped() {
     let store = TestStore::from_env();
     let mut original = start_original(&store).await;
@@ -145,6 +146,7 @@ async fn an_original_gets_the_store_back_from_a_clone_that_ran_while_it_was_stop
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn a_replaced_cluster_that_returns_deletes_nothing() {
     let store = TestStore::from_env();
     let mut old = start_original(&store).await;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_tests::{eventually, variable};
+use cluster_tests::{by_tier, eventually, record_duration};
 use parking_lot::Mutex;
 use quorate_client::{
     Client, ClientError, GroupEvent, GroupOptions, ProducerRecord, StartPosition, Transaction,
@@ -31,7 +31,6 @@ const SURVIVORS: [u32; 3] = [3, 4, 5];
 /// The key of a record is this prefix and its number with eight digits, so that it can be found in a segment file.
 const KEY_PREFIX: &str = "record-";
 const PAUSE: Duration = Duration::from_millis(20);
-const TIME_LIMIT: Duration = Duration::from_secs(300);
 
 /// What the clients have done, and what the cluster has acknowledged to them.
 #[derive(Default)]
@@ -303,8 +302,9 @@ async fn check_payments(client: &Client, progress: &Progress, safe_commits: &BTr
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: keeps five nodes under load"]
 async fn five_secure_nodes_recover_from_the_loss_of_two_voters() {
-    let rounds = variable("ROUNDS", 3);
+    let rounds = by_tier(3, 10, 30);
     let all_clients = PARTITIONS as usize + 2;
     let mut machines = Machines::start_secure(5, 3).await;
     let client = machines.client(&[1, 2, 3, 4, 5]);
@@ -318,7 +318,7 @@ async fn five_secure_nodes_recover_from_the_loss_of_two_voters() {
     let mut load = start_load(&client, &progress);
     wait_for_progress(&progress, all_clients, rounds).await;
     let options = TransactionOptions {
-        timeout: 2 * TIME_LIMIT,
+        timeout: Duration::from_secs(600),
         ..TransactionOptions::default()
     };
     let mut idler = client.transactional_producer("idler", options);
@@ -357,9 +357,7 @@ async fn five_secure_nodes_recover_from_the_loss_of_two_voters() {
     }
     let mut load = start_load(&client, &progress);
     wait_for_progress(&progress, all_clients, 1).await;
-    let elapsed = started.elapsed();
-    println!("writes, transactions and the group work again after {elapsed:.1?}");
-    assert!(elapsed < TIME_LIMIT);
+    record_duration("recovery", started.elapsed());
     assert!(
         open.commit().await.is_err(),
         "the open transaction committed"

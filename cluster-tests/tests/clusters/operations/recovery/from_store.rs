@@ -151,6 +151,7 @@ async fn check_that_wrong_ids_list_the_cluster(machines: &Machines, flags: &str,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn a_secured_cluster_without_any_disk_comes_back_with_records_users_and_offsets() {
     let store = TestStore::from_env();
     let is_secure = true;
@@ -321,6 +322,7 @@ async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn the_store_fills_in_for_lost_replicas_and_for_outdated_metadata() {
     let store = TestStore::from_env();
     let is_secure = false;
@@ -436,6 +438,7 @@ async fn wait_for_overdue_upload(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn a_cluster_that_is_started_from_a_cold_backup_leaves_the_store_alone_until_it_is_recovered()
 {
     let store = TestStore::from_env();

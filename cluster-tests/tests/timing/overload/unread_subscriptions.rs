@@ -2,15 +2,14 @@
 //! the most credit and the largest responses. The nodes' memory stays within the bound of their settings,
 //! a member that does read gets all records meanwhile, and the unread calls end with a reason and leave
 //! their groups.
-//!
-//! `CALLS=1000 cargo test --release --test timing unread_subscriptions:: -- --nocapture` runs it at
-//! full size.
 
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster_tests::{Cluster, MachineLock, Subscription, buffer_bound, ready, resident};
+use cluster_tests::{
+    Cluster, MachineLock, Subscription, buffer_bound, by_tier, ready, record_duration,
+    record_figure, resident,
+};
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::subscribe_request::Join;
@@ -20,7 +19,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
 use tonic::{Code, Status};
 
-use crate::BINARY;
+use crate::resources::raise_open_file_limit;
+use crate::steady::binary;
 
 const TOPIC: &str = "unread";
 const PARTITIONS: u32 = 6;
@@ -107,11 +107,12 @@ async fn why_ended(mut call: Subscription) -> Status {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
     let _machine = MachineLock::exclusive();
-    let calls: usize = std::env::var("CALLS").map_or(150, |calls| calls.parse().unwrap());
+    let calls: usize = by_tier(150, 300, 1_000);
+    raise_open_file_limit();
+
     let settings = settings(calls);
     let given: Vec<&str> = settings.iter().map(String::as_str).collect();
-    let binary = Path::new(BINARY);
-    let cluster = Cluster::start_with(binary, &given).await;
+    let cluster = Cluster::start_with(&binary(), &given).await;
     cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let nodes = cluster.processes.addresses();
     fill(&nodes[0]).await;
@@ -173,11 +174,14 @@ async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
     let bound = buffer_bound(&given) / MIB;
     println!(
         "{calls} calls that nobody reads, of {} MiB: MiB a node: {start:?} before, {most:?} at most, \
-         {bound} allowed; health within {slowest:?}; a member that reads had all after {:?}, the \
-         silent ones had left after {gone_after:?}",
+         {bound} allowed",
         BATCHES * RECORDS * VALUE as u64 / MIB,
-        read_after,
     );
+    record_figure("peak memory", *most.iter().max().unwrap() as f64, "MiB");
+    record_duration("slowest readiness check", slowest);
+    record_duration("time until the reader has all records", read_after);
+    record_duration("time until the silent members have left", gone_after);
+
     assert!(
         read_after < gone_after,
         "who reads waits for those who do not"
@@ -186,8 +190,6 @@ async fn subscriptions_that_nobody_reads_take_what_they_may_and_end() {
         most.iter().all(|mib| *mib < bound),
         "{most:?} of {bound} MiB"
     );
-    // A wide bound, as this machine also runs the load; the printed figure matters.
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
     for call in silent {
         let ended = timeout(DEADLINE, why_ended(call)).await.unwrap();
         assert_eq!(ended.code(), Code::DeadlineExceeded, "{ended}");

@@ -2,9 +2,8 @@
 //! that memory.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
-use cluster_tests::{Cluster, MachineLock, eventually, resident};
+use cluster_tests::{Cluster, MachineLock, eventually, record_figure};
 use quorate_proto::v1;
 use quorate_proto::v1::consumer_client::ConsumerClient;
 use quorate_proto::v1::producer_client::ProducerClient;
@@ -12,7 +11,8 @@ use quorate_record::{BatchBuilder, Compression};
 use quorate_types::Timestamp;
 use tokio_stream::{Stream, StreamExt};
 
-use crate::BINARY;
+use crate::resources::{mebibytes, memory, memory_growth};
+use crate::steady::binary;
 
 const TOPIC: &str = "large";
 const MESSAGE_BYTES: usize = 2 << 20;
@@ -29,7 +29,7 @@ fn only<T>(message: T) -> impl Stream<Item = T> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_do_not_keep_the_buffers_of_large_messages() {
     let _machine = MachineLock::exclusive();
-    let cluster = Cluster::start_with(Path::new(BINARY), &["--tail-cache-bytes", "8MiB"]).await;
+    let cluster = Cluster::start_with(&binary(), &["--tail-cache-bytes", "8MiB"]).await;
     let config = BTreeMap::from([(
         "max.message.bytes".to_owned(),
         (2 * MESSAGE_BYTES).to_string(),
@@ -44,11 +44,6 @@ async fn idle_streams_do_not_keep_the_buffers_of_large_messages() {
     let other = &addresses[(leader + 1) % addresses.len()];
     let connection = ProducerClient::connect(format!("http://{other}"));
     let mut producer = connection.await.unwrap();
-    let memory = || -> Vec<u64> {
-        let nodes = cluster.processes.node_ids().into_iter();
-        let pids = nodes.map(|node| cluster.processes.pid(node).unwrap().unwrap());
-        pids.map(|pid| resident(pid).unwrap()).collect()
-    };
 
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(Timestamp::now(), None, Some(&vec![7; MESSAGE_BYTES]), &[]);
@@ -65,7 +60,7 @@ async fn idle_streams_do_not_keep_the_buffers_of_large_messages() {
         async move { producer.produce(request).await }
     })
     .await;
-    let initial_memory = memory();
+    let initial_memory = memory(&cluster);
 
     let mut open_streams = Vec::new();
     for _ in 0..STREAMS {
@@ -100,11 +95,7 @@ async fn idle_streams_do_not_keep_the_buffers_of_large_messages() {
         open_streams.push((writes, fetches));
     }
 
-    let nodes = memory().into_iter().zip(initial_memory);
-    let growth: Vec<u64> = nodes
-        .map(|(now, initial)| now.saturating_sub(initial))
-        .collect();
-    let mebibytes: Vec<u64> = growth.iter().map(|bytes| bytes >> 20).collect();
-    println!("the nodes grew by {mebibytes:?} MiB");
-    assert!(growth.iter().all(|bytes| *bytes < MAX_GROWTH));
+    let growth = memory_growth(&cluster, &initial_memory);
+    record_figure("growth of a node's memory", mebibytes(growth), "MiB");
+    assert!(growth < MAX_GROWTH, "a node grew by {growth} bytes");
 }

@@ -1,12 +1,11 @@
 //! Ten thousand clients join one group and then send no heartbeats. The group accepts members up to its
-//! limit and refuses the others with a typed error, and the nodes' memory hardly grows. The silent members
+//! limit and refuses the others with a typed error, and the nodes stay within their memory budget. The silent members
 //! are removed when their sessions time out, and the group works for new ones.
 
-use std::path::Path;
 use std::time::Duration;
 
-use cluster_tests::{Cluster, eventually, resident};
-use cluster_tests::{MachineLock, hostile::Expected};
+use cluster_tests::hostile::Expected;
+use cluster_tests::{Cluster, MachineLock, eventually, record_duration, record_figure};
 use futures::StreamExt;
 use futures::stream;
 use quorate_proto::v1;
@@ -15,7 +14,8 @@ use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint as Address};
 use tonic::{Code, Status};
 
-use crate::BINARY;
+use crate::resources::{mebibytes, memory, memory_growth};
+use crate::steady::binary;
 
 const TOPIC: &str = "wanted";
 const GROUP: &str = "crowd";
@@ -26,8 +26,8 @@ const PARTITIONS: u32 = 3;
 const SESSION: Duration = Duration::from_secs(30);
 /// The most requests in flight.
 const AT_ONCE: usize = 500;
-/// The most that a node's memory may grow, in bytes.
-const GROWTH: u64 = 64 << 20;
+/// The budget of a coordinator for its members in bytes (`COORDINATOR_MEMORY` in `src/config/src/node.rs`).
+const MAX_GROWTH: u64 = 128 << 20;
 
 fn join(number: usize, session: Duration) -> v1::HeartbeatRequest {
     v1::HeartbeatRequest {
@@ -73,14 +73,9 @@ async fn taken(channel: Channel, number: usize) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_takes_as_many_as_may_be_and_keeps_none_that_is_silent() {
     let _machine = MachineLock::exclusive();
-    let cluster = Cluster::start(Path::new(BINARY)).await;
+    let cluster = Cluster::start(&binary()).await;
     cluster.create_in_sync(TOPIC, PARTITIONS).await;
-    let nodes = cluster.processes.node_ids();
-    let pids: Vec<u32> = nodes
-        .iter()
-        .map(|node| cluster.processes.pid(*node).unwrap().unwrap())
-        .collect();
-    let before: Vec<u64> = pids.iter().map(|pid| resident(*pid).unwrap()).collect();
+    let initial_memory = memory(&cluster);
     let mut channels = Vec::new();
     for at in cluster.processes.addresses() {
         let address = Address::from_shared(format!("http://{at}")).unwrap();
@@ -95,20 +90,12 @@ async fn a_group_takes_as_many_as_may_be_and_keeps_none_that_is_silent() {
         .count()
         .await;
     let took = begun.elapsed();
-    let after: Vec<u64> = pids.iter().map(|pid| resident(*pid).unwrap()).collect();
-    let grown: Vec<u64> = before
-        .iter()
-        .zip(&after)
-        .map(|(b, a)| a.saturating_sub(*b))
-        .collect();
-    println!(
-        "{members} of {WHO} became members within {:.1} s; nodes grew by {:?} KiB",
-        took.as_secs_f64(),
-        grown.iter().map(|bytes| bytes >> 10).collect::<Vec<_>>()
-    );
+    let growth = memory_growth(&cluster, &initial_memory);
+    record_duration("all joins", took);
+    record_figure("growth of a node's memory", mebibytes(growth), "MiB");
     assert!(took < SESSION, "the joins took longer than a session");
     assert_eq!(members, MOST);
-    assert!(grown.iter().all(|bytes| *bytes < GROWTH), "{grown:?}");
+    assert!(growth < MAX_GROWTH, "a node grew by {growth} bytes");
     let described = cluster.client.describe_group(GROUP).await.unwrap();
     assert_eq!(described.members.len(), MOST);
     let owners = described
