@@ -6,6 +6,7 @@
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 PATH=$PATH:/usr/local/go/bin
+export PYTHONDONTWRITEBYTECODE=1
 
 fail() {
     echo "$0: $1" >&2
@@ -61,8 +62,26 @@ cargo_test() {
 }
 
 # cluster_tests ARGUMENTS...: selects the same packages as a plain `cargo test`, so nothing is compiled a second time.
+# RELEASE=1 selects a release build.
 cluster_tests() {
-    cargo_test --test clusters "$@"
+    cargo_test ${RELEASE:+--release} --test clusters "$@"
+}
+
+# timing_tests TEST_ARGUMENT...: runs tests of cluster-tests/tests/timing, one at a time.
+timing_tests() {
+    cargo_test ${RELEASE:+--release} --test timing -- --nocapture --test-threads 1 "$@"
+}
+
+# run_pytest ENVIRONMENT DIRECTORY [NAME...] [OPTION...]: runs pytest from the virtual environment target/ENVIRONMENT.
+# Each name selects the file test_NAME.py. Without names, pytest collects the whole directory.
+run_pytest() {
+    local python=$target/$1/bin/python directory=$2 files=()
+    shift 2
+    while [ $# -gt 0 ] && [[ $1 != -* ]]; do
+        files+=("$directory/test_$1.py")
+        shift
+    done
+    "$python" -m pytest --verbose "${files[@]:-$directory}" "$@"
 }
 
 # Exports BINARY_UNDER_TEST, unless it is already set. RELEASE=1 selects a release build.
@@ -70,10 +89,10 @@ build_binary_under_test() {
     if [ "${BINARY_UNDER_TEST:-}" ]; then
         echo "==> testing $BINARY_UNDER_TEST"
     elif [ "${RELEASE:-}" ]; then
-        cargo build --release --package quorate
-        export BINARY_UNDER_TEST=$target/release/quorate
+        cargo build --release --bin quorate-under-test
+        export BINARY_UNDER_TEST=$target/release/quorate-under-test
     else
-        cluster_tests --no-run
+        cargo build --bin quorate-under-test
         export BINARY_UNDER_TEST=$target/debug/quorate-under-test
     fi
 }
@@ -203,6 +222,11 @@ prepare_helm() {
     with_lock helm create_conda_environment "$target/helm" kubernetes-helm=4
 }
 
+# For .ci/dependencies: cargo-deny in target/cargo-deny.
+prepare_dependencies() {
+    with_lock cargo-deny create_conda_environment "$target/cargo-deny" cargo-deny=0.19
+}
+
 # For .ci/workflows: actionlint in target/actionlint.
 prepare_workflows() {
     with_lock actionlint create_conda_environment "$target/actionlint" actionlint=1 shellcheck
@@ -233,7 +257,15 @@ prepare_python_clients() {
     with_lock python create_virtual_environment "$target/python" proto/examples/python/requirements.txt
 }
 
-# For .ci/kafka: kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
+# For .ci/kafka.
+prepare_all_kafka_clients() {
+    prepare_kafka_clients
+    prepare_franz_go
+    prepare_kafkajs
+    prepare_python_clients
+}
+
+# kcat, Kafka clients for Python in target/kafka-python, and Apache Kafka in target/kafka-java.
 prepare_kafka_clients() {
     install_commands kcat:kcat pgrep:procps java:default-jre-headless mvn:maven
     prepare_kafka_python
@@ -258,18 +290,26 @@ download_kafka_jars() {
     fi
 }
 
-# For .ci/kafka: the franz-go client as target/franz-go-member.
+# The franz-go client as target/franz-go-member.
 prepare_franz_go() {
     require_go
     with_lock franz-go go -C cluster-tests/clients/kafka/franz-go build -o "$target/franz-go-member" .
 }
 
-# For .ci/kafka rebalances: KafkaJS in target/kafkajs.
+# KafkaJS in target/kafkajs.
 prepare_kafkajs() {
-    command -v npm >/dev/null || fail "npm is missing: install Node.js 18 or newer (Debian: apt-get install npm)"
-    mkdir -p "$target/kafkajs"
-    cp cluster-tests/clients/kafka/kafkajs/package.json "$target/kafkajs"
-    with_lock kafkajs npm install --silent --no-audit --no-fund --prefix "$target/kafkajs"
+    install_commands npm:npm
+    with_lock kafkajs install_kafkajs
+}
+
+install_kafkajs() {
+    local manifest=cluster-tests/clients/kafka/kafkajs/package.json directory=$target/kafkajs
+    if ! cmp -s "$manifest" "$directory/installed.json"; then
+        mkdir -p "$directory"
+        cp "$manifest" "$directory"
+        npm install --silent --no-audit --no-fund --prefix "$directory"
+        cp "$manifest" "$directory/installed.json"
+    fi
 }
 
 # For .ci/console.
@@ -277,25 +317,27 @@ prepare_console() {
     install_commands chromium:chromium
 }
 
-# For .ci/http: Chromium, and Schemathesis in target/http.
+# For .ci/http: Chromium, and pytest and Schemathesis in target/http.
 prepare_http() {
     install_commands chromium:chromium
     with_lock http create_virtual_environment "$target/http" cluster-tests/http/requirements.txt
 }
 
-# For .ci/monitoring: prometheus and promtool in target/prometheus/usr/bin.
+# For .ci/monitoring: prometheus and promtool in target/prometheus/usr/bin, and pytest in target/monitoring.
 prepare_monitoring() {
     with_lock apt unpack_prometheus
+    with_lock monitoring create_virtual_environment "$target/monitoring" cluster-tests/monitoring/requirements.txt
 }
 
 # The package is only unpacked, because installing it would start a service.
 unpack_prometheus() {
-    [ ! -d "$target/prometheus" ] || return 0
+    [ ! -x "$target/prometheus/usr/bin/prometheus" ] || return 0
     local download log
     download=$(mktemp --directory --tmpdir="$target")
     log=$(cd "$download" && { apt-get download prometheus || { apt-get update -qq && apt-get download prometheus; }; } 2>&1) ||
         fail "apt-get download prometheus failed: $(tail -n 5 <<<"$log")"
     dpkg-deb --extract "$download"/prometheus_*.deb "$download/files"
+    rm -rf "$target/prometheus"
     mv "$download/files" "$target/prometheus"
     rm -r "$download"
 }

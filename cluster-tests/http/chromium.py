@@ -7,7 +7,7 @@ import select
 import subprocess
 import tempfile
 
-from cluster import eventually
+from harness import wait_until
 
 TIMEOUT_SECONDS = 60
 
@@ -62,7 +62,7 @@ class Chromium:
 
     def open(self, url):
         self.call("Page.navigate", url=url)
-        eventually(f"{url} to load", lambda: self.evaluate("document.readyState === 'complete' && location.href") == url)
+        wait_until(f"{url} to load", lambda: self.evaluate("document.readyState === 'complete' && location.href") == url)
 
     def evaluate(self, expression):
         """Returns the value of a JavaScript expression, and waits for it if it is a promise."""

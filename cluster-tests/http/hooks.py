@@ -6,7 +6,7 @@ import re
 
 import schemathesis
 
-# conformance.py creates these topics.
+# test_conformance.py creates these topics.
 TOPICS = ["orders", "single", "compacted"]
 # The last cursor that a read of each topic has returned.
 cursors = {}

@@ -23,9 +23,10 @@ from collections.abc import Callable
 
 import benchmark_loads as loads
 import confluent_kafka
+from apache_kafka import JARS, Kafka
 from benchmark_loads import TIMEOUT, client_settings, wait_until
-from cluster import BASE_PORT, BINARY, JARS, Cluster, Kafka, run
 from confluent_kafka.admin import AdminClient, NewTopic
+from harness import BINARY, Cluster, run
 
 NODES = 3
 # Clients run for this many seconds before each measurement starts.
@@ -196,34 +197,30 @@ class System:
     def __init__(self, cluster):
         self.cluster = cluster
         self.is_kafka = isinstance(cluster, Kafka)
-        self.bootstrap = cluster.at if self.is_kafka else cluster.kafka
+        self.bootstrap = cluster.at if self.is_kafka else cluster.kafka_bootstrap
         self.wait_for_nodes()
 
     def wait_for_nodes(self):
         # The client is created only when the ports are open, so that its reconnect backoff adds nothing to the startup time.
-        wait_until(lambda: all(map(accepts_connections, self.bootstrap.split(","))), "the nodes to listen")
+        wait_until("the nodes to listen", lambda: all(map(accepts_connections, self.bootstrap.split(","))))
         self.admin = AdminClient(client_settings(self.bootstrap))
-        wait_until(lambda: len(self.admin.list_topics(timeout=TIMEOUT).brokers) == NODES, "the nodes to join")
-
-    def kill(self, node):
-        if self.is_kafka:
-            self.cluster.kill(node)
-        else:
-            self.cluster.control("kill", node)
+        wait_until("the nodes to join", lambda: len(self.admin.list_topics(timeout=TIMEOUT).brokers) == NODES)
 
     def warnings(self):
         """The warnings that Quorate's nodes have logged so far. Kafka runs without logging."""
         if self.is_kafka:
             return []
-        return [line for line in pathlib.Path(self.cluster.stderr.name).read_text().splitlines() if " WARN " in line]
+        logs = pathlib.Path(self.cluster.directory).glob("node-*.log")
+        # Each line begins with its time, so new warnings come last.
+        return sorted(line for log in logs for line in log.read_text().splitlines() if " WARN " in line)
 
     def produced_batches(self):
         """The batches that Quorate has acknowledged so far, or None for Kafka."""
         if self.is_kafka:
             return None
         total = 0
-        for node in range(NODES):
-            with urllib.request.urlopen(f"http://127.0.0.1:{BASE_PORT + 10 * node}/metrics", timeout=TIMEOUT) as page:
+        for address in self.cluster.addresses.values():
+            with urllib.request.urlopen(f"http://{address}/metrics", timeout=TIMEOUT) as page:
                 total += sum(int(line.split()[1]) for line in page if line.startswith(b"quorate_produced_batches_total "))
         return total
 
@@ -241,12 +238,12 @@ class System:
         topic = f"bench-{uuid.uuid4().hex[:8]}"
         request = NewTopic(topic, partitions, NODES, config={"min.insync.replicas": "2"} | settings)
         self.admin.create_topics([request], operation_timeout=TIMEOUT, request_timeout=TIMEOUT)[topic].result()
-        wait_until(lambda: self.is_in_sync(topic), f"the replicas of {topic}")
+        wait_until(f"the replicas of {topic}", lambda: self.is_in_sync(topic))
 
         # Short retries notice promptly when a leader becomes ready. Idempotence keeps them from writing a record twice.
         retries = {"enable.idempotence": True, "retry.backoff.ms": 20, "retry.backoff.max.ms": 100}
         producer = confluent_kafka.Producer(client_settings(self.bootstrap) | retries)
-        wait_until(lambda: producer.list_topics(topic, TIMEOUT).topics[topic].partitions, f"the metadata of {topic}")
+        wait_until(f"the metadata of {topic}", lambda: producer.list_topics(topic, TIMEOUT).topics[topic].partitions)
         for partition in range(partitions):
             producer.produce(topic, b"x", partition=partition, on_delivery=loads.raise_if_failed)
         loads.flush(producer)
@@ -430,7 +427,7 @@ class Benchmark:
             if not system.is_in_sync(topic):
                 self.problems.append(f"after {name}, {'Kafka' if system.is_kafka else 'Quorate'} had an incomplete ISR")
         finally:
-            # Ctrl-C also stops the nodes, so the request would only time out.
+            # Ctrl-C also stops Kafka's nodes, so the request would only time out.
             if not self.interrupted:
                 system.delete_topic(topic)
 
@@ -459,7 +456,7 @@ class Benchmark:
             # Losing the active controller too takes longer. Leaving that to chance would mix two different cases.
             controller = system.cluster.controller()
             partition = next(partition for partition in system.partitions(topic) if partition.leader != controller)
-            figures = loads.failover(system.bootstrap, topic, partition.id, lambda: system.kill(partition.leader))
+            figures = loads.failover(system.bootstrap, topic, partition.id, lambda: system.cluster.kill(partition.leader))
             self.record(number, column, "failover", figures)
 
     @contextlib.contextmanager
@@ -541,11 +538,13 @@ class Benchmark:
 def started(binary):
     """Starts a new cluster of this build, or of Apache Kafka for None. Yields its `System` and the time at which its
     processes were launched."""
-    with tempfile.TemporaryDirectory() as directory, open(f"{directory}/stderr", "w") as stderr:
-        cluster = Cluster(NODES, stderr, binary) if binary else Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS)
+    # The fixture would drop these variables, with which a caller can change the settings of the nodes.
+    settings = {name: value for name, value in os.environ.items() if name.startswith("QUORATE_")}
+    with tempfile.TemporaryDirectory() as directory:
+        kafka = None if binary else Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS)
         os.sync()
         started_at = time.monotonic()
-        with cluster:
+        with kafka or Cluster(NODES, environment=settings, binary=binary) as cluster:
             yield System(cluster), started_at
 
 

@@ -14,7 +14,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from cluster import JARS
+import harness
+from apache_kafka import JARS
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 # The limit, in seconds, on every wait for a cluster or a client.
@@ -25,12 +26,9 @@ def client_settings(bootstrap):
     return {"bootstrap.servers": bootstrap, "log_level": 0}
 
 
-def wait_until(condition, description):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {TIMEOUT} s for {description}")
-        time.sleep(0.02)
+def wait_until(description, condition):
+    # The startup time includes several of these waits, so they poll often.
+    harness.wait_until(description, condition, TIMEOUT, interval=0.02)
 
 
 def flush(producer):
@@ -187,7 +185,7 @@ def transactions(trial):
 
     producers = [transact] * 16
     with in_background(*producers):
-        wait_until(lambda: len(started) == len(producers), "the first transaction of every producer")
+        wait_until("the first transaction of every producer", lambda: len(started) == len(producers))
         window = trial.measure(count=lambda: len(commits))
 
     return {
@@ -231,10 +229,10 @@ def waiting_consumers(trial):
     consumers = [consume] * 8
     with in_background(*consumers):
         # Each partition starts with a record that has no key. Reading it shows that a consumer is fetching.
-        wait_until(lambda: len(first_records) >= len(consumers) * trial.partitions, "the consumers to start")
+        wait_until("the consumers to start", lambda: len(first_records) >= len(consumers) * trial.partitions)
         with in_background(produce):
             window = trial.measure()
-        wait_until(lambda: len(received) >= len(consumers) * len(sent), "every consumer to receive every record")
+        wait_until("every consumer to receive every record", lambda: len(received) >= len(consumers) * len(sent))
 
     return latency_figures(latency for sent_at, latency in received if window.contains(sent_at))
 
@@ -261,14 +259,14 @@ def failover(bootstrap, topic, partition, kill_leader):
         return acknowledgments and acknowledgments[-1][0] > moment
 
     with in_background(produce):
-        wait_until(lambda: len(acknowledgments) >= 200, "the first acknowledgments")
+        wait_until("the first acknowledgments", lambda: len(acknowledgments) >= 200)
         first = len(acknowledgments) - 1
         kill_leader()
         killed_at = time.monotonic()
-        wait_until(lambda: has_acknowledged_record_sent_after(killed_at), "a new leader")
+        wait_until("a new leader", lambda: has_acknowledged_record_sent_after(killed_at))
         # One more second would reveal a second interruption.
         resumed_at = time.monotonic()
-        wait_until(lambda: has_acknowledged_record_sent_after(resumed_at + 1), "writes to continue")
+        wait_until("writes to continue", lambda: has_acknowledged_record_sent_after(resumed_at + 1))
 
     times = [acknowledged_at for _, acknowledged_at in acknowledgments[first:]]
     return {"gap_ms": 1e3 * max(later - earlier for earlier, later in zip(times, times[1:]))}

@@ -2,17 +2,19 @@
 settings say otherwise."""
 
 import collections
+import contextlib
+import functools
 import json
 import queue
+import re
 import subprocess
 import threading
 import time
-from pathlib import Path
 
 import confluent_kafka
-from cluster import java_command
 from confluent_kafka.admin import AdminClient, NewTopic
-from secured import until
+from harness import wait_until
+from java_programs import java_program
 
 
 def partitions_of(topic, count):
@@ -21,6 +23,16 @@ def partitions_of(topic, count):
 
 def pairs(partitions):
     return {(it.topic, it.partition) for it in partitions}
+
+
+def table(output):
+    """The rows of a table that one of Apache Kafka's tools has printed, as dictionaries by column title."""
+    lines = [line for line in output.splitlines() if line.strip()]
+    (first,) = [number for number, line in enumerate(lines) if re.match(r"(GROUP|TOPIC)  ", line)] or [None]
+    assert first is not None, output
+    titles = list(re.finditer(r"COORDINATOR \(ID\)|\S+", lines[first]))
+    ends = [title.start() for title in titles[1:]] + [None]
+    return [{title[0]: line[title.start() : end].strip() for title, end in zip(titles, ends)} for line in lines[first + 1 :]]
 
 
 class Consumer:
@@ -57,13 +69,13 @@ class Consumer:
 
     def check_refused(self, words):
         """Waits for the first error, which must contain these words, and closes the consumer."""
-        until(f"an error of {self.name}", lambda: self.errors or self.assigned_at)
+        wait_until(f"an error of {self.name}", lambda: self.errors or self.assigned_at)
         self.close()
         assert not self.assigned_at and words in self.errors[0], f"expected {words!r}: {self}"
 
 
 def wait_for(what, consumers, condition, seconds=60):
-    """Like `until`, but fails at once if one of the consumers has an error, and shows their state."""
+    """Like `wait_until`, but fails at once if one of the consumers has an error, and shows their state."""
 
     def is_met():
         for consumer in consumers:
@@ -71,9 +83,9 @@ def wait_for(what, consumers, condition, seconds=60):
         return condition()
 
     try:
-        until(what, is_met, seconds)
-    except AssertionError as error:
-        raise AssertionError(f"{error}: {consumers}") from None
+        wait_until(what, is_met, seconds)
+    except TimeoutError as error:
+        raise TimeoutError(f"{error}: {consumers}") from None
 
 
 def wait_until_shared(partitions, consumers, seconds=60):
@@ -87,6 +99,27 @@ def wait_until_shared(partitions, consumers, seconds=60):
     wait_for("an even assignment", consumers, is_shared, seconds)
 
 
+def membership(cluster, group):
+    """The epoch and the members of a group. Every rebalance changes the epoch."""
+    description = cluster.json("group", "describe", group)
+    return description["group_epoch"], sorted(member["member_id"] for member in description["members"])
+
+
+def check_newcomers_are_refused(cluster, group, topic, keep_working):
+    """Members with the new protocol cannot join or convert a classic group that is not one of plain consumers (G9).
+
+    `keep_working` must last longer than the group's heartbeat interval, so that a rebalance would have begun."""
+    epoch, members = membership(cluster, group)
+    assert members, f"{group} is empty"
+
+    with Clients(cluster.kafka_bootstrap) as clients:
+        clients.java.consumer(f"java-in-{group}", group, topic).check_refused("GroupIdNotFoundException")
+        clients.librdkafka(f"librdkafka-in-{group}", group, topic).check_refused("The group id does not exist")
+    keep_working()
+
+    assert membership(cluster, group) == (epoch, members)
+
+
 def consumer_settings(at, name, group):
     return {
         "bootstrap.servers": at,
@@ -98,7 +131,7 @@ def consumer_settings(at, name, group):
 
 
 class Librdkafka(Consumer):
-    """A consumer in a thread of this process, subscribed to a topic or a pattern."""
+    """A consumer in a thread of this process, subscribed to a topic or a pattern. The end of a `with` block closes it."""
 
     def __init__(self, at, name, group, topic=None, pattern=None, settings=None):
         super().__init__(name)
@@ -109,7 +142,14 @@ class Librdkafka(Consumer):
             on_revoke=lambda _, partitions: self.observe("revoked", pairs(partitions)),
             on_lost=lambda _, partitions: self.observe("lost", pairs(partitions)),
         )
+        self.is_closed = False
         self.start_polling()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.close()
 
     def start_polling(self):
         self.is_polling = True
@@ -122,12 +162,15 @@ class Librdkafka(Consumer):
         self.thread.join()
 
     def poll(self):
-        while self.is_polling:
-            message = self.consumer.poll(0.05)
-            if message is not None and message.error():
-                self.observe("error", str(message.error()))
-            elif message is not None:
-                self.observe("record", (message.value() or b"").decode())
+        try:
+            while self.is_polling:
+                message = self.consumer.poll(0.05)
+                if message is not None and message.error():
+                    self.observe("error", str(message.error()))
+                elif message is not None:
+                    self.observe("record", (message.value() or b"").decode())
+        except Exception as error:
+            self.observe("error", repr(error))
 
     def commit(self, offsets):
         self.stop_polling()
@@ -136,6 +179,10 @@ class Librdkafka(Consumer):
         self.start_polling()
 
     def close(self):
+        if self.is_closed:
+            return
+        self.is_closed = True
+
         self.stop_polling()
         closing = threading.Thread(target=self.consumer.close, daemon=True)
         closing.start()
@@ -151,7 +198,7 @@ class Java:
         self.replies, self.lock = queue.Queue(), threading.Lock()
 
     def __enter__(self):
-        command = java_command("-XX:TieredStopAtLevel=1", Path(__file__).with_name("Consumers.java"), self.at)
+        command = [*java_program("Consumers", heap="256m", needs_tools=True), self.at]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         threading.Thread(target=self.follow, daemon=True).start()
         return self
@@ -161,12 +208,18 @@ class Java:
         self.process.wait()
 
     def follow(self):
-        for line in map(json.loads, self.process.stdout):
-            if "reply" in line:
-                self.replies.put(line["reply"])
-            else:
-                self.consumers[line["member"]].observe(line["event"], line["value"])
-        self.replies.put(None)
+        try:
+            for line in self.process.stdout:
+                # A kill can cut the last line short.
+                if not line.endswith("\n"):
+                    break
+                message = json.loads(line)
+                if "reply" in message:
+                    self.replies.put(message["reply"])
+                else:
+                    self.consumers[message["member"]].observe(message["event"], message["value"])
+        finally:
+            self.replies.put(None)
 
     def call(self, command, **fields):
         with self.lock:
@@ -184,6 +237,17 @@ class Java:
         properties = folder and (folder / "client.properties").read_text()
         self.call("start", name=name, properties=properties, settings=settings, topic=topic, pattern=pattern, commits_map=commits_map)
         return consumer
+
+    def run(self, main, *arguments, status=0):
+        """Runs one of Apache Kafka's tools and returns its output, with the standard error if it is meant to fail."""
+        result = self.call("run", main=main, arguments=["--bootstrap-server", self.at, *map(str, arguments)])
+        assert result["status"] == status, (main, arguments, result)
+        return result["output"] + (result["errors"] if status else "")
+
+    def committed(self, group):
+        """The committed offsets that kafka-consumer-groups shows."""
+        rows = [row for row in table(self.tool("--describe", "--group", group)) if row["CURRENT-OFFSET"] != "-"]
+        return {(row["TOPIC"], int(row["PARTITION"])): int(row["CURRENT-OFFSET"]) for row in rows}
 
     def tool(self, *arguments):
         """Runs kafka-consumer-groups and returns its output, which is also where it reports errors."""
@@ -207,6 +271,15 @@ class Topics:
         self.admin = AdminClient(settings)
         self.producer = confluent_kafka.Producer(settings | {"enable.idempotence": True})
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        # Otherwise the clients would keep connecting to ports that a later test may use.
+        self.producer.purge()
+        self.producer.close()
+        del self.admin
+
     def create(self, topic, count):
         """Returns the partitions."""
         self.admin.create_topics([NewTopic(topic, count)])[topic].result(60)
@@ -226,3 +299,23 @@ class Topics:
         """Writes one record to each partition, and waits until the consumers have read them."""
         values = self.write(partitions, label)
         wait_for(f"the records {label!r}", consumers, lambda: values <= {it for of in consumers for it in of.records})
+
+
+class Clients(contextlib.ExitStack):
+    """The clients of one test. The end of the `with` block closes them."""
+
+    def __init__(self, at):
+        super().__init__()
+        self.at = at
+
+    @functools.cached_property
+    def java(self):
+        return self.enter_context(Java(self.at))
+
+    @functools.cached_property
+    def topics(self):
+        return self.enter_context(Topics(self.at))
+
+    def librdkafka(self, *arguments, **options):
+        """Starts a `Librdkafka` consumer."""
+        return self.enter_context(Librdkafka(self.at, *arguments, **options))

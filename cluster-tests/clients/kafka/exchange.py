@@ -1,18 +1,21 @@
-"""Each client writes records with each codec, and each client reads all of them."""
+"""Writes and reads the same kinds of records with each client. test_exchange.py and record.py use these functions."""
 
 import asyncio
+import collections
+import itertools
 import json
-import re
-import time
 
 import aiokafka
 import confluent_kafka
 import kafka
-from cluster import BASE_PORT, Cluster, java, quorate, run
+from apache_kafka import java
+from harness import BINARY, run
 
 TOPIC = "exchange"
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 TOOLS = "org.apache.kafka.tools"
+
+Client = collections.namedtuple("Client", ["write", "read"])
 
 
 def records(writer, codec):
@@ -83,7 +86,7 @@ def write_java(at, codec, batch):
     java(f"{TOOLS}.ConsoleProducer", *to, "--compression-codec", codec, *properties, stdin=lines)
 
 
-def write_quorate(_, codec, batch):
+def write_quorate(at, codec, batch):
     lines = ""
     for key, value, headers in batch:
         record = {"value": value and value.decode(), "partition": 0}
@@ -93,7 +96,7 @@ def write_quorate(_, codec, batch):
             record["key"] = key.decode()
         record["headers"] = [{"key": name, "value": value.decode()} for name, value in headers]
         lines += json.dumps(record) + "\n"
-    quorate("produce", TOPIC, "--input-format", "json", "--compression", codec, stdin=lines)
+    run([BINARY, "produce", TOPIC, "--bootstrap", at, "--input-format", "json", "--compression", codec], lines)
 
 
 def read_confluent(at, count):
@@ -113,7 +116,7 @@ def read_kafka_python(at, count):
     partition = kafka.TopicPartition(TOPIC, 0)
     consumer.assign([partition])
     consumer.seek_to_beginning(partition)
-    read = [(of.key, of.value, list(of.headers)) for of, _ in zip(consumer, range(count))]
+    read = [(of.key, of.value, list(of.headers)) for of in itertools.islice(consumer, count)]
     consumer.close()
     return read
 
@@ -163,92 +166,17 @@ def read_java(at, count):
     return read
 
 
-def read_quorate(_, count):
-    lines = quorate("consume", TOPIC, "--from", "beginning", "--exit-at-end", "--format", "json")
+def read_quorate(at, _count):
+    lines = run([BINARY, "consume", TOPIC, "--bootstrap", at, "--from", "beginning", "--exit-at-end", "--format", "json"])
     return from_json(lines, "key", "value")
 
 
-def check_tools(at):
-    """Apache Kafka's tools for topics, settings and offsets."""
-    to = ["--bootstrap-server", at]
-    topics = f"{TOOLS}.TopicCommand"
-    java(topics, *to, "--create", "--topic", "tools", "--partitions", "3", "--config", "segment.ms=60000")
-    java(topics, *to, "--alter", "--topic", "tools", "--partitions", "6")
-    described = java(topics, *to, "--describe", "--topic", "tools")
-    assert "PartitionCount: 6" in described and "segment.ms=60000" in described, described
-    configs = "kafka.admin.ConfigCommand"
-    of = ["--entity-type", "topics", "--entity-name", "tools"]
-    java(configs, *to, *of, "--alter", "--add-config", "max.message.bytes=70000", "--delete-config", "segment.ms")
-    described = java(configs, *to, *of, "--describe")
-    assert "max.message.bytes=70000" in described and "segment.ms" not in described, described
-    every_broker = ["--entity-type", "brokers", "--entity-default"]
-    java(configs, *to, *every_broker, "--alter", "--add-config", "log.retention.ms=-1")
-    assert "log.retention.ms=-1" in java(configs, *to, *every_broker, "--describe")
-    described = java(configs, *to, *of, "--describe", "--all")
-    inherited = "synonyms={DYNAMIC_DEFAULT_BROKER_CONFIG:log.retention.ms=-1, DEFAULT_CONFIG:log.retention.hours=168}"
-    assert f" retention.ms=-1 sensitive=false {inherited}" in described, described
-    java(configs, *to, *every_broker, "--alter", "--delete-config", "log.retention.ms")
-    assert " retention.ms=604800000 " in java(configs, *to, *of, "--describe", "--all")
-    offsets = java(f"{TOOLS}.GetOffsetShell", *to, "--topic", "tools")
-    assert "tools:5:0" in offsets, offsets
-    elected = java(f"{TOOLS}.LeaderElectionCommand", *to, "--election-type", "preferred", "--all-topic-partitions")
-    assert "rror" not in elected, elected
-    sizes = java(f"{TOOLS}.LogDirsCommand", *to, "--describe", "--topic-list", "tools")
-    assert '"partition":"tools-5"' in sizes, sizes
-    quorum = java(f"{TOOLS}.MetadataQuorumCommand", *to, "describe", "--replication")
-    assert quorum.count("Follower") == 2 and "Leader" in quorum, quorum
-    java(f"{TOOLS}.MetadataQuorumCommand", *to, "describe", "--status")
-    moving = java(f"{TOOLS}.reassign.ReassignPartitionsCommand", *to, "--list")
-    assert "No partition reassignments found" in moving, moving
-    java(topics, *to, "--delete", "--topic", "tools")
-    assert "tools" not in java(topics, *to, "--list")
-    java(topics, *to, "--create", "--topic", "chosen", "--replica-assignment", "1:2,3:1")
-    java(topics, *to, "--alter", "--topic", "chosen", "--partitions", "3", "--replica-assignment", "1:2,3:1,2:3")
-    described = java(topics, *to, "--describe", "--topic", "chosen")
-    replicas = re.findall(r"Replicas: (\S+)", described)
-    assert replicas == ["1,2", "3,1", "2,3"], described
-    java(topics, *to, "--delete", "--topic", "chosen")
-    features = java(f"{TOOLS}.FeatureCommand", *to, "describe")
-    assert "metadata.version" in features and "4.3-IV0" in features, features
-    try:
-        java(f"{TOOLS}.AclCommand", *to, "--list")
-    except RuntimeError as error:
-        assert "SecurityDisabledException" in str(error), error
-    else:
-        raise AssertionError("a cluster without an authorizer listed ACLs")
-
-
-def check_other_port():
-    """A Java client on the port of gRPC clients."""
-    to = ["--bootstrap-server", f"127.0.0.1:{BASE_PORT}", "--topic", "other-port"]
-    quorate("topic", "create", "other-port")
-    java(f"{TOOLS}.ConsoleProducer", *to, stdin="a\nb\n")
-    read = java(f"{TOOLS}.consumer.ConsoleConsumer", *to, "--from-beginning", "--max-messages", "2")
-    assert read.split() == ["a", "b"], read
-    quorate("topic", "delete", "other-port", "--yes")
-
-
-def main():
-    clients = ["confluent", "kafka_python", "aiokafka", "kcat", "java", "quorate"]
-    with Cluster() as cluster:
-        check_tools(cluster.kafka)
-        check_other_port()
-        quorate("topic", "create", TOPIC, "--partitions", "1")
-        written = []
-        for client in clients:
-            began = time.monotonic()
-            for codec in CODECS:
-                batch = records(client, codec)
-                globals()[f"write_{client}"](cluster.kafka, codec, batch)
-                written += batch
-            print(f"{client} wrote with {len(CODECS)} codecs in {time.monotonic() - began:.1f} s", flush=True)
-        for client in clients:
-            read = globals()[f"read_{client}"](cluster.kafka, len(written))
-            assert len(read) == len(written), f"{client} read {len(read)} of {len(written)} records"
-            for offset, (have, want) in enumerate(zip(read, written)):
-                assert have == want, f"{client} read {have} at offset {offset}, not {want}"
-            print(f"{client} read {len(read)} records", flush=True)
-
-
-if __name__ == "__main__":
-    main()
+#: Each client's functions `write(bootstrap, codec, records)` and `read(bootstrap, count)`.
+CLIENTS = {
+    "confluent": Client(write_confluent, read_confluent),
+    "kafka_python": Client(write_kafka_python, read_kafka_python),
+    "aiokafka": Client(write_aiokafka, read_aiokafka),
+    "kcat": Client(write_kcat, read_kcat),
+    "java": Client(write_java, read_java),
+    "quorate": Client(write_quorate, read_quorate),
+}

@@ -1,35 +1,42 @@
 """A proxy holds back requests of librdkafka, which do not name their transaction, and delivers them during a later one
-(TX-13). No transaction may be torn, and each has the outcome that its client was told.
-
-TRANSACTIONS sets their number (default 300). BOOTSTRAP names the brokers of another cluster, on this machine."""
+(TX-13). No transaction may be torn, and each must have the outcome that was reported to its client."""
 
 import asyncio
 import collections
 import contextlib
-import os
+import functools
 import random
-import threading
 
 import confluent_kafka
-from cluster import Cluster
+from background_loop import BackgroundLoop
 from confluent_kafka.admin import AdminClient, NewTopic
+from harness import free_ports
+from tiers import by_tier
 
-TRANSACTIONS = int(os.environ.get("TRANSACTIONS", "300"))
+# With 500 transactions, each kind of request is late about ten times or more.
+TRANSACTIONS = by_tier(300, 500, 10_000)
 HELD = {0: "Produce", 26: "EndTxn", 28: "TxnOffsetCommit"}
 SHARE_HELD = 0.02
-# The proxy of a broker listens this many ports above it.
-SHIFT = 1_000
 TOPIC, PARTITIONS = "late", 3
 
 
-class Proxy:
-    def __init__(self, ports):
-        self.ports, self.transaction, self.held = ports, 0, collections.Counter()
-        self.loop = asyncio.new_event_loop()
-        for port in ports:
-            serve = lambda reader, writer, port=port: self.serve(reader, writer, port)  # noqa: E731
-            self.loop.run_until_complete(asyncio.start_server(serve, "127.0.0.1", port + SHIFT))
-        threading.Thread(target=self.loop.run_forever, daemon=True).start()
+def encode_address(port):
+    return b"127.0.0.1" + port.to_bytes(4, "big")
+
+
+class Proxy(contextlib.ExitStack):
+    """Listens on one port for each broker, until the end of the `with` block."""
+
+    def __init__(self, at):
+        super().__init__()
+        # The proxy's port for each port of a broker.
+        self.ports = {int(address.rpartition(":")[2]): free_ports() for address in at.split(",")}
+        self.transaction = 0
+        self.held = collections.Counter()
+
+        loop = self.enter_context(BackgroundLoop())
+        for broker_port, proxy_port in self.ports.items():
+            self.callback(loop.listen(proxy_port, functools.partial(self.serve, port=broker_port)))
 
     @staticmethod
     async def frame(reader):
@@ -40,8 +47,8 @@ class Proxy:
         """Passes responses on, with the proxy's addresses instead of the brokers'."""
         with contextlib.suppress(OSError, EOFError), contextlib.closing(client):
             while frame := await self.frame(broker):
-                for port in self.ports:
-                    frame = frame.replace(*(b"127.0.0.1" + (port + shift).to_bytes(4, "big") for shift in (0, SHIFT)))
+                for broker_port, proxy_port in self.ports.items():
+                    frame = frame.replace(encode_address(broker_port), encode_address(proxy_port))
                 if not client.is_closing():
                     client.write(frame)
 
@@ -67,7 +74,7 @@ class Proxy:
 
 def transact(proxy, direct):
     """Returns the numbers of the transactions that were reported as committed."""
-    at = ",".join(f"127.0.0.1:{port + SHIFT}" for port in proxy.ports)
+    at = ",".join(f"127.0.0.1:{port}" for port in proxy.ports.values())
     quick = {"reconnect.backoff.ms": 1, "reconnect.backoff.max.ms": 5, "retry.backoff.ms": 2, "linger.ms": 0, "log_level": 0}
     # If the proxy closes all connections at once, librdkafka 2.16 bootstraps again and then never sends its next offsets
     # (its issue 5511).
@@ -92,26 +99,22 @@ def transact(proxy, direct):
     return committed
 
 
-def check(at):
+def check_late_requests(at):
     admin = AdminClient({"bootstrap.servers": at})
     admin.create_topics([NewTopic(TOPIC, PARTITIONS, 3)])[TOPIC].result()
-    proxy = Proxy([int(address.rpartition(":")[2]) for address in at.split(",")])
-    reader = confluent_kafka.Consumer({"bootstrap.servers": at, "group.id": "late", "enable.auto.commit": False})
-    committed = transact(proxy, reader)
-    reader.assign([confluent_kafka.TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)])
-    seen = [[] for _ in range(PARTITIONS)]
-    while any(numbers[-1:] != [TRANSACTIONS] for numbers in seen):
-        record = reader.poll(30)
-        seen[record.partition()].append(int(record.value()))
+    settings = {"bootstrap.servers": at, "group.id": "late", "enable.auto.commit": False}
+    with Proxy(at) as proxy, contextlib.closing(confluent_kafka.Consumer(settings)) as reader:
+        committed = transact(proxy, reader)
+
+        reader.assign([confluent_kafka.TopicPartition(TOPIC, partition, 0) for partition in range(PARTITIONS)])
+        seen = [[] for _ in range(PARTITIONS)]
+        while any(numbers[-1:] != [TRANSACTIONS] for numbers in seen):
+            record = reader.poll(30)
+            assert record is not None, f"the partitions end with the transactions {[numbers[-1:] for numbers in seen]}"
+            assert not record.error(), record.error()
+            seen[record.partition()].append(int(record.value()))
+
     wrong = {number for numbers in seen for number in set(numbers) ^ set(committed)}
     assert all(numbers == committed for numbers in seen), f"torn transactions: {sorted(wrong)}"
     assert proxy.held, "no request was late"
     print(f"{TRANSACTIONS} transactions, none torn; late requests: {dict(proxy.held)}", flush=True)
-
-
-if __name__ == "__main__":
-    if "BOOTSTRAP" in os.environ:
-        check(os.environ["BOOTSTRAP"])
-    else:
-        with Cluster() as cluster:
-            check(cluster.kafka)

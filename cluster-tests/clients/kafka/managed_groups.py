@@ -15,32 +15,31 @@ It prints one event per line, after the nanoseconds of CLOCK_MONOTONIC, which al
     committed           Everything that the member has read is committed.
     refused REASON      A commit was refused.
     error REASON        The client has reported an error to the application.
-    heartbeats COUNT    The consumer's ConsumerGroupHeartbeat requests so far. This needs `statistics.interval.ms`.
-
-INTERVAL  the heartbeat interval in seconds (default 0.5; a node's default is 5)
-RATE  records per second (default 100)"""
+    heartbeats COUNT    The consumer's ConsumerGroupHeartbeat requests so far. This needs `statistics.interval.ms`."""
 
 import bisect
 import collections
 import contextlib
-import functools
 import math
 import os
 import subprocess
 import sys
-import tempfile
 import threading
 import time
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 
-from cluster import JARS, Cluster, quorate, run
-from groups import Writer
+import confluent_kafka
+from java_programs import HERE, java_program
+from tiers import by_tier
 
-INTERVAL = float(os.environ.get("INTERVAL", "0.5"))
-RATE = int(os.environ.get("RATE", "100"))
-SESSION = max(6, 9 * INTERVAL)
+# The heartbeat interval and the session timeout in seconds. The long tier uses a node's defaults.
+INTERVAL = by_tier(0.5, 0.5, 5)
+SESSION = by_tier(6, 6, 45)
+# Records per second.
+RATE = by_tier(100, 100, 1_000)
+# A timeout in seconds that is far beyond the deadline of every wait, so a test fails if it depends on that timeout.
+NEVER = 600
 LIBRARIES = ["java", "confluent-kafka", "franz-go"]
-HERE = Path(__file__).parent
 
 Event = collections.namedtuple("Event", "time kind words")
 Ownership = collections.namedtuple("Ownership", "start end member")
@@ -50,30 +49,12 @@ def milliseconds(seconds):
     return round(seconds * 1_000)
 
 
-def cluster_for_groups():
-    return Cluster(
-        QUORATE_GROUP_HEARTBEAT_INTERVAL=f"{milliseconds(INTERVAL)}ms",
-        QUORATE_GROUP_SESSION_TIMEOUT=f"{milliseconds(SESSION)}ms",
-    )
-
-
-@functools.cache
-def java_classes(main):
-    """Compiles a Java program once, because that takes longer than starting it."""
-    directory = tempfile.TemporaryDirectory()
-    compiler = ["java", "-XX:TieredStopAtLevel=1", "--module", "jdk.compiler/com.sun.tools.javac.Main", "-proc:none"]
-    run([*compiler, "-cp", java_libraries(), "-d", directory.name, HERE / f"{main}.java"])
-    return directory
-
-
-def java_libraries():
-    return ":".join(str(jar) for name in ["kafka-clients", "slf4j"] for jar in Path(JARS).glob(f"{name}-*.jar"))
-
-
-def java_program(main, heap="128m"):
-    """The command of a program in this folder that needs only Kafka's client library."""
-    options = [f"-Xmx{heap}", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-    return ["java", *options, "-cp", f"{java_classes(main).name}:{java_libraries()}", main]
+def group_environment(interval=INTERVAL, session=SESSION):
+    """The settings of nodes with this heartbeat interval and session timeout, in seconds."""
+    return {
+        "QUORATE_GROUP_HEARTBEAT_INTERVAL": f"{milliseconds(interval)}ms",
+        "QUORATE_GROUP_SESSION_TIMEOUT": f"{milliseconds(session)}ms",
+    }
 
 
 def member_command(library):
@@ -84,27 +65,65 @@ def member_command(library):
     return [sys.executable, HERE / "group_member.py"]
 
 
+class Writer:
+    """Writes `rate` numbered records per second, once it is started. Record number N is in partition N % partitions."""
+
+    def __init__(self, at, topic, partitions, rate):
+        self.producer = confluent_kafka.Producer({"bootstrap.servers": at, "enable.idempotence": True, "linger.ms": 5})
+        self.topic, self.partitions, self.rate = topic, partitions, rate
+        self.written = 0
+        self.errors = []
+        self.stopping = threading.Event()
+        self.executor = ThreadPoolExecutor(1)
+
+    def start(self):
+        self.writing = self.executor.submit(self.write)
+
+    def write(self):
+        start = time.monotonic()
+        while not self.stopping.wait(start + self.written / self.rate - time.monotonic()):
+            partition = self.written % self.partitions
+            self.producer.produce(self.topic, str(self.written), partition=partition, on_delivery=self.delivered)
+            self.producer.poll(0)
+            self.written += 1
+
+    def delivered(self, error, _):
+        if error:
+            self.errors.append(error)
+
+    def finish(self):
+        """Stops writing, and waits until every record is acknowledged."""
+        self.stopping.set()
+        self.writing.result()
+        assert self.producer.flush(60) == 0
+        assert not self.errors
+
+    def close(self):
+        self.stopping.set()
+        self.executor.shutdown()
+        self.producer.purge()
+        self.producer.close()
+
+
 class Topic:
     """A new topic, its writer and its groups. Record number N is in partition N % partitions.
 
-    The end of the `with` block stops the writer and the members, and deletes the topic."""
+    The end of the `with` block stops the writer and the members."""
 
     def __init__(self, cluster, name, partitions):
         self.cluster, self.name, self.partitions = cluster, name, partitions
-        self.writer = Writer(cluster.kafka, name, partitions, RATE)
+        self.writer = Writer(cluster.kafka_bootstrap, name, partitions, RATE)
         self.members = []
 
     def __enter__(self):
         # Only processes are killed, and a slow disk must not count as a pause of a member.
-        quorate("topic", "create", self.name, "--partitions", self.partitions, "--config", "durability=page-cache")
+        self.cluster.run("topic", "create", self.name, "--partitions", self.partitions, "--config", "durability=page-cache")
         return self
 
-    def __exit__(self, failure, *_):
-        self.writer.stop.set()
+    def __exit__(self, *_):
         for member in self.members:
             member.kill()
-        if failure is None:
-            quorate("topic", "delete", self.name, "--yes")
+        self.writer.close()
 
     def start_writing(self, groups):
         """Waits for the groups first, so that members do not start up under load, and returns when they read."""
@@ -115,8 +134,7 @@ class Topic:
             group.wait_until_reading()
 
     def stop_writing(self):
-        self.writer.stop.set()
-        self.writer.join()
+        self.writer.finish()
 
 
 class Member:
@@ -128,7 +146,7 @@ class Member:
         self.events = collections.defaultdict(list)
         self.owned = frozenset()
         self.is_joined = self.is_killed = False
-        command = [*member_command(library), group.topic.cluster.kafka]
+        command = [*member_command(library), group.topic.cluster.kafka_bootstrap]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.thread = threading.Thread(target=self.follow, daemon=True)
         self.thread.start()
@@ -224,7 +242,7 @@ class Group:
         topic.members += self.members
 
     def configure(self, setting, seconds):
-        quorate("group", "alter", self.name, "--config", f"{setting}={milliseconds(seconds)}")
+        self.topic.cluster.run("group", "alter", self.name, "--config", f"{setting}={milliseconds(seconds)}")
 
     def joined(self):
         return [member for member in self.members if member.is_joined]
@@ -270,7 +288,7 @@ class Group:
             events = member.events_of(*set(member.events) - {"read", "committed", "heartbeats"})
             lines += [f"    {event.time:.3f} {event.kind} {' '.join(map(str, event.words))}" for event in events[-12:]]
         with contextlib.suppress(RuntimeError):
-            lines.append(quorate("group", "describe", self.name).partition("\nlag:")[0])
+            lines.append(self.topic.cluster.run("group", "describe", self.name).partition("\nlag:")[0])
         raise AssertionError("\n".join(lines))
 
     def check_none(self, *kinds, since=0):
@@ -300,7 +318,7 @@ class Group:
         return sum(count - 1 for count in counts.values())
 
     def check_single_readers(self):
-        """I47: no partition had two owners at a time, and only its owner read it. Returns the number of handovers."""
+        """I47: no partition had two owners at a time, and only its owner read it."""
         ownerships = collections.defaultdict(list)
         read_times = {member: member.read_times() for member in self.members}
         for member in self.members:
@@ -313,10 +331,7 @@ class Group:
                 foreign = [at for at in times if not any(start <= at <= end for start, end, _ in own)]
                 self.check(not foreign, f"{member.name} read partition {partition} at {foreign[:5]} without owning it")
 
-        handovers = 0
         for partition, owners in ownerships.items():
             owners.sort()
             for earlier, later in zip(owners, owners[1:]):
                 self.check(earlier.end <= later.start, f"partition {partition} had two owners: {earlier}, {later}")
-                handovers += earlier.member != later.member
-        return handovers

@@ -19,7 +19,6 @@ They print one event per line, after the nanoseconds of CLOCK_MONOTONIC and the 
 import collections
 import contextlib
 import functools
-import json
 import os
 import subprocess
 import sys
@@ -28,12 +27,14 @@ import threading
 import time
 
 import confluent_kafka
-from cluster import quorate, run
-from managed_groups import HERE, java_program
-from secured import NODES, port
+from harness import ROOT, run
+from java_programs import HERE, java_program
+from managed_groups import group_environment
 
-PROTOS = HERE.parents[2] / "proto"
+PROTOS = ROOT / "proto"
 EXAMPLES = PROTOS / "examples/python"
+# The settings of the nodes. Workers learn of their partitions from heartbeats.
+ENVIRONMENT = group_environment(interval=0.5, session=6)
 
 Record = collections.namedtuple("Record", "timestamp key value headers")
 Delivery = collections.namedtuple("Delivery", "time worker partition offset count outcome record")
@@ -57,8 +58,8 @@ def grpc_command(*arguments):
     return ["env", f"PYTHONPATH={grpc_stubs().name}:{EXAMPLES}", os.environ["GRPC_PYTHON"], "-B", *arguments]
 
 
-def grpc_nodes(first=1):
-    return ",".join(f"127.0.0.1:{port(node)}" for node in sorted(NODES, key=lambda node: node != first))
+def grpc_nodes(cluster, first=1):
+    return ",".join(cluster.addresses[node] for node in sorted(cluster.addresses, key=lambda node: node != first))
 
 
 class Workers:
@@ -96,7 +97,7 @@ class Queue:
         self.records, self.deliveries, self.events, self.processes = [], [], [], []
         self.workers_may_exit = False
         self.write_errors = []
-        settings = {"bootstrap.servers": cluster.kafka, "log_level": 0, "enable.idempotence": True, "compression.type": "gzip"}
+        settings = {"bootstrap.servers": cluster.kafka_bootstrap, "log_level": 0, "enable.idempotence": True, "compression.type": "gzip"}
         # The workers' wait after a failover includes that of the producer, so it must find new leaders quickly.
         impatient = {
             "retry.backoff.ms": 20,
@@ -108,19 +109,20 @@ class Queue:
 
     def __enter__(self):
         # Only processes are killed, and a slow disk must not count as a pause of a worker.
-        quorate("topic", "create", self.name, "--partitions", self.partitions, "--config", "durability=page-cache")
+        self.cluster.run("topic", "create", self.name, "--partitions", self.partitions, "--config", "durability=page-cache")
         return self
 
     def __exit__(self, *_):
         for workers in self.processes:
             workers.process.kill()
             workers.process.wait()
+        self.producer.purge()
         self.producer.close()
 
     def configure(self, settings=None):
         """Makes the queue start at the first record, and applies further group settings."""
         settings = {"share.auto.offset.reset": "earliest"} | (settings or {})
-        quorate("group", "alter", self.name, *(f"--config={name}={value}" for name, value in settings.items()))
+        self.cluster.run("group", "alter", self.name, *(f"--config={name}={value}" for name, value in settings.items()))
 
     def start(self, command, names):
         workers = Workers(self, command, names)
@@ -128,24 +130,24 @@ class Queue:
         return workers
 
     def start_java(self, *names, heap="128m"):
-        return self.start([*java_program("QueueWorkers", heap), self.cluster.kafka], names)
+        return self.start([*java_program("QueueWorkers", heap), self.cluster.kafka_bootstrap], names)
 
     def start_confluent_kafka(self):
-        return self.start([sys.executable, HERE / "queue_worker.py", self.cluster.kafka], ["confluent-kafka"])
+        return self.start([sys.executable, HERE / "queue_worker.py", self.cluster.kafka_bootstrap], ["confluent-kafka"])
 
     def start_franz_go(self):
-        return self.start([os.environ["FRANZ_GO_MEMBER"], "queue", self.cluster.kafka], ["franz-go"])
+        return self.start([os.environ["FRANZ_GO_MEMBER"], "queue", self.cluster.kafka_bootstrap], ["franz-go"])
 
     def start_grpc(self, node=1):
-        return self.start(grpc_command(HERE / "queue_worker.py", grpc_nodes(node)), ["grpc"])
+        return self.start(grpc_command(HERE / "queue_worker.py", grpc_nodes(self.cluster, node)), ["grpc"])
 
     def close_workers(self):
         """Closes all workers, and waits until they have left the queue."""
         for workers in self.processes:
             workers.process.stdin.close()
-        while self.processes:
-            workers = self.processes.pop()
+        for workers in self.processes:
             self.check(workers.close() == 0 or self.workers_may_exit, f"{workers.names} failed to close")
+        self.processes.clear()
         self.wait("the workers have left", lambda: not self.describe()["members"])
 
     def worker_names(self):
@@ -192,7 +194,7 @@ class Queue:
         return [event for event in self.events if event.kind == kind]
 
     def describe(self):
-        return json.loads(quorate("group", "describe", self.name, "--output", "json"))
+        return self.cluster.json("group", "describe", self.name)
 
     def given_up(self):
         return sum(int(offset["queue"]["given_up"]) for offset in self.describe()["offsets"])
@@ -240,5 +242,5 @@ class Queue:
         lines = [f"{self.name}, at {time.monotonic():.3f}: {problem}", f"{len(self.records)} records, delivered to {dict(counts)}"]
         lines += [f"    {event.time:.3f} {event.worker} {event.kind} {event.text:.400}" for event in self.events[-20:]]
         with contextlib.suppress(RuntimeError):
-            lines.append(quorate("group", "describe", self.name))
+            lines.append(self.cluster.run("group", "describe", self.name))
         raise AssertionError("\n".join(lines))

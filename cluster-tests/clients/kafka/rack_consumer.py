@@ -1,16 +1,13 @@
-"""A consumer for racks.py: `rack_consumer.py LIBRARY BOOTSTRAP TOPIC RACK`.
+"""A consumer for test_racks.py: `rack_consumer.py LIBRARY BOOTSTRAP TOPIC RACK [METADATA_MAX_AGE_MS]`.
 
 It reads all partitions from offset 0 and prints the partition and offset of each record. It fails instead of resetting
-its position. Apart from that, its rack and PYTHON_SETTINGS, it has the library's default settings."""
+its position. Apart from that, its rack and the last argument, it has the library's default settings."""
 
 import asyncio
 import os
 import sys
 
 PARTITIONS = 3
-# aiokafka and kafka-python learn that a fenced follower is back only from their periodic metadata refresh, by default
-# every 5 minutes.
-PYTHON_SETTINGS = {"auto_offset_reset": "none", "metadata_max_age_ms": 5_000}
 
 
 def librdkafka(at, topic, rack):
@@ -26,25 +23,29 @@ def librdkafka(at, topic, rack):
         report(record.partition(), record.offset())
 
 
-def kafka_python(at, topic, rack):
+def kafka_python(at, topic, rack, metadata_max_age_ms):
     from kafka import KafkaConsumer, TopicPartition
 
-    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, **PYTHON_SETTINGS)
+    consumer = KafkaConsumer(bootstrap_servers=at, client_rack=rack, **python_settings(metadata_max_age_ms))
     start(consumer, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
     for record in consumer:
         report(record.partition, record.offset)
 
 
-def aiokafka(at, topic, rack):
+def aiokafka(at, topic, rack, metadata_max_age_ms):
     from aiokafka import AIOKafkaConsumer, TopicPartition
 
     async def read():
-        async with AIOKafkaConsumer(bootstrap_servers=at, client_rack=rack, **PYTHON_SETTINGS) as consumer:
+        async with AIOKafkaConsumer(bootstrap_servers=at, client_rack=rack, **python_settings(metadata_max_age_ms)) as consumer:
             start(consumer, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
             async for record in consumer:
                 report(record.partition, record.offset)
 
     asyncio.run(read())
+
+
+def python_settings(metadata_max_age_ms):
+    return {"auto_offset_reset": "none", "metadata_max_age_ms": int(metadata_max_age_ms)}
 
 
 def report(partition, offset):

@@ -1,4 +1,4 @@
-"""A worker of rebalances.py: `rebalance_worker.py LIBRARY BOOTSTRAP NAME eager|cooperative|consumer WORKER`.
+"""A worker of test_rebalances.py: `rebalance_worker.py LIBRARY BOOTSTRAP NAME eager|cooperative|consumer WORKER`.
 
 It copies NAME-in to NAME-out as a member of group NAME, one record in each transaction. The worker called `visitor` is in
 the group for a second and then away for a second. A fatal error ends the process."""

@@ -16,11 +16,12 @@ import urllib.request
 from pathlib import Path
 
 import exchange
-from cluster import BASE_PORT, BINARY, java, quorate
+from apache_kafka import java
 from consumers import Librdkafka, wait_for
+from harness import BINARY, free_ports, print_log, run, wait_until
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "kafka-frames.txt"
-KAFKA, PROXY, INTERNAL = (BASE_PORT + n for n in (1, 2, 3))
+GRPC, KAFKA, PROXY, INTERNAL = (free_ports() for _ in range(4))
 HOST = b"127.0.0.1"
 FETCH = b"\0\1"
 CLIENTS = {"confluent": "gzip", "kcat": "none", "kafka_python": "snappy", "aiokafka": "lz4", "java": "zstd"}
@@ -77,28 +78,33 @@ def main():
     recorder, started = Recorder(), threading.Event()
     threading.Thread(target=lambda: asyncio.run(recorder.serve(started)), daemon=True).start()
     started.wait()
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, tempfile.NamedTemporaryFile() as log:
         addresses = [
-            *("--listen", f"127.0.0.1:{BASE_PORT}", "--internal-listen", f"127.0.0.1:{INTERNAL}"),
+            *("--listen", f"127.0.0.1:{GRPC}", "--internal-listen", f"127.0.0.1:{INTERNAL}"),
             *("--kafka-listen", f"127.0.0.1:{KAFKA}@127.0.0.1:{PROXY}"),
         ]
         identity = ["--node-id", "1", "--data-dir", directory, "--controllers", f"1@127.0.0.1:{INTERNAL}"]
-        node = subprocess.Popen([BINARY, "server", *identity, *addresses], stderr=subprocess.DEVNULL)
+        node = subprocess.Popen([BINARY, "server", *identity, *addresses], stderr=log)
         try:
             record(recorder)
+        except Exception:
+            print_log(f"the node (exit status {node.poll()})", log.name)
+            raise
         finally:
             node.terminate()
             node.wait(timeout=60)
 
 
-def wait_until_ready():
-    deadline = time.monotonic() + 60
-    while True:
-        try:
-            return urllib.request.urlopen(f"http://127.0.0.1:{BASE_PORT}/readyz").close()
-        except OSError:
-            assert time.monotonic() < deadline, "the node is not ready"
-            time.sleep(0.1)
+def is_ready():
+    try:
+        urllib.request.urlopen(f"http://127.0.0.1:{GRPC}/readyz").close()
+    except OSError:
+        return False
+    return True
+
+
+def run_for_json(*arguments):
+    return json.loads(run([BINARY, *arguments, "--bootstrap", f"127.0.0.1:{GRPC}", "--output", "json"]))
 
 
 def read_in_group_confluent(at, count):
@@ -116,20 +122,20 @@ GROUP_READERS = {"confluent": read_in_group_confluent, "java": read_in_group_jav
 
 
 def record(recorder):
-    wait_until_ready()
-    created = quorate("topic", "create", exchange.TOPIC, "--partitions", "1", "--output", "json")
-    cluster = json.loads(quorate("cluster", "status", "--output", "json"))["cluster_id"]
+    wait_until("the node to be ready", is_ready)
+    topic_id = run_for_json("topic", "create", exchange.TOPIC, "--partitions", "1")["topic_id"]
+    cluster = run_for_json("cluster", "status")["cluster_id"]
     fixed = [
         (cluster.encode(), b"c" * 32),
-        (bytes.fromhex(json.loads(created)["topic_id"]), b"t" * 16),
+        (bytes.fromhex(topic_id), b"t" * 16),
         (port(PROXY), port(9092)),
     ]
     lines, written = [], 0
     for client, codec in CLIENTS.items():
         batch = exchange.records(client, codec)[:3]
-        getattr(exchange, f"write_{client}")(f"127.0.0.1:{PROXY}", codec, batch)
+        exchange.CLIENTS[client].write(f"127.0.0.1:{PROXY}", codec, batch)
         written += len(batch)
-        getattr(exchange, f"read_{client}")(f"127.0.0.1:{PROXY}", written)
+        exchange.CLIENTS[client].read(f"127.0.0.1:{PROXY}", written)
         if client in GROUP_READERS:
             GROUP_READERS[client](f"127.0.0.1:{PROXY}", written)
         # The client's connections are closed, and nothing more arrives.

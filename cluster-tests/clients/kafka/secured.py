@@ -1,4 +1,4 @@
-"""What the tests of security share: three servers that a test secures itself, and the settings of clients from a folder."""
+"""What the security tests share: three servers that a test secures itself, and client settings from a credentials directory."""
 
 import base64
 import json
@@ -8,26 +8,12 @@ import shutil
 import ssl
 import subprocess
 import tempfile
-import time
 import urllib.request
 from pathlib import Path
 
-from cluster import BASE_PORT, BINARY
+from harness import BINARY, free_ports, print_log, wait_until
 
 NODES = (1, 2, 3)
-
-
-def until(what, condition, seconds=60):
-    """Waits until a condition gives something true, and returns that."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited {seconds} s for {what}"
-        time.sleep(0.1)
-    return result
-
-
-def port(node):
-    return BASE_PORT + 10 * (node - 1)
 
 
 def librdkafka_settings(folder):
@@ -53,8 +39,9 @@ class Servers:
         self.flags = flags
         self.root = Path(tempfile.mkdtemp())
         self.certs = self.root / "certs"
-        self.kafka = ",".join(f"127.0.0.1:{port(node) + 2}" for node in NODES)
-        self.bootstrap = ",".join(f"127.0.0.1:{port(node)}" for node in NODES)
+        self.ports = {node: free_ports(3) for node in NODES}
+        self.kafka_bootstrap = ",".join(f"127.0.0.1:{self.port(node) + 2}" for node in NODES)
+        self.bootstrap = ",".join(f"127.0.0.1:{self.port(node)}" for node in NODES)
         self.processes, self.outputs, self.secrets = {}, [], set()
         # The folder of the commands.
         self.admin = None
@@ -64,32 +51,38 @@ class Servers:
             self.admin = self.certs / "root"
 
     def __enter__(self):
-        for node in NODES:
-            self.start(node)
-        until("three active nodes", lambda: all(self.is_ready(node) for node in NODES))
+        try:
+            for node in NODES:
+                self.start(node)
+            wait_until("three active nodes", lambda: all(self.is_ready(node) for node in NODES))
+        except BaseException as failure:
+            self.__exit__(failure)
+            raise
         return self
 
     def __exit__(self, failure, *_):
         try:
             if not failure:
                 self.read_pages()
+                self.kill_all()
+                self.check_secrets()
         finally:
-            for process in self.processes.values():
-                process.kill()
-                process.wait()
-        if failure:
-            for node in NODES:
-                print(f"node {node} logged at the end:", *self.log(node).splitlines()[-25:], sep="\n")
-        else:
-            self.check_secrets()
-        shutil.rmtree(self.root)
+            self.kill_all()
+            # pytest shows this output only if the test fails.
+            for node in self.processes:
+                print_log(f"node {node}", self.root / f"{node}.log")
+            shutil.rmtree(self.root)
+
+    def port(self, node):
+        """Returns a node's port for gRPC and HTTP. The next port is the internal one, and the one after that is for Kafka."""
+        return self.ports[node]
 
     def server_command(self, node):
-        controllers = ",".join(f"{it}@127.0.0.1:{port(it) + 1}" for it in NODES)
+        controllers = ",".join(f"{it}@127.0.0.1:{self.port(it) + 1}" for it in NODES)
         command = [BINARY, "server", "--node-id", str(node), "--data-dir", self.root / str(node), "--controllers", controllers]
         for flag, step in [("listen", 0), ("advertise", 0), ("internal-listen", 1), ("internal-advertise", 1)]:
-            command += [f"--{flag}", f"127.0.0.1:{port(node) + step}"]
-        kafka = f"127.0.0.1:{port(node) + 2}"
+            command += [f"--{flag}", f"127.0.0.1:{self.port(node) + step}"]
+        kafka = f"127.0.0.1:{self.port(node) + 2}"
         return [*command, "--kafka-listen", f"{kafka}@{kafka}", "--exit-with-parent", *self.flags]
 
     def start(self, node):
@@ -99,12 +92,17 @@ class Servers:
     def kill(self, node):
         self.processes[node].kill()
         self.processes[node].wait()
+        self.processes[node].stdin.close()
+
+    def kill_all(self):
+        for node in self.processes:
+            self.kill(node)
 
     def log(self, node):
         return (self.root / f"{node}.log").read_text()
 
     def is_ready(self, node):
-        return subprocess.run([BINARY, "healthcheck", "--bootstrap", f"127.0.0.1:{port(node)}"], capture_output=True).returncode == 0
+        return subprocess.run([BINARY, "healthcheck", "--bootstrap", f"127.0.0.1:{self.port(node)}"], capture_output=True).returncode == 0
 
     def command(self, *arguments, folder=None):
         return [BINARY, *map(str, arguments), "--bootstrap", self.bootstrap, *(["--tls-dir", folder] if folder else [])]
@@ -158,7 +156,7 @@ class Servers:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         for node in (it for it in NODES if self.processes[it].poll() is None):
             for page in ("metrics", "", "topics", "groups", "nodes", f"nodes/{node}?settings=all", "events", "security"):
-                with urllib.request.urlopen(f"{scheme}://127.0.0.1:{port(node)}/{page}", context=context, timeout=30) as answer:
+                with urllib.request.urlopen(f"{scheme}://127.0.0.1:{self.port(node)}/{page}", context=context, timeout=30) as answer:
                     self.outputs.append(answer.read().decode())
 
     def check_secrets(self):

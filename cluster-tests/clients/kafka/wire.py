@@ -89,6 +89,12 @@ async def coordinator(nodes, group):
             await asyncio.sleep(0.01)
 
 
+def coordinator_node(cluster, group):
+    """The node that coordinates a group, which need not exist."""
+    nodes = cluster.kafka_bootstrap.split(",")
+    return nodes.index(asyncio.run(coordinator(nodes, group))) + 1
+
+
 class Member:
     """A member of a group whose leader assigns nothing to anybody."""
 

@@ -21,15 +21,21 @@ TIMEOUT_SECONDS = 60
 class QuorateCluster:
     """A running `quorate dev` on free ports. Its nodes are numbered from 1."""
 
-    def __init__(self, nodes=3, topics=None):
-        """Starts the cluster, and waits until the topics have leaders. `topics` maps names to numbers of partitions."""
-        self._binary = os.environ.get("TEST_QUORATE_BINARY", "quorate")
+    def __init__(self, nodes=3, topics=None, flags=(), environment=None):
+        """Starts the cluster, and waits until the topics have leaders.
+
+        `topics` maps names to numbers of partitions. `flags` are added to `quorate dev`, and `environment` holds further
+        variables, such as node settings.
+        """
         # Variables such as QUORATE_BOOTSTRAP and QUORATE_TLS_DIR are meant for another cluster.
         self._environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
+        self._environment.update(environment or {})
+        self._binary = self._environment.get("TEST_QUORATE_BINARY", "quorate")
         self._stopped_nodes = set()
 
         command = [self._binary, "dev", f"--nodes={nodes}", "--base-port=0", "--exit-with-parent", "--output=json"]
         command += [f"--topic={name}:{partitions}" for name, partitions in (topics or {}).items()]
+        command += flags
         # The pipe to standard input closes when this process ends, which stops the cluster. In its own session,
         # `quorate dev` can clean up even if the whole process group of the tests is killed.
         self._process = subprocess.Popen(
@@ -55,6 +61,10 @@ class QuorateCluster:
         self.kafka_bootstrap = ",".join(status["kafka"])
         #: The temporary directory with the data and with the log files, `node-N.log`.
         self.directory = status["data"]
+        #: With the flag `--secure`, the credentials for clients. Otherwise `None`.
+        self.security = status.get("security")
+        if self.security:
+            self._environment["QUORATE_TLS_DIR"] = self.security["tls_dir"]
 
     def kill(self, node):
         """Kills a node with SIGKILL, like a crash."""
@@ -147,7 +157,7 @@ def _wait_for(description, attempt):
 
 
 def pytest_configure(config):
-    config.addinivalue_line("markers", "quorate(nodes=3, topics=None): the options of the `quorate` fixture")
+    config.addinivalue_line("markers", "quorate(nodes, topics, flags, environment): the options of the `quorate` fixture")
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ func main() {
 		transact(os.Args[2], os.Args[3])
 		return
 	case "rack":
-		consumeInRack(os.Args[2], os.Args[3], os.Args[4])
+		consumeInRack(os.Args[2], os.Args[3], os.Args[4], os.Args[5])
 		return
 	case "rebalance":
 		rebalance(os.Args[2], os.Args[3], os.Args[4], os.Args[5])

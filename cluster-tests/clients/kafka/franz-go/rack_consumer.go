@@ -9,13 +9,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
-// consumeInRack does the same as rack_consumer.py, with franz-go: `member rack BOOTSTRAP TOPIC RACK`.
-func consumeInRack(at, topic, rack string) {
+// consumeInRack does the same as rack_consumer.py, with franz-go: `member rack BOOTSTRAP TOPIC RACK RECHECK_MS`.
+func consumeInRack(at, topic, rack, recheckMs string) {
+	recheck, err := time.ParseDuration(recheckMs + "ms")
+	check(err)
 	client, err := kgo.NewClient(
 		kgo.SeedBrokers(strings.Split(at, ",")...),
 		kgo.Rack(rack),
 		// Until then, franz-go waits for a follower that is down. The default is 30 minutes.
-		kgo.RecheckPreferredReplicaInterval(10*time.Second),
+		kgo.RecheckPreferredReplicaInterval(recheck),
 		kgo.ConsumeTopics(topic),
 		kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()),

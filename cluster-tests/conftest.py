@@ -1,0 +1,31 @@
+"""The fixtures of all tests that are written in Python."""
+
+import contextlib
+
+import pytest
+
+# Modules with shared checks get the same detailed assertion messages as the tests.
+pytest.register_assert_rewrite("harness", "late_requests", "exchange", "secured", "writers", "consumers", "managed_groups", "wire")
+
+from harness import Cluster  # noqa: E402
+
+
+@pytest.fixture
+def start_cluster():
+    """A function that takes the arguments of `Cluster` and starts one. The clusters stop when the test ends."""
+    with contextlib.ExitStack() as stack:
+
+        def start(*arguments, **options):
+            cluster = stack.enter_context(Cluster(*arguments, **options))
+            # pytest shows this output only if the test fails.
+            stack.callback(cluster.print_logs)
+            return cluster
+
+        yield start
+
+
+@pytest.fixture
+def cluster(request, start_cluster):
+    """A new cluster with the options of the test's `quorate` marker."""
+    marker = request.node.get_closest_marker("quorate")
+    return start_cluster(*marker.args, **marker.kwargs) if marker else start_cluster()
