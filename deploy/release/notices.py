@@ -9,9 +9,11 @@ import json
 import re
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
-ACCEPTED_LICENSES = {"Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "BSL-1.0", "ISC", "MIT", "MPL-2.0+", "Zlib"}
+POLICY = Path(".cargo/deny.toml")
+ACCEPTED_LICENSES = set(tomllib.loads(POLICY.read_text())["licenses"]["allow"])
 LICENSE_FILE = re.compile(r"(^|/)((un)?licen[cs]e|copying|copyright|notice)", re.IGNORECASE)
 # License files that do not apply to the binary.
 IGNORED_FILES = {
@@ -54,7 +56,7 @@ def is_satisfied(expression, licenses):
     operators = {"AND": "and", "OR": "or", "/": "or", "(": "(", ")": ")"}
     tokens = re.findall(r"[()/]|[\w.+-]+(?: WITH [\w.-]+)?", expression)
     # The evaluated text consists only of the operators above, True and False.
-    return eval(" ".join(operators.get(token, str(token in licenses)) for token in tokens))
+    return eval(" ".join(operators.get(token, str(token.removesuffix("+") in licenses)) for token in tokens))
 
 
 def license_files(crate):
@@ -97,7 +99,7 @@ def main():
         if not crate["license"]:
             sys.exit(f"{name} declares no license, so it cannot be distributed")
         if not is_satisfied(crate["license"], ACCEPTED_LICENSES):
-            sys.exit(f"{name} has the license {crate['license']}: review it, and then add it to ACCEPTED_LICENSES")
+            sys.exit(f"{name} has the license {crate['license']}: review it, and then add it to {POLICY}")
 
         print(f"{name} ({crate['license']})")
         for origin, text in license_texts(crate, crates).items():
