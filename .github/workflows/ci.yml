@@ -35,26 +35,19 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v6
-        if: matrix.job == 'test'
+      - uses: ./.github/actions/prepare
         with:
-          go-version: "1.26"
-          cache: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
-      - name: Prepare the container
-        run: |
-          # The runner's own engine cannot see this container's files, and publishes ports outside of it.
-          umount /var/run/docker.sock
-          rm /var/run/docker.sock
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
-          rustup component add clippy rustfmt
-          apt-get update
-          apt-get install --yes --no-install-recommends python3-pip python3-venv
+          cache: ${{ matrix.job }}
 
       - if: matrix.job == 'test'
         run: .ci/run
+      - if: matrix.job == 'test' && !cancelled()
+        uses: actions/upload-artifact@v4
+        with:
+          name: results
+          path: |
+            target/logs
+            target/measurements
 
       - if: matrix.job == 'release'
         run: .ci/release

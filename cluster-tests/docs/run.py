@@ -26,7 +26,7 @@ Any other tag, or none, is an error. Directives are HTML comments before a block
     <!-- test: containers -->           Run the block only with --containers, and skip it otherwise.
     <!-- test: kubernetes -->           Run the block only with --kubernetes, and skip it otherwise.
     <!-- test: release NAME -->         Skip the block. `.ci/packages` runs it by this name, with the files of a release.
-    <!-- test: long -->                 Run the block only with LONG=1, as `.ci/long` does, and skip it otherwise.
+    <!-- test: long -->                 Run the block only in the nightly and long tiers (TEST_TIER), and skip it otherwise.
 
 Setup and checks that readers should not see go into a hidden block, which can also have directives before it:
 
@@ -69,7 +69,7 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent.parent / "target"))
 TOOLS = Path(os.environ.get("DOCS_TOOLS", TARGET / "docs"))
 PYTHON = Path(os.environ.get("PYTHON", TARGET / "kafka-python/bin/python"))
 KAFKA_JARS = Path(os.environ.get("KAFKA_JARS", TARGET / "kafka-java"))
-LONG = os.environ.get("LONG") == "1"
+LONG = os.environ.get("TEST_TIER") in ("nightly", "long")
 
 PAGES = [
     "proto/README.md",
@@ -211,7 +211,7 @@ def reason_to_skip(block):
     if block.release:
         return "needs the files of a release (.ci/packages)"
     if block.long and not LONG:
-        return "takes long (LONG=1 .ci/docs)"
+        return "takes long (.ci/nightly docs)"
     return None
 
 

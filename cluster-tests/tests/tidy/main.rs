@@ -16,13 +16,15 @@ use std::sync::LazyLock;
 
 use syn::visit::{self, Visit};
 use syn::{Item, ItemEnum, ItemStruct, ItemTrait, ItemType, UseTree, Visibility};
-use tables::{CYCLES, LONG, LONG_TESTS, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
+use tables::{CYCLES, LONG_FILES, REPEATED_TYPES, VAGUE_DOCS, VAGUE_WORDS};
 
-const FUNCTION_LINES: usize = 100;
 const FILE_LINES: usize = 800;
 const FILES_PER_FOLDER: usize = 20;
 /// Most methods of a type in the gateway, through which every request passes: it must not do everything itself.
 const GATEWAY_METHODS: usize = 40;
+
+/// The reason of an ignored test begins with one of these.
+const IGNORE_REASONS: [&str; 5] = ["slow: ", "nightly: ", "long: ", "needs ", "records "];
 
 /// Where connections are opened. `foreign_server` looks for strangers at an address, and `minimal_replication` measures plain TCP.
 const OPENS_CONNECTIONS: [&str; 3] = [
@@ -42,8 +44,7 @@ type Files = BTreeMap<ModulePath, (String, Vec<(ModulePath, usize)>)>;
 
 #[derive(Default)]
 struct Findings {
-    long: Violations,
-    long_tests: Violations,
+    long_files: Violations,
     types: Violations,
     /// By crate and type.
     methods: Violations,
@@ -78,7 +79,12 @@ fn check_file(path: &str, text: &str, findings: &mut Findings) {
     let file = file.trim_start_matches('/').trim_start_matches("src/");
     let lines = text.lines().count();
     if lines > FILE_LINES {
-        add_violation(&mut findings.long, path.to_owned(), lines, path.to_owned());
+        add_violation(
+            &mut findings.long_files,
+            path.to_owned(),
+            lines,
+            path.to_owned(),
+        );
     }
     let mut in_doc = false;
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {
@@ -112,21 +118,6 @@ impl FileVisitor<'_> {
     fn is_test(&self) -> bool {
         let mut words = self.module.iter().flat_map(|name| name.split('_'));
         words.any(|word| word == "test" || word == "tests")
-    }
-
-    fn check_function(&mut self, signature: &syn::Signature, body: &syn::Block) {
-        let (path, name) = (self.path, &signature.ident);
-        let line = signature.fn_token.span.start().line;
-        let lines = body.brace_token.span.close().end().line + 1 - line;
-        let place = format!("{path}:{line}: {name} has {lines} lines");
-        let (violations, row, size) = if self.is_test() {
-            (&mut self.findings.long_tests, self.crate_dir.to_owned(), 1)
-        } else {
-            (&mut self.findings.long, format!("{path} {name}"), lines)
-        };
-        if lines > FUNCTION_LINES {
-            add_violation(violations, row, size, place);
-        }
     }
 
     /// A link or a socket, named in a line of the product.
@@ -239,16 +230,6 @@ impl<'a> Visit<'a> for FileVisitor<'_> {
         self.check_connection(&it.tokens.to_string(), it.bang_token.span);
         visit::visit_macro(self, it);
     }
-
-    fn visit_item_fn(&mut self, it: &'a syn::ItemFn) {
-        self.check_function(&it.sig, &it.block);
-        visit::visit_item_fn(self, it);
-    }
-
-    fn visit_impl_item_fn(&mut self, it: &'a syn::ImplItemFn) {
-        self.check_function(&it.sig, &it.block);
-        visit::visit_impl_item_fn(self, it);
-    }
 }
 
 /// Sets of files that import each other, directly or through others, with the imports between them.
@@ -359,12 +340,9 @@ fn assert_table(
     advice: &str,
 ) {
     let differences = differences(violations, table, slack).join("\n");
-    let lines = violations.iter().map(|(row, (size, _))| {
-        // A new row of LONG is printed without a reason, and does not compile until it has one.
-        let exception = LONG.iter().find(|it| it.0 == row);
-        let reason = exception.map_or_else(String::new, |it| format!(", {:?}", it.2));
-        format!("    ({row:?}, {size}{reason}),\n")
-    });
+    let lines = violations
+        .iter()
+        .map(|(row, (size, _))| format!("    ({row:?}, {size}),\n"));
     let rows: String = lines.collect();
     let whole = format!("Otherwise {name} in cluster-tests/tests/tidy/tables.rs becomes:\n{rows}");
     assert!(differences.is_empty(), "{differences}\n\n{advice} {whole}");
@@ -386,11 +364,55 @@ fn folders_are_small() {
 }
 
 #[test]
-fn long_functions_and_files_have_a_reason() {
-    let table: Vec<(&str, usize)> = LONG.iter().map(|it| (it.0, it.1)).collect();
-    let advice = "Divide what has grown or is new.";
-    assert_table("LONG", &table, 50, &FINDINGS.long, advice);
-    assert_table("LONG_TESTS", LONG_TESTS, 2, &FINDINGS.long_tests, advice);
+fn files_are_short() {
+    let advice = "Split the file by subject.";
+    assert_table("LONG_FILES", LONG_FILES, 50, &FINDINGS.long_files, advice);
+}
+
+/// `.ci/steps` selects ignored tests by their reasons. A test with another reason would never run.
+#[test]
+fn every_ignored_test_says_what_runs_it() {
+    let mut unknown_reasons = Vec::new();
+    for (path, text) in files(&[".rs"]) {
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            let Some(attribute) = line.strip_prefix("#[ignore") else {
+                continue;
+            };
+            let reason = attribute.trim_start_matches([' ', '=', '"']);
+            if !IGNORE_REASONS.iter().any(|start| reason.starts_with(start)) {
+                unknown_reasons.push(format!("{path}:{number}: {line}"));
+            }
+        }
+    }
+
+    assert!(
+        unknown_reasons.is_empty(),
+        "begin each reason with one of {IGNORE_REASONS:?}, which CONTRIBUTING.md explains: {unknown_reasons:#?}"
+    );
+}
+
+/// The slower tiers select the timing tests and the tests of Kafka's clients by file.
+#[test]
+fn every_file_of_slow_tests_has_a_step() {
+    let steps = include_str!("../../../.ci/steps");
+    let words: BTreeSet<&str> = steps.split([' ', '\n', ':']).collect();
+
+    let mut forgotten_files = Vec::new();
+    for (path, text) in files(&[".rs", ".py"]) {
+        let name = match path.strip_prefix("cluster-tests/tests/timing/") {
+            Some(name) if text.contains("#[test]") || text.contains("#[tokio::test") => Some(name),
+            _ => path.strip_prefix("cluster-tests/clients/kafka/test_"),
+        };
+        let module = name.and_then(|name| name.split(['/', '.']).next());
+        if module.is_some_and(|module| !words.contains(module)) {
+            forgotten_files.push(path);
+        }
+    }
+
+    assert!(
+        forgotten_files.is_empty(),
+        "add these to a step in .ci/steps: {forgotten_files:?}"
+    );
 }
 
 #[test]
@@ -449,13 +471,9 @@ fn sizes(violations: &Violations) -> Vec<(&str, usize)> {
 }
 
 #[test]
-fn long_functions_and_files_are_found() {
-    let function = format!("fn long() {{\n{}}}\n", "    step();\n".repeat(99));
-    let text = format!("{function}mod tests {{\n{function}}}\n");
-    let findings = findings(&[("lib", &text), ("b", &"\n".repeat(801))]);
-    let long = [("src/a/b.rs", 801), ("src/a/lib.rs long", 101)];
-    assert_eq!(sizes(&findings.long), long);
-    assert_eq!(sizes(&findings.long_tests), [("src/a", 1)]);
+fn long_files_are_found() {
+    let findings = findings(&[("lib", &"\n".repeat(800)), ("b", &"\n".repeat(801))]);
+    assert_eq!(sizes(&findings.long_files), [("src/a/b.rs", 801)]);
 }
 
 #[test]

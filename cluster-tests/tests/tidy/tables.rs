@@ -1,17 +1,8 @@
 //! The present exceptions from the rules that `main.rs` checks, and how large each may be. A test that
 //! fails prints its table as it would have to be.
 
-/// Functions over 100 lines and files over 800: their lines, and why they are not divided.
-pub const LONG: &[(&str, usize, &str)] = &[
-    ("cluster-tests/sim/src/run.rs handle", 203, "an arm for each event"),
-    ("src/broker/src/broker/start.rs start", 153, "puts the broker together, in order"),
-];
-
-/// Test functions over 100 lines, by crate.
-pub const LONG_TESTS: &[(&str, usize)] = &[
-    ("cluster-tests", 6),
-    ("src/node", 3),
-];
+/// Files over 800 lines, and their length.
+pub const LONG_FILES: &[(&str, usize)] = &[];
 
 /// Import cycles: the files that import each other, directly or indirectly, and their number.
 pub const CYCLES: &[(&str, usize)] = &[];

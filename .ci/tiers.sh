@@ -1,0 +1,184 @@
+# Runs the steps of .ci/steps for one tier. `.ci/run`, `.ci/nightly` and `.ci/long` source this file from the root of the
+# repository, and take the same arguments:
+#
+# NAME...          only the steps that match these names or patterns, such as 'kafka-*'
+# --part 2/4       only the second of four parts that take about equally long
+# --list           prints the steps instead of running them
+#
+# A step that fails does not stop the others. Its output is saved as target/logs/TIER/NAME.log. The figures that tests
+# measure are appended, one JSON object per line, to MEASUREMENTS or else to target/measurements/COMMIT.jsonl.
+
+source .ci/lib.sh
+
+# step NAME CI NIGHTLY LONG COMMAND...: defines a step, if the current tier has it.
+step() {
+    local -A minutes_by_tier=([ci]=$2 [nightly]=$3 [long]=$4)
+    [ "${minutes_by_tier[$tier]}" != - ] || return 0
+    step_names+=("$1")
+    step_minutes[$1]=${minutes_by_tier[$tier]}
+    step_commands[$1]=$(printf '%q ' "${@:5}")
+}
+
+# select_steps TIER ARGUMENT...: sets `tier` and `selected_steps`. With --list, prints the steps and exits.
+select_steps() {
+    tier=$1
+    shift
+    declare -g -a step_names=()
+    declare -g -A step_minutes=() step_commands=()
+    source .ci/steps
+
+    local patterns=() part=1/1 action=run
+    while [ $# -gt 0 ]; do
+        case $1 in
+        --list) action=list ;;
+        --part)
+            part=${2:-}
+            [[ $part =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] && ((BASH_REMATCH[1] <= BASH_REMATCH[2])) ||
+                fail "--part needs a value such as 2/4"
+            shift
+            ;;
+        -*) fail "there is no option $1: give names of steps, --part or --list" ;;
+        *) patterns+=("$1") ;;
+        esac
+        shift
+    done
+
+    select_matching_steps "${patterns[@]:-*}"
+    select_part "${part%/*}" "${part#*/}"
+    if [ "$action" = list ]; then
+        list_steps
+        exit
+    fi
+}
+
+select_matching_steps() {
+    local name pattern
+    local -A used_patterns=()
+    selected_steps=()
+    for name in "${step_names[@]}"; do
+        local is_selected=
+        for pattern in "$@"; do
+            # The pattern is not quoted, so that its wildcards apply.
+            if [[ $name = $pattern ]]; then
+                is_selected=1
+                used_patterns[/$pattern]=1
+            fi
+        done
+        [ -z "$is_selected" ] || selected_steps+=("$name")
+    done
+
+    for pattern in "$@"; do
+        [ "${used_patterns[/$pattern]:-}" ] || fail "there is no step $pattern: $0 --list shows the names"
+    done
+}
+
+# select_part NUMBER COUNT: assigns each step, longest first, to the part that is shortest so far.
+select_part() {
+    local name part shortest totals=() remaining=()
+    local -A parts=()
+    for name in $(list_steps | sort --stable --key 2,2nr | cut -d ' ' -f 1); do
+        shortest=1
+        for part in $(seq "$2"); do
+            [ "${totals[part]:-0}" -ge "${totals[shortest]:-0}" ] || shortest=$part
+        done
+        parts[$name]=$shortest
+        totals[shortest]=$((${totals[shortest]:-0} + ${step_minutes[$name]}))
+    done
+
+    for name in "${selected_steps[@]}"; do
+        [ "${parts[$name]}" != "$1" ] || remaining+=("$name")
+    done
+    selected_steps=("${remaining[@]}")
+}
+
+list_steps() {
+    local name
+    for name in "${selected_steps[@]}"; do
+        printf '%-24s %3d min  %s\n' "$name" "${step_minutes[$name]}" "${step_commands[$name]//\\/}"
+    done
+}
+
+# Prepares a run. Call it once, before run_step.
+begin_run() {
+    logs=$target/logs/$tier
+    commit=$(git describe --always --dirty --abbrev=40 --exclude '*' 2>/dev/null || echo unknown)
+    measurements=${MEASUREMENTS:-$target/measurements/$commit.jsonl}
+    mkdir -p "$logs" "$(dirname "$measurements")"
+    summary=
+    failed_steps=()
+
+    scratch=$(mktemp --directory)
+    background_pid=
+    trap clean_up_run EXIT
+    # An interrupt ends the whole run, and not only the current step.
+    trap 'printf "==> interrupted after these steps\n%s" "$summary"; exit 130' INT TERM
+
+    # No password or key of the tests may appear in their output (SEC-29). The tests add the ones that they generate.
+    export SECRETS_FILE=$scratch/secrets
+    echo marked-password >"$SECRETS_FILE"
+
+    # Some steps open 10,000 connections.
+    ulimit -n "$(ulimit -Hn)"
+}
+
+clean_up_run() {
+    [ -z "$background_pid" ] || kill -- "-$background_pid" 2>/dev/null || true
+    rm -rf "$scratch"
+}
+
+# in_background COMMAND...: starts a job that ends with the run. Its output is saved as background.log.
+in_background() {
+    # Job control gives the job a process group, which can be ended as a whole.
+    set -m
+    "$@" </dev/null >"$logs/background.log" 2>&1 &
+    background_pid=$!
+    set +m
+}
+
+# run_step NAME COMMAND...
+run_step() {
+    local name=$1 start=$SECONDS status result=passed
+    shift
+    echo "==> $name: $*"
+    : >"$scratch/measurements"
+
+    # Bash ignores `set -e` within a condition, so the status is read afterward.
+    set +e
+    (
+        set -e
+        export MEASUREMENTS=$scratch/measurements
+        while [[ $1 = *=* ]]; do
+            export "$1"
+            shift
+        done
+        "$@"
+    ) </dev/null > >(tee "$logs/$name.log") 2>&1
+    status=$?
+    set -e
+
+    if grep --fixed-strings --line-number --file "$SECRETS_FILE" "$logs/$name.log"; then
+        echo "these lines of the output show a password or a key"
+        status=1
+    fi
+    if [ "$status" != 0 ]; then
+        result=FAILED
+        failed_steps+=("$name")
+    fi
+
+    local context="\"commit\":\"$commit\",\"time\":\"$(date --utc +%FT%TZ)\",\"tier\":\"$tier\",\"step\":\"$name\""
+    sed "s/^{/{$context,/" "$scratch/measurements" >>"$measurements"
+    summary+=$(printf '%-24s %s %6d s' "$name" "$result" $((SECONDS - start)))$'\n'
+    echo "==> $name: $result after $((SECONDS - start)) s"
+}
+
+# Runs the selected steps, prints a summary, and fails if any step has failed.
+finish_run() {
+    local name
+    for name in "${selected_steps[@]}"; do
+        eval "run_step $name ${step_commands[$name]}"
+    done
+
+    printf '==> summary\n%s' "$summary"
+    [ "${#failed_steps[@]}" = 0 ] || fail "these steps failed, and their output is in $logs: ${failed_steps[*]}"
+    echo "==> all passed in $SECONDS s"
+}
