@@ -1,5 +1,6 @@
 //! A follower whose log starts at another offset than its leader's (R15).
 
+use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use crate::NoStreams;
 use crate::follower::{MessageOutcome, ReplicaFollower};
 use crate::messages::{Accepted, Batches, Diverged, FollowerMessage, LeaderMessage, OutOfRange};
 use crate::replica::Role;
-use crate::test_cluster::{Cluster, ID, node};
+use crate::test_cluster::{self, Cluster, ID, node};
 use crate::{Action, Context, Event, PartitionView, Timing};
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId::new(1);
 
 struct Fixture {
-    _root: TempDir,
+    root: TempDir,
     log: PartitionLog<OsDir>,
     follower: ReplicaFollower,
 }
@@ -35,18 +36,22 @@ fn batch(records: usize, base: u64, epoch: u32) -> Batch {
         .stamped(Offset::new(base), LeaderEpoch::new(epoch))
 }
 
+fn open_log(root: &TempDir) -> PartitionLog<OsDir> {
+    let dir = Arc::new(OsDir::new(root.path()));
+    let cx = RecoveryContext {
+        same_boot: true,
+        was_clean: false,
+    };
+    let (log, _) = PartitionLog::open(dir, "logs/t-0", LogOptions::default(), cx).unwrap();
+    log
+}
+
 impl Fixture {
     /// A follower that has subscribed at epoch 5. `unclean` says whether that epoch began with an
     /// unclean election.
     fn new(unclean: bool, prepare: impl FnOnce(&mut PartitionLog<OsDir>)) -> Self {
         let root = TempDir::new().unwrap();
-        let dir = Arc::new(OsDir::new(root.path()));
-        let cx = RecoveryContext {
-            same_boot: true,
-            was_clean: false,
-        };
-        let opened = PartitionLog::open(dir, "logs/t-0", LogOptions::default(), cx);
-        let (mut log, _) = opened.unwrap();
+        let mut log = open_log(&root);
         prepare(&mut log);
         let cluster = Cluster::new();
         let mut view = PartitionView::of(&cluster.image, &ID, node(2), None).unwrap();
@@ -58,7 +63,7 @@ impl Fixture {
         let mut out: Vec<Action<OsDir>> = Vec::new();
         follower.subscribe(&context(), ID, &log, SUBSCRIPTION, &mut out);
         Self {
-            _root: root,
+            root,
             log,
             follower,
         }
@@ -240,6 +245,36 @@ fn uncommitted_records_below_the_leaders_start_are_deleted_before_the_first_ack(
     assert_eq!(fixture.ends(), (2, 2));
     fixture.push(&batch(1, 2, 5), 3, 2);
     assert_eq!(fixture.ends(), (2, 3));
+}
+
+/// The replica may be elected before it has finished, and must then recognize a retry (TS-18).
+#[test]
+fn a_follower_saves_the_leaders_producers_before_it_discards_uncompared_records() {
+    let old = test_cluster::batch(0, Some((1, 0))).stamped(Offset::ZERO, LeaderEpoch::new(1));
+    let mut fixture = Fixture::new(false, |log| {
+        log.append(&old, Timestamp::from_millis(1)).unwrap();
+    });
+    let accepted = LeaderMessage::Accepted(Accepted {
+        partition: ID,
+        subscription: SUBSCRIPTION,
+        log_start: LogStart::at_batch(old.end_offset()),
+        clean_end: Offset::ZERO,
+        remote_end: Offset::ZERO,
+        producers: Box::new(fixture.log.producers().clone()),
+    });
+
+    // The follower removes its old segment, and then cannot create the new one.
+    let segment = |base: u64| fixture.root.path().join(format!("logs/t-0/{base:020}.log"));
+    fs::create_dir(segment(1)).unwrap();
+    let timing = Timing::default();
+    let outcome = fixture
+        .follower
+        .handle_message(&context(), &mut fixture.log, &timing, accepted);
+    assert!(matches!(outcome, MessageOutcome::DiskFailed(_)));
+    assert!(!segment(0).exists());
+
+    fs::remove_dir(segment(1)).unwrap();
+    assert!(!open_log(&fixture.root).producers().is_empty());
 }
 
 #[test]

@@ -1,14 +1,18 @@
 //! How starts and truncations treat producers that were forgotten because of their silence (R11).
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
 use quorate_record::{
     Batch, BatchBuilder, Compression, ProducerTag, SILENT_ROUNDS, SequenceCheck, SequenceError,
 };
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use tempfile::TempDir;
 
+use crate::test_dir::TestDir;
 use crate::test_log::{
-    AFTER_KILL, append, delete_before, filled, flip, flush, lose_snapshots, open, read_all,
-    segment_bases,
+    AFTER_KILL, PATH, append, copy_log, delete_before, filled, flip, flush, lose_snapshots, open,
+    options, read_all, segment_bases,
 };
 use crate::{LogStart, OffsetMap, OsDir, PartitionLog};
 
@@ -111,6 +115,37 @@ fn producers_from_below_the_log_survive_truncations_and_crashes() {
     drop(log);
     let (log, _) = open(&root, AFTER_KILL);
     assert_eq!(repeat(&log, &skipped), known(&skipped));
+}
+
+/// The replica may be elected after the kill, and must then recognize a retry (TS-18).
+#[test]
+fn a_kill_while_records_are_replaced_with_producers_forgets_no_producer() {
+    let original = TempDir::new().unwrap();
+    let log = filled(&original, 12);
+    let last = read_all(&log).pop().unwrap();
+    let producers = log.producers().clone();
+    drop(log);
+    assert!(segment_bases(&original).len() > 1);
+
+    for changes in 0.. {
+        let root = copy_log(&original);
+        let dir = Arc::new(TestDir::dying_after(root.path(), changes));
+        let replace = || {
+            let (mut log, _) = PartitionLog::open(dir, PATH, options(), AFTER_KILL).unwrap();
+            log.replace_records_with_producers(&producers)
+        };
+        let outcome = catch_unwind(AssertUnwindSafe(replace));
+
+        let (log, _) = open(&root, AFTER_KILL);
+        let check = repeat(&log, &last);
+        assert_eq!(check, known(&last), "killed after {changes} changes");
+        if let Ok(result) = outcome {
+            result.unwrap();
+            assert_eq!(log.log_start(), last.end_offset());
+            break;
+        }
+        assert!(changes < 1_000, "the replacement never completes");
+    }
 }
 
 #[test]
