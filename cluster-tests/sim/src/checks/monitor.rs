@@ -183,3 +183,24 @@ impl PartitionMonitor {
         self.acked_version += 1;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_elected_copy_is_unaware_of_its_election_only_while_it_follows_an_earlier_leader() {
+        let copy = NodeId::new(1);
+        let following = |epoch| Status::Follower {
+            leader: NodeId::new(2),
+            epoch: LeaderEpoch::new(epoch),
+        };
+        let mut monitor = PartitionMonitor::new(false, false);
+        assert!(!monitor.is_unaware_of_election(copy, &following(4)));
+
+        monitor.elected_copies.insert(copy, LeaderEpoch::new(5));
+        assert!(monitor.is_unaware_of_election(copy, &following(4)));
+        assert!(!monitor.is_unaware_of_election(copy, &following(6)));
+        assert!(!monitor.is_unaware_of_election(copy, &Status::Idle));
+    }
+}

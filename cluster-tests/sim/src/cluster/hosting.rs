@@ -431,3 +431,39 @@ impl World {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_log::FileWork;
+
+    use super::*;
+
+    /// Runs a cluster without faults until a save is due, and returns that save instead of running it.
+    fn next_save(world: &mut World) -> (NodeId, FileWork<NodeDisk>) {
+        loop {
+            let (at, event) = world.queue.pop(ms(60_000)).expect("a log saves its index");
+            world.now = at;
+            match event {
+                SimEvent::RunFileWork { node, work, .. } if matches!(work, FileWork::Save(_)) => {
+                    return (node, work);
+                }
+                event => world.handle(event),
+            }
+        }
+    }
+
+    /// The save could otherwise write into the directory of a new replica of the same partition.
+    #[test]
+    fn the_deletion_of_a_log_cancels_its_pending_saves() {
+        let mut world = World::new(0, false);
+        world.bring_up();
+        let (node, save) = next_save(&mut world);
+
+        let ids = world.replicas_on(node).into_iter().collect();
+        world.remove_replicas(node, &ids, "a test");
+        world.delete_logs(node, ids);
+
+        // The directory is gone, so any attempt to write fails.
+        save.run().unwrap();
+    }
+}

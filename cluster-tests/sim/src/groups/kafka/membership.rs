@@ -108,3 +108,57 @@ impl Membership {
         reading.filter(|partition| self.standing.protects(partition))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_metadata::{MemberProfile, Owned};
+    use quorate_types::{Assignor, PartitionId, RaftIndex, TopicId};
+
+    use super::*;
+    use crate::environment::clock::ms;
+
+    /// A member that must revoke a partition within 80 ms.
+    fn revoking_member() -> Member {
+        let partition = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
+        let owned = Owned {
+            since: GroupEpoch::new(1),
+            revoking: true,
+        };
+        Member {
+            epoch: GroupEpoch::new(1),
+            known_epoch: GroupEpoch::new(1),
+            profile: MemberProfile {
+                instance: None,
+                client_id: String::new(),
+                client_host: String::new(),
+                topics: BTreeSet::new(),
+                session_timeout_ms: 1_000,
+                rebalance_timeout_ms: 80,
+                assignor: Assignor::Uniform,
+                protocol: MemberProtocol::Consumer,
+                pattern: None,
+                is_away: false,
+                is_worker: false,
+            },
+            subscribed_at: RaftIndex::new(1),
+            owned: [(partition, owned)].into_iter().collect(),
+        }
+    }
+
+    /// Such a consumer has missed the response to its join, and the coordinator may remove it within its session (G5).
+    #[test]
+    fn a_consumer_is_overdue_only_if_it_is_still_joining_after_its_rebalance_timeout() {
+        let is_overdue_at_removal = |epoch, removed_at| {
+            let mut membership = Membership {
+                epoch: GroupEpoch::new(epoch),
+                ..Membership::default()
+            };
+            assert!(!membership.track_revocation(Some(&revoking_member()), ms(0)));
+            membership.track_revocation(None, removed_at)
+        };
+
+        assert!(is_overdue_at_removal(0, ms(80)));
+        assert!(!is_overdue_at_removal(0, ms(40)));
+        assert!(!is_overdue_at_removal(1, ms(80)));
+    }
+}

@@ -114,3 +114,29 @@ pub(crate) fn leftover_objects(world: &World) -> Option<Violation> {
         ))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::environment::clock::ms;
+    use crate::remote::state::REMOTE_SEEDS;
+
+    /// A cluster that has just started, and a partition whose leader has a remote log and no records.
+    fn cluster_with_empty_log(seed: u64) -> Option<(World, TopicPartition)> {
+        let mut world = World::new(seed, false);
+        world.bring_up();
+        while working_leaders(&world).is_empty() && world.run_next_event(ms(1_000)) {}
+
+        let (id, _, view) = working_leaders(&world).pop()?;
+        (view.log_end == Offset::ZERO).then_some((world, id))
+    }
+
+    /// An unclean election can shorten a log after the deletion was requested (TS-20).
+    #[test]
+    fn no_deletion_is_expected_beyond_the_end_of_a_log() {
+        let mut seeds = REMOTE_SEEDS.take(100);
+        let (world, id) = seeds.find_map(cluster_with_empty_log).unwrap();
+
+        assert_eq!(undropped_objects(&world, &[(id, Offset::new(10))]), None);
+    }
+}
