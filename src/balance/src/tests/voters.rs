@@ -1,6 +1,7 @@
 //! The replacement of dead and leaving voters (OPS-22).
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use super::*;
 
@@ -183,12 +184,23 @@ impl History {
     }
 }
 
-/// `VOTER_SEEDS` sets the number of histories.
+/// The seeds of the histories: those of `SEEDS=FROM..TO`, or the first 1,000.
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("SEEDS") else {
+        return 0..1_000;
+    };
+    text.split_once("..")
+        .and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?))
+        .filter(|range| !range.is_empty())
+        .unwrap_or_else(|| panic!("SEEDS={text}: expected FROM..TO, for example 0..1000"))
+}
+
 #[test]
 fn in_random_histories_votes_move_exactly_when_they_should() {
-    let seeds = std::env::var("VOTER_SEEDS").map_or(1_000, |count| count.parse().unwrap());
+    let seeds = seeds();
+    let count = seeds.end - seeds.start;
     let mut replacements = 0;
-    for seed in 0..seeds {
+    for seed in seeds {
         let mut history = History::new(seed);
         for _ in 0..40 {
             history.disturb();
@@ -197,9 +209,9 @@ fn in_random_histories_votes_move_exactly_when_they_should() {
         replacements += history.replacements;
     }
 
-    println!("{seeds} seeds: {replacements} votes moved");
+    println!("{count} seeds: {replacements} votes moved");
     assert!(
-        replacements >= seeds / 2,
+        replacements >= count / 2,
         "the histories move too few votes"
     );
 }
