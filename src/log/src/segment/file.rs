@@ -7,6 +7,9 @@ use crate::error::{LogError, at};
 use crate::fs::{Dir, Entry, TEMP, remove_if_exists, replace_file_unsynced};
 use crate::segment::index::StoredIndex;
 
+/// The length to which the offset in a file name is padded with zeros.
+const OFFSET_DIGITS: usize = 20;
+
 /// The suffix of a segment's file name while compaction or a repair is writing it.
 pub(crate) const NEW: &str = ".new";
 
@@ -28,13 +31,16 @@ impl SegmentFile {
     /// The files that recovery can rebuild from the batches of their segment.
     pub(crate) const DERIVED: [Self; 1] = [Self::Index];
 
-    pub(crate) fn name(self, offset: Offset) -> String {
-        let extension = match self {
+    fn extension(self) -> &'static str {
+        match self {
             Self::Log => "log",
             Self::Index => "index",
             Self::Snapshot => "snapshot",
-        };
-        format!("{:020}.{extension}", offset.get())
+        }
+    }
+
+    pub(crate) fn name(self, offset: Offset) -> String {
+        format!("{:0OFFSET_DIGITS$}.{}", offset.get(), self.extension())
     }
 
     pub(crate) fn path(self, folder: &str, offset: Offset) -> String {
@@ -43,9 +49,15 @@ impl SegmentFile {
 
     /// The kind and the offset of the file with this name.
     pub(crate) fn parse(name: &str) -> Option<(Self, Offset)> {
-        let offset = Offset::new(name.split_once('.')?.0.parse().ok()?);
+        let (digits, extension) = name.split_once('.')?;
+        // Parsing alone would accept a sign, and fewer digits.
+        if digits.len() != OFFSET_DIGITS || digits.starts_with('+') {
+            return None;
+        }
+
         let mut kinds = Self::DERIVED.into_iter().chain([Self::Log, Self::Snapshot]);
-        Some((kinds.find(|kind| kind.name(offset) == name)?, offset))
+        let kind = kinds.find(|kind| kind.extension() == extension)?;
+        Some((kind, Offset::new(digits.parse().ok()?)))
     }
 
     /// The offset in the name of a file of this kind.
@@ -138,4 +150,29 @@ pub(crate) fn remove_snapshots<D: Dir>(
         has_removed = true;
     }
     Ok(has_removed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_names_that_a_log_writes_are_parsed() {
+        for kind in [SegmentFile::Log, SegmentFile::Index, SegmentFile::Snapshot] {
+            let offset = Offset::new(42);
+            assert!(SegmentFile::parse(&kind.name(offset)) == Some((kind, offset)));
+        }
+
+        for name in [
+            "42.log",
+            "+0000000000000000042.log",
+            "0000000000000000004x.log",
+            "000000000000000000042.log",
+            "99999999999999999999.log",
+            "00000000000000000042.log.tmp",
+            "00000000000000000042",
+        ] {
+            assert!(SegmentFile::parse(name).is_none(), "{name}");
+        }
+    }
 }
