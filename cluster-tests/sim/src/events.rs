@@ -281,7 +281,8 @@ pub(super) enum JournalStep {
 struct QueuedEvent {
     at: Duration,
     number: u64,
-    event: SimEvent,
+    /// Boxed, because the heap moves its entries often and an event is large.
+    event: Box<SimEvent>,
 }
 
 impl PartialEq for QueuedEvent {
@@ -315,6 +316,7 @@ impl EventQueue {
     pub(super) fn push(&mut self, at: Duration, event: SimEvent) {
         self.queued += 1;
         let number = self.queued;
+        let event = Box::new(event);
         self.heap.push(QueuedEvent { at, number, event });
     }
 
@@ -328,6 +330,6 @@ impl EventQueue {
         if self.heap.peek()?.at > end {
             return None;
         }
-        self.heap.pop().map(|queued| (queued.at, queued.event))
+        self.heap.pop().map(|queued| (queued.at, *queued.event))
     }
 }
