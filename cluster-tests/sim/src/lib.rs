@@ -38,7 +38,7 @@ mod world;
 pub use counts::{Counts, RemoteCounts};
 pub use environment::disk::SimDisk;
 pub use seeds::{
-    Failure, Run, Totals, first_failure, journal_seeds, queue_seeds, run, seeds_from_environment,
+    Failure, Run, SeedKind, Totals, first_failure, journal_seeds, queue_seeds, run,
     seeds_with_compaction, seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
     seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,

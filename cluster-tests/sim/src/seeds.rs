@@ -56,18 +56,78 @@ fn number(name: &str) -> Option<u64> {
     Some(number.unwrap_or_else(|_| panic!("{name}={given}: expected a number")))
 }
 
-/// The seeds to run: those of `SEEDS=FROM..TO`, or `default`.
-///
-/// # Panics
-/// If `SEEDS` is not a range.
-pub fn seeds_from_environment(default: Range<u64>) -> Range<u64> {
-    let Ok(given) = std::env::var("SEEDS") else {
-        return default;
-    };
-    let range = given
+/// The kinds of seeds that have a test of their own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SeedKind {
+    /// Every seed, of whatever kind.
+    Any,
+    Moves,
+    KafkaConsumers,
+    Recoveries,
+    ConditionalAppends,
+    RemoteLogs,
+    Journal,
+    Queue,
+}
+
+impl SeedKind {
+    /// The range that is reserved for this kind. The seeds outside all such ranges are called ordinary.
+    fn reserved_range(self) -> Option<Range<u64>> {
+        match self {
+            Self::Any | Self::Moves | Self::KafkaConsumers => None,
+            Self::Recoveries => Some(RECOVERY_SEEDS),
+            Self::ConditionalAppends => Some(CONDITIONAL_SEEDS),
+            Self::RemoteLogs => Some(REMOTE_SEEDS),
+            Self::Journal => Some(STORAGE_SEEDS),
+            Self::Queue => Some(QUEUE_SEEDS),
+        }
+    }
+
+    /// The seeds of this kind in a range.
+    fn seeds_in(self, range: Range<u64>) -> impl Iterator<Item = u64> {
+        let bounds = self.reserved_range().unwrap_or(0..u64::MAX);
+        let range = range.start.max(bounds.start)..range.end.min(bounds.end);
+        range.filter(move |seed| match self {
+            Self::Moves => is_ordinary(*seed) && has_plan(*seed, |plan| plan.has_moves),
+            Self::KafkaConsumers => is_ordinary(*seed) && GroupsPlan::has_kafka_consumers(*seed),
+            _ => true,
+        })
+    }
+
+    /// The seeds of this kind in the range `SEEDS=FROM..TO`, or in `default` if that variable is not set.
+    ///
+    /// # Panics
+    /// If `SEEDS` is not a range, or if the range has no seed of this kind.
+    pub fn seeds_to_run(self, default: Range<u64>) -> impl Iterator<Item = u64> {
+        let range = range_from_environment().unwrap_or(default);
+        let mut seeds = self.seeds_in(range.clone()).peekable();
+        if seeds.peek().is_none() {
+            panic!(
+                "SEEDS={range:?} has no seed of the kind {self:?}. Choose another range from the table in \
+                 cluster-tests/sim/README.md, or select another test, with --exact"
+            );
+        }
+        seeds
+    }
+}
+
+fn is_ordinary(seed: u64) -> bool {
+    let reserved_ranges = [
+        RECOVERY_SEEDS,
+        STORAGE_SEEDS,
+        QUEUE_SEEDS,
+        CONDITIONAL_SEEDS,
+        REMOTE_SEEDS,
+    ];
+    !reserved_ranges.iter().any(|range| range.contains(&seed))
+}
+
+fn range_from_environment() -> Option<Range<u64>> {
+    let text = std::env::var("SEEDS").ok()?;
+    let range = text
         .split_once("..")
         .and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
-    range.unwrap_or_else(|| panic!("SEEDS={given}: expected FROM..TO, for example 0..1000"))
+    Some(range.unwrap_or_else(|| panic!("SEEDS={text}: expected FROM..TO, for example 0..1000")))
 }
 
 /// Runs one seed with `bug` injected, and keeps the lines of its trace if `traced`. A panic of the code
@@ -148,9 +208,9 @@ pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
     seeds_with_fixed_policies().filter(|seed| GroupsPlan::has_groups(*seed))
 }
 
-/// The seeds in a range whose runs have Kafka consumers, which restart with other protocols.
-pub fn seeds_with_kafka_consumers(seeds: Range<u64>) -> impl Iterator<Item = u64> {
-    seeds.filter(|seed| GroupsPlan::has_kafka_consumers(*seed))
+/// The seeds whose runs have Kafka consumers, which restart with other protocols.
+pub fn seeds_with_kafka_consumers() -> impl Iterator<Item = u64> {
+    SeedKind::KafkaConsumers.seeds_in(0..u64::MAX)
 }
 
 /// The seeds whose runs start second processes of nodes.
@@ -214,10 +274,15 @@ pub fn seeds_with_recoveries_of_transactions() -> impl Iterator<Item = u64> {
     seeds_with_recoveries().filter(|seed| has_transactions(*seed))
 }
 
-fn seeds_with(has: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
-    seeds_with_fixed_policies().filter(move |seed| {
-        !has_transactions(*seed) && has(&Plan::draw(&mut StdRng::seed_from_u64(*seed)))
-    })
+/// Whether a seed's plan meets a condition, and its run has neither setting changes nor transactions, which alter the plan.
+fn has_plan(seed: u64, condition: fn(&Plan) -> bool) -> bool {
+    !has_setting_changes(seed)
+        && !has_transactions(seed)
+        && condition(&Plan::draw(&mut StdRng::seed_from_u64(seed)))
+}
+
+fn seeds_with(condition: fn(&Plan) -> bool) -> impl Iterator<Item = u64> {
+    (0..).filter(move |seed| has_plan(*seed, condition))
 }
 
 /// The seeds whose runs have pulses.
@@ -232,7 +297,7 @@ pub fn seeds_with_shutdowns() -> impl Iterator<Item = u64> {
 
 /// The seeds whose runs have moves.
 pub fn seeds_with_moves() -> impl Iterator<Item = u64> {
-    seeds_with(|plan| plan.has_moves)
+    SeedKind::Moves.seeds_in(0..u64::MAX)
 }
 
 /// The seeds whose runs move compacted topics with small segments.
@@ -399,7 +464,7 @@ impl std::fmt::Display for Failure {
         f.write_str(&self.trace)?;
         write!(
             f,
-            "again, with the whole trace: SIM_TRACE=1 STEPS={steps} SEEDS={seed}..{} cargo test -p quorate-sim --test sim_cluster seeds_hold -- --nocapture",
+            "again, with the whole trace: SIM_TRACE=1 STEPS={steps} SEEDS={seed}..{} cargo test -p quorate-sim --test sim_cluster seeds_hold -- --exact --nocapture",
             seed + 1
         )
     }

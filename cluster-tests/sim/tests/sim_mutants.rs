@@ -253,7 +253,7 @@ mutants! {
         a_member_that_reads_after_its_session: OutliveSession,
         a_revoked_partition_that_heartbeats_leave_out: HideRevoked,
     }
-    seeds_with_kafka_consumers(0..u64::MAX) => {
+    seeds_with_kafka_consumers() => {
         a_report_that_forgets_the_last_response: OwnedWithoutLastAnswer,
         a_heartbeat_without_a_report_that_releases_nothing: NullReleasesNothing,
         a_stopped_static_member_that_a_new_coordinator_waits_for: AwayIsLocal,
