@@ -43,12 +43,17 @@ pub struct RemoteCleaner {
     sweep: Option<Sweep>,
 }
 
-/// When the records up to an object expire by age.
-fn expiry_of(totals: &RemoteTotals, retention: Retention) -> Option<Timestamp> {
+/// When records of this time expire by age.
+fn expiry_after(time: Timestamp, retention: Retention) -> Option<Timestamp> {
     let retention_ms = i64::try_from(retention.ms?).unwrap_or(i64::MAX);
     Some(Timestamp::from_millis(
-        totals.retention_time.millis().saturating_add(retention_ms),
+        time.millis().saturating_add(retention_ms),
     ))
+}
+
+/// When the records up to an object expire by age.
+fn expiry_of(totals: &RemoteTotals, retention: Retention) -> Option<Timestamp> {
+    expiry_after(totals.retention_time, retention)
 }
 
 /// Whether retention keeps the object that ends at `totals`, in a partition that has received `total_bytes` so far.
@@ -356,6 +361,10 @@ fn expire_local_records(
 
     let next_expiry = if expired.has_more_uncommitted {
         Some(LONG_AGO)
+    } else if let Some(time) = state.time.agreed() {
+        // An upload replaces a timestamp in the future with its own time, so its object expires sooner (TS-21).
+        let latest = expiry_after(time, state.settings.retention());
+        expired.next.min(latest)
     } else {
         expired.next
     };

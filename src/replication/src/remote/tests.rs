@@ -616,6 +616,18 @@ fn a_missing_object_does_not_keep_the_deleted_ones_before_it() {
     );
 }
 
+/// Their upload replaces their timestamps with its own time, so they expire much sooner than these say (TS-21).
+#[test]
+fn local_records_from_the_future_do_not_postpone_the_next_check_by_age() {
+    let host = LaggingHost::new([100_000_000, 100_000_000]);
+    let mut state = host.state(History::new(0, |_| 0).log);
+    state.view.log_end = Offset::new(10);
+    state.settings.retention_ms = Some(600_000);
+
+    let next_step = finish(RemoteCleaner::default().step(&host, &state)).unwrap();
+    assert_eq!(next_step.map(|at| at.as_secs()), Some(600));
+}
+
 #[test]
 fn a_few_records_are_uploaded_early_only_if_their_space_is_needed_urgently() {
     let host = LaggingHost::new([0, 0]);
