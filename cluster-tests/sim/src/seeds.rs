@@ -12,7 +12,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::counts::Counts;
-use super::groups::GroupsPlan;
+use super::groups::{Groups, GroupsPlan};
 use super::plan::{Fault, Plan};
 use super::queues::{QUEUE_SEEDS, QueueRun};
 use super::recovery::state::RECOVERY_SEEDS;
@@ -206,6 +206,24 @@ pub fn seeds_with_fixed_policies() -> impl Iterator<Item = u64> {
 /// The seeds whose runs have consumer groups.
 pub fn seeds_with_groups() -> impl Iterator<Item = u64> {
     seeds_with_fixed_policies().filter(|seed| GroupsPlan::has_groups(*seed))
+}
+
+fn has_groups_plan(seed: u64, condition: fn(&GroupsPlan) -> bool) -> bool {
+    Groups::draw(seed).is_some_and(|groups| condition(&groups.plan))
+}
+
+/// The seeds whose runs have a classic group with many slow messages.
+pub fn seeds_with_slow_classic_groups() -> impl Iterator<Item = u64> {
+    seeds_with_groups().filter(|seed| has_groups_plan(*seed, GroupsPlan::has_slow_classic_group))
+}
+
+/// The seeds whose members often exceed their rebalance timeout, and whose faults delay the removal of these members.
+pub fn seeds_with_late_removals() -> impl Iterator<Item = u64> {
+    let delays_proposals = |plan: &Plan| {
+        plan.enabled.contains(&Fault::Silence) || plan.enabled.contains(&Fault::QuorumUnavailable)
+    };
+    seeds_with(delays_proposals)
+        .filter(|seed| has_groups_plan(*seed, GroupsPlan::has_overdue_members))
 }
 
 /// The seeds whose runs have Kafka consumers, which restart with other protocols.

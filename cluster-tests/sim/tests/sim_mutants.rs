@@ -1,4 +1,6 @@
 //! Shows that the simulator's checkers work: each injected bug is found within a bounded number of seeds.
+//!
+//! The bugs that take thousands of seeds are ignored by default. `-- --ignored` runs them.
 
 #[cfg(not(debug_assertions))]
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
@@ -7,10 +9,11 @@ use quorate_sim::{
     first_failure, journal_seeds, queue_seeds, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_groups, seeds_with_kafka_consumers, seeds_with_moves, seeds_with_pulses,
-    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
-    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
-    seeds_with_shutdowns, seeds_with_transactions, with_wrong_clock,
+    seeds_with_groups, seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves,
+    seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
+    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
+    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
+    seeds_with_transactions, with_wrong_clock,
 };
 use quorate_types::Bug;
 
@@ -34,9 +37,10 @@ fn is_caught(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
 
 /// Tests that each inject one bug, grouped by the seeds that can find it.
 macro_rules! mutants {
-    ($($seeds:expr => { $($test:ident: $bug:ident,)* })*) => {
+    ($($seeds:expr => { $($(#[$attribute:meta])* $test:ident: $bug:ident,)* })*) => {
         $($(
             #[test]
+            $(#[$attribute])*
             fn $test() {
                 is_caught(Bug::$bug, $seeds);
             }
@@ -201,6 +205,7 @@ mutants! {
         a_move_that_the_planner_forgets: ForgetMoves,
     }
     seeds_with_compaction_and_moves() => {
+        #[ignore = "nightly: only one seed in about 2,000 finds it"]
         a_move_whose_copy_the_horizon_passes: HorizonPassesCopy,
         a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
         a_move_after_which_a_log_starts_over_silently: StartOverSilently,
@@ -241,19 +246,24 @@ mutants! {
         a_former_coordinators_proposal_that_is_taken: AnyCoordinatorEpoch,
         a_commit_of_before_the_partition_was_the_members: AnyMemberEpoch,
         an_older_offset_commit_that_is_applied_late: AnyCommitOrder,
-        a_commit_of_an_old_generation_of_a_classic_group: AnyGeneration,
         a_generation_of_a_classic_group_whose_number_is_used_twice: ReuseGeneration,
         a_deletion_of_a_group_that_has_changed_since: AnyGroupVersion,
         a_partition_that_is_given_on_before_it_is_given_up: AssignBeforeRelease,
         a_coordinator_that_answers_while_it_is_cut_off: AnswerCutOff,
         an_older_heartbeat_that_counts_as_giving_up: AcceptOldEpochRelease,
         a_new_coordinator_that_gives_members_no_session: NoSessionAtTakeover,
-        an_answer_to_a_member_whose_end_is_proposed: AnswerRemovedMember,
         a_member_that_is_ended_before_its_session: ExpireOverdueAtOnce,
         a_member_that_reads_after_its_session: OutliveSession,
         a_revoked_partition_that_heartbeats_leave_out: HideRevoked,
     }
+    seeds_with_slow_classic_groups() => {
+        a_commit_of_an_old_generation_of_a_classic_group: AnyGeneration,
+    }
+    seeds_with_late_removals() => {
+        an_answer_to_a_member_whose_end_is_proposed: AnswerRemovedMember,
+    }
     seeds_with_kafka_consumers() => {
+        #[ignore = "nightly: only one seed in several thousand finds it"]
         a_report_that_forgets_the_last_response: OwnedWithoutLastAnswer,
         a_heartbeat_without_a_report_that_releases_nothing: NullReleasesNothing,
         a_stopped_static_member_that_a_new_coordinator_waits_for: AwayIsLocal,

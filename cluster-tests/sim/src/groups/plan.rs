@@ -65,6 +65,20 @@ impl GroupsPlan {
         Self::has_groups(seed) && (number % ONE_IN == 3 || number.is_multiple_of(ONE_IN * ONE_IN))
     }
 
+    /// Whether a classic group's messages are often slow, so that a commit may arrive in a later generation.
+    pub(crate) fn has_slow_classic_group(&self) -> bool {
+        self.slow > 0.1 && self.groups.iter().any(|group| group.is_classic)
+    }
+
+    /// Whether a group of gRPC members, some of them static, often exceeds its rebalance timeout.
+    pub(crate) fn has_overdue_members(&self) -> bool {
+        let group = &self.groups[0];
+        self.slow_to_give_up > 0.5
+            && group.kafka.is_none()
+            && group.statics > 0.0
+            && group.rebalance < ms(100)
+    }
+
     pub(super) fn draw(seed: u64, rng: &mut StdRng) -> Self {
         let count = if rng.random_bool(0.7) { 1 } else { 2 };
         let each = (0..count).map(|_| GroupPlan {
