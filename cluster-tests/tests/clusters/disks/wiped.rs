@@ -119,7 +119,9 @@ async fn one_wiped_and_one_down_is_no_quorum_until_that_one_is_back() {
     eventually("the wiped node to say that it waits", || async {
         let reported = seen_by(&addresses[2]).await?.quorum.unwrap().outage;
         let outage = reported.unwrap_or_default();
-        let waits = outage.contains("not a member of the metadata quorum yet");
+        // If the survivor was the leader, it may have added the node as an observer before it noticed the outage.
+        let waits = outage.contains("not a member of the metadata quorum yet")
+            || outage.contains("cannot vote until a leader readmits it");
         waits.then_some(()).ok_or(outage)
     })
     .await;
