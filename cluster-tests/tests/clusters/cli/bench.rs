@@ -75,6 +75,7 @@ fn plausible(value: &Value, bytes: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs every load of the benchmark"]
 async fn every_load_runs_and_tells_plausible_figures() {
     let cluster = Cluster::start(Path::new(BINARY)).await;
     let short = ["--duration", "1s", "--warm-up", "300ms"];

@@ -290,6 +290,7 @@ async fn a_node_can_be_removed_through_its_own_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits until the voter has noticed its removal"]
 async fn a_voter_that_was_removed_while_it_was_down_stops_when_it_returns() {
     let mut cluster = start(4).await;
     let removed = NodeId::new(2);

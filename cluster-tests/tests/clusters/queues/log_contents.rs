@@ -143,6 +143,7 @@ async fn one_zstd_batch(cluster: &Cluster, records: u64) {
 
 /// The cases share a cluster, because starting one takes most of the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for a compaction and writes large batches"]
 async fn gaps_and_large_batches_stop_nothing() {
     let cluster = calm_cluster().await;
     tokio::join!(

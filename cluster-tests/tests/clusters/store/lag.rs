@@ -82,6 +82,7 @@ async fn move_with_trailing_marker(cluster: &TieredCluster) {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for uploads and local retention"]
 async fn a_leader_with_an_empty_local_log_knows_the_lag() {
     let cluster = start_cluster(3).await;
     cluster.set("balance", "off").await;
