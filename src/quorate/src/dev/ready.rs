@@ -26,6 +26,8 @@ const TOPIC: &str = "demo";
 const PARTITIONS: u32 = 6;
 /// The maximum time until the cluster accepts records.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum time for the other nodes of a new cluster to join, once its quorum has formed.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval at which a slow startup reports what the nodes are doing.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -112,9 +114,11 @@ pub(crate) async fn make_ready(
     let mut last_error = None;
     let attempts = async {
         let mut ticker = interval(RETRY_INTERVAL);
-        while !has_formed(&client, &directory, nodes).await {
+        while !is_own_cluster(&client, &directory, nodes).await {
             ticker.tick().await;
         }
+        // A node that the user kills during the start never joins, so this wait may end without it.
+        let _ = timeout(JOIN_TIMEOUT, wait_for_all_nodes(&client, nodes)).await;
 
         // The demo topic comes last, so that --topic can choose its number of partitions.
         let requested = topics
@@ -186,18 +190,31 @@ async fn report_progress(nodes: Vec<Endpoint>, credentials: Credentials) -> Infa
     }
 }
 
-/// Returns whether the responding cluster is the one whose data is in `directory`, and all of its nodes have joined.
-async fn has_formed(client: &Client, directory: &Path, nodes: u32) -> bool {
+/// Returns whether the responding cluster is the one whose data is in `directory`.
+async fn is_own_cluster(client: &Client, directory: &Path, nodes: u32) -> bool {
     let Ok(cluster) = client.describe_cluster().await else {
         return false;
     };
-    let is_own_cluster = (1..=nodes)
-        .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id));
+    (1..=nodes)
+        .any(|node| control::cluster_id(directory, node).as_ref() == Some(&cluster.cluster_id))
+}
 
-    // A cluster that has topics formed in an earlier run, and the user may have removed nodes since.
-    let brokers = cluster.brokers.iter();
-    let active_brokers = brokers.filter(|broker| broker.state() == BrokerState::Active);
-    is_own_cluster && (active_brokers.count() >= nodes as usize || !cluster.topics.is_empty())
+/// Waits until all nodes of a new cluster are active, so that each gets replicas of the first topics.
+async fn wait_for_all_nodes(client: &Client, nodes: u32) {
+    let mut ticker = interval(RETRY_INTERVAL);
+    loop {
+        ticker.tick().await;
+        let Ok(cluster) = client.describe_cluster().await else {
+            continue;
+        };
+
+        // A cluster that has topics formed in an earlier run, and the user may have removed nodes since.
+        let brokers = cluster.brokers.iter();
+        let active_brokers = brokers.filter(|broker| broker.state() == BrokerState::Active);
+        if active_brokers.count() >= nodes as usize || !cluster.topics.is_empty() {
+            return;
+        }
+    }
 }
 
 /// Creates a topic unless it exists, and checks that the leader of each partition serves clients. Returns the number of
