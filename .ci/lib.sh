@@ -25,7 +25,7 @@ require_go() {
 # require_tests CARGO_OPTION... -- TEST_ARGUMENT...: fails unless each filter after the `--` selects a test that
 # `cargo test` would run with these arguments. Cargo itself succeeds if a filter matches nothing, or only ignored tests.
 require_tests() {
-    local options=() filters=() selection=regular all ignored tests filter
+    local options=() filters=() selection=regular delimiter= all ignored tests filter
     while [ $# -gt 0 ] && [ "$1" != -- ]; do
         options+=("$1")
         shift
@@ -33,6 +33,7 @@ require_tests() {
     while [ $# -gt 0 ]; do
         case $1 in
         --ignored | --include-ignored) selection=$1 ;;
+        --exact) delimiter=$'\n' ;;
         --skip | --test-threads) shift ;;
         -*) ;;
         *) filters+=("$1") ;;
@@ -50,7 +51,7 @@ require_tests() {
     esac
     tests=$(sed -n 's/: test$//p' <<<"$tests")
     for filter in "${filters[@]}"; do
-        [[ $tests = *"$filter"* ]] ||
+        [[ $delimiter$tests$delimiter = *"$delimiter$filter$delimiter"* ]] ||
             fail "$filter selects no test of cargo test ${options[*]}: check its name, and whether it needs --ignored"
     done
 }

@@ -31,6 +31,11 @@ select_steps() {
     while [ $# -gt 0 ]; do
         case $1 in
         --list) action=list ;;
+        -h | --help)
+            sed -n '/^#!/d; /^#/!q; s/^# \?//p' "$0"
+            sed -n '/^# NAME/,/^$/s/^# \?//p' .ci/tiers.sh
+            exit
+            ;;
         --part)
             part=${2:-}
             [[ $part =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] && ((BASH_REMATCH[1] <= BASH_REMATCH[2])) ||
@@ -72,11 +77,16 @@ select_matching_steps() {
     done
 }
 
-# select_part NUMBER COUNT: assigns each step, longest first, to the part that is shortest so far.
+# select_part NUMBER COUNT: assigns each step, longest first, to the part that is shortest so far. Every part has the
+# step `build`.
 select_part() {
     local name part shortest totals=() remaining=()
     local -A parts=()
     for name in $(list_steps | sort --stable --key 2,2nr | cut -d ' ' -f 1); do
+        if [ "$name" = build ]; then
+            parts[$name]=$1
+            continue
+        fi
         shortest=1
         for part in $(seq "$2"); do
             [ "${totals[part]:-0}" -ge "${totals[shortest]:-0}" ] || shortest=$part
@@ -89,6 +99,7 @@ select_part() {
         [ "${parts[$name]}" != "$1" ] || remaining+=("$name")
     done
     selected_steps=("${remaining[@]}")
+    [ "${#selected_steps[@]}" -gt 0 ] || fail "part $1 of $2 has no steps"
 }
 
 list_steps() {
@@ -98,7 +109,7 @@ list_steps() {
     done
 }
 
-# Prepares a run. Call it once, before run_step.
+# Prepares a run. Call it once, before finish_run.
 begin_run() {
     logs=$target/logs/$tier
     commit=$(git describe --always --dirty --abbrev=40 --exclude '*' 2>/dev/null || echo unknown)
@@ -108,7 +119,7 @@ begin_run() {
     failed_steps=()
 
     scratch=$(mktemp --directory)
-    background_pid=
+    process_groups=()
     trap clean_up_run EXIT
     # An interrupt ends the whole run, and not only the current step.
     trap 'printf "==> interrupted after these steps\n%s" "$summary"; exit 130' INT TERM
@@ -122,48 +133,51 @@ begin_run() {
 }
 
 clean_up_run() {
-    [ -z "$background_pid" ] || kill -- "-$background_pid" 2>/dev/null || true
+    local group
+    for group in "${process_groups[@]}"; do
+        kill -- "-$group" 2>/dev/null || true
+    done
     rm -rf "$scratch"
 }
 
-# in_background COMMAND...: starts a job that ends with the run. Its output is saved as background.log.
-in_background() {
-    # Job control gives the job a process group, which can be ended as a whole.
+# start_job NAME COMMAND: evaluates the command in the background, and saves its output as NAME.log. Sets `job` to the
+# ID of its process group, which ends with the run at the latest.
+start_job() {
+    : >"$logs/$1.log"
     set -m
-    "$@" </dev/null >"$logs/background.log" 2>&1 &
-    background_pid=$!
+    (
+        set +m
+        eval "$2"
+    ) </dev/null >>"$logs/$1.log" 2>&1 &
+    job=$!
     set +m
+    process_groups+=("$job")
 }
 
-# run_step NAME COMMAND...
 run_step() {
-    local name=$1 start=$SECONDS status result=passed
-    shift
-    echo "==> $name: $*"
+    local name=$1 start=$SECONDS result=passed
+    # This only ends a step that hangs, so it leaves room for a slow machine and for compilation.
+    local limit_minutes=$((30 + 3 * ${step_minutes[$name]}))
+    echo "==> $name: ${step_commands[$name]//\\/}"
+
     : >"$scratch/measurements"
-
-    # Bash ignores `set -e` within a condition, so the status is read afterward.
-    set +e
-    (
-        set -e
-        export MEASUREMENTS=$scratch/measurements
-        while [[ $1 = *=* ]]; do
-            export "$1"
-            shift
-        done
-        "$@"
-    ) </dev/null > >(tee "$logs/$name.log") 2>&1
-    status=$?
-    set -e
-
-    if grep --fixed-strings --line-number --file "$SECRETS_FILE" "$logs/$name.log"; then
-        echo "these lines of the output show a password or a key"
-        status=1
-    fi
-    if [ "$status" != 0 ]; then
+    start_job "$name" "export MEASUREMENTS=$(printf %q "$scratch/measurements"); ${step_commands[$name]}"
+    # Bash runs traps during `wait`, but not during a command in the foreground.
+    timeout "${limit_minutes}m" tail --follow --lines +1 --sleep-interval 0.1 --pid "$job" "$logs/$name.log" &
+    if wait $!; then
+        wait "$job" || result=FAILED
+    else
+        echo "the step did not end within $limit_minutes minutes"
         result=FAILED
-        failed_steps+=("$name")
     fi
+    kill -- "-$job" 2>/dev/null || true
+    unset 'process_groups[-1]'
+
+    if grep --text --fixed-strings --line-number --file "$SECRETS_FILE" "$logs/$name.log"; then
+        echo "these lines of the output show a password or a key"
+        result=FAILED
+    fi
+    [ "$result" = passed ] || failed_steps+=("$name")
 
     local context="\"commit\":\"$commit\",\"time\":\"$(date --utc +%FT%TZ)\",\"tier\":\"$tier\",\"step\":\"$name\""
     sed "s/^{/{$context,/" "$scratch/measurements" >>"$measurements"
@@ -175,7 +189,7 @@ run_step() {
 finish_run() {
     local name
     for name in "${selected_steps[@]}"; do
-        eval "run_step $name ${step_commands[$name]}"
+        run_step "$name"
     done
 
     printf '==> summary\n%s' "$summary"

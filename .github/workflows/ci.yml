@@ -41,7 +41,7 @@ jobs:
 
       - if: matrix.job == 'test'
         run: .ci/run
-      - if: matrix.job == 'test' && !cancelled()
+      - if: matrix.job == 'test' && always()
         uses: actions/upload-artifact@v4
         with:
           name: results
@@ -53,6 +53,8 @@ jobs:
         run: .ci/release
       - if: matrix.job == 'release'
         run: .ci/packages
+      - if: matrix.job == 'release'
+        run: BINARY_UNDER_TEST=$PWD/target/dist/quorate .ci/kafka exchange admin_tools failover -m 'not nightly'
       - if: matrix.job == 'release'
         uses: actions/upload-artifact@v4
         with:

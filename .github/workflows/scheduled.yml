@@ -44,7 +44,7 @@ jobs:
         with:
           cache: scheduled
       - run: .ci/"$TIER" --part ${{ matrix.part }}/${{ strategy.job-total }}
-      - if: ${{ !cancelled() }}
+      - if: always()
         uses: actions/upload-artifact@v4
         with:
           name: ${{ env.TIER }}-${{ github.sha }}-${{ matrix.part }}

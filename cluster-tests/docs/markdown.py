@@ -37,6 +37,7 @@ class Block:
     fails: bool = False
     containers: bool = False
     kubernetes: bool = False
+    nightly: bool = False
     long: bool = False
 
     def apply_directive(self, line, name, argument):
@@ -47,7 +48,7 @@ class Block:
             self.background = argument[1:-1]
         elif name in ("file", "release") and argument:
             setattr(self, name, argument)
-        elif name in ("fails", "containers", "kubernetes", "long") and not argument:
+        elif name in ("fails", "containers", "kubernetes", "nightly", "long") and not argument:
             setattr(self, name, True)
         else:
             raise PageError(line, f"invalid directive: {name} {argument}")

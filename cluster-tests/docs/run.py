@@ -26,7 +26,8 @@ Any other tag, or none, is an error. Directives are HTML comments before a block
     <!-- test: containers -->           Run the block only with --containers, and skip it otherwise.
     <!-- test: kubernetes -->           Run the block only with --kubernetes, and skip it otherwise.
     <!-- test: release NAME -->         Skip the block. `.ci/packages` runs it by this name, with the files of a release.
-    <!-- test: long -->                 Run the block only in the nightly and long tiers (TEST_TIER), and skip it otherwise.
+    <!-- test: nightly -->              Run the block only in the nightly and long tiers (TEST_TIER), and skip it otherwise.
+    <!-- test: long -->                 Run the block only in the long tier, and skip it otherwise.
 
 Setup and checks that readers should not see go into a hidden block, which can also have directives before it:
 
@@ -69,7 +70,7 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent.parent / "target"))
 TOOLS = Path(os.environ.get("DOCS_TOOLS", TARGET / "docs"))
 PYTHON = Path(os.environ.get("PYTHON", TARGET / "kafka-python/bin/python"))
 KAFKA_JARS = Path(os.environ.get("KAFKA_JARS", TARGET / "kafka-java"))
-LONG = os.environ.get("TEST_TIER") in ("nightly", "long")
+TIER = os.environ.get("TEST_TIER", "quick")
 
 PAGES = [
     "proto/README.md",
@@ -81,7 +82,7 @@ PAGES = [
     "proto/examples/python/README.md",
 ]
 PAGES_AT_A_TIME = 3
-PAGE_TIMEOUT_SECONDS = 4 * 3600 if LONG else 600
+PAGE_TIMEOUT_SECONDS = {"quick": 600, "nightly": 1200, "long": 4 * 3600}[TIER]
 KUBERNETES_TIMEOUT_SECONDS = 1800
 SHOWN_LINES = 60
 
@@ -210,8 +211,10 @@ def reason_to_skip(block):
         return "needs Kubernetes (.ci/kubernetes)"
     if block.release:
         return "needs the files of a release (.ci/packages)"
-    if block.long and not LONG:
-        return "takes long (.ci/nightly docs)"
+    if block.nightly and TIER == "quick":
+        return "is slow (.ci/nightly docs)"
+    if block.long and TIER != "long":
+        return "takes long (.ci/long docs)"
     return None
 
 

@@ -1,4 +1,4 @@
-//! Figures that tests measure but do not assert. `.ci/steps` stores them with their commit, and `.ci/bench` compares
+//! Figures that tests measure but do not assert. `.ci/tiers.sh` stores them with their commit, and `.ci/bench` compares
 //! those of two revisions.
 
 use std::fs::OpenOptions;

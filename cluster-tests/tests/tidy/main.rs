@@ -23,8 +23,16 @@ const FILES_PER_FOLDER: usize = 20;
 /// Most methods of a type in the gateway, through which every request passes: it must not do everything itself.
 const GATEWAY_METHODS: usize = 40;
 
-/// The reason of an ignored test begins with one of these.
-const IGNORE_REASONS: [&str; 5] = ["slow: ", "nightly: ", "long: ", "needs ", "records "];
+/// How the reason of an ignored test may begin, and the part of the path that the test must then have.
+const IGNORE_REASONS: [(&str, &str); 7] = [
+    ("slow: ", "/src/"),
+    ("slow: ", "/tests/clusters/"),
+    ("nightly: ", "/tests/clusters/"),
+    ("nightly: ", "/sim_mutants.rs"),
+    ("long: ", "/tests/timing/"),
+    ("needs ", ""),
+    ("records ", ""),
+];
 
 /// Where connections are opened. `foreign_server` looks for strangers at an address, and `minimal_replication` measures plain TCP.
 const OPENS_CONNECTIONS: [&str; 3] = [
@@ -379,7 +387,8 @@ fn every_ignored_test_says_what_runs_it() {
                 continue;
             };
             let reason = attribute.trim_start_matches([' ', '=', '"']);
-            if !IGNORE_REASONS.iter().any(|start| reason.starts_with(start)) {
+            let mut allowed = IGNORE_REASONS.iter();
+            if !allowed.any(|(start, place)| reason.starts_with(start) && path.contains(place)) {
                 unknown_reasons.push(format!("{path}:{number}: {line}"));
             }
         }
@@ -387,7 +396,7 @@ fn every_ignored_test_says_what_runs_it() {
 
     assert!(
         unknown_reasons.is_empty(),
-        "begin each reason with one of {IGNORE_REASONS:?}, which CONTRIBUTING.md explains: {unknown_reasons:#?}"
+        "no step runs these tests; CONTRIBUTING.md lists the reasons to ignore one: {unknown_reasons:#?}"
     );
 }
 
