@@ -340,7 +340,6 @@ async fn a_failover_is_shown_as_clients_see_it() {
     let mut browser = Browser::start().await;
     let first = &cluster.addresses[0];
     browser.open(&format!("http://{first}/failover")).await;
-    let page_start = Instant::now();
     browser.click("Start writing").await;
     browser.wait_for_text("Now kill a node").await;
     // The same load as that of the page, with the same leaders.
@@ -366,9 +365,11 @@ async fn a_failover_is_shown_as_clients_see_it() {
     let shown = Duration::from_millis(shown_ms);
     record_duration("pause on the page", shown);
     record_duration("pause of a client", measured);
+    // Both writers saw the same outage, but each has its own backoff, and a busy machine may stall just one of them.
+    let (shorter, longer) = (shown.min(measured), shown.max(measured));
     assert!(
-        !shown.is_zero() && shown < page_start.elapsed(),
-        "the page shows a pause of {shown:?}"
+        !shown.is_zero() && longer <= shorter * 3 + Duration::from_secs(2),
+        "the page shows a pause of {shown:?}, but a client measured {measured:?}"
     );
     let script = "document.querySelector('.sum').innerText.replace(/\\s+/g, ' ')";
     let sum = browser.value(script).await;

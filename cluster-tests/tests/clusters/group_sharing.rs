@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use cluster_tests::{
     Cluster, MemberAction, MemberProcess, MemberReport, acknowledged_after, by_tier, eventually,
-    monotonic,
+    monotonic, record_duration,
 };
 use quorate_types::NodeId;
 use quorate_workload::{StoredRecord, Writer, WriterOptions, check, read_all};
@@ -261,12 +261,17 @@ impl Test {
             longest(moved.clone()),
         );
         assert_eq!(stayed.len(), 4, "{before:?}, then {after:?}");
+        let figure = format!("longest pause of a partition that stayed when {name} joined");
+        record_duration(&figure, *stayed.values().max().unwrap());
+
         // A partition that stays with its member is never revoked, not even for a moment.
         for (name, member) in &self.members {
             for report in member.process.reports() {
-                if let MemberAction::GivenUp { partition } = report.what {
+                if let MemberAction::GivenUp { partition } | MemberAction::Lost { partition } =
+                    report.what
+                {
                     let is_interrupted = report.at > since && stayed.contains_key(&partition);
-                    assert!(!is_interrupted, "{name} gave up partition {partition}");
+                    assert!(!is_interrupted, "{name}: {report:?}");
                 }
             }
         }

@@ -160,6 +160,10 @@ async fn without_a_quorum_nothing_is_acknowledged_and_with_one_it_goes_on() {
     let survivor = nodes.iter().position(|node| *node != controller).unwrap();
     let (node, address) = (nodes[survivor], addresses[survivor].clone());
     let dead: Vec<_> = nodes.into_iter().filter(|other| *other != node).collect();
+    // Freeze both first. Otherwise the controller could fence the first one with the vote of the second.
+    for other in &dead {
+        cluster.processes.pause(*other).unwrap();
+    }
     for other in &dead {
         cluster.processes.kill(*other).unwrap();
     }

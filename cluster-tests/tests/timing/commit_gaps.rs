@@ -18,7 +18,7 @@ use quorate_workload::longest_gap;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval, timeout};
 
-use crate::steady::binary;
+use crate::steady::{self, LOST_NODES, binary};
 
 pub const TOPIC: &str = "committed";
 const PARTITIONS: u32 = 6;
@@ -201,6 +201,7 @@ async fn commits_continue_after_the_kill_of_a_coordinator() {
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());
     // Thousands of commits go through the metadata log: snapshots at the default interval suffice.
     let flags = ["--log-level", &levels, "--snapshot-every-entries", "10000"];
+    let flags = [&flags, steady::patience()].concat();
     let mut cluster = Cluster::start_with(&binary(), &flags).await;
     cluster.create_in_sync(TOPIC, PARTITIONS).await;
     let committers = Committers::start(&cluster.client, EVERY);
@@ -267,9 +268,13 @@ async fn commits_continue_after_the_kill_of_a_coordinator() {
         figures.record(kind);
     }
     returns.record("while it comes back");
-    for ((gap, lines), kind) in slowest.iter().zip(["another node", "active controller"]) {
+    for ((gap, lines), kind) in slowest.iter().zip(LOST_NODES) {
         println!("the longest, {kind}, {} ms:", gap.as_millis());
         lines.iter().for_each(|line| println!("  {line}"));
     }
     println!("{} commits", last.values().sum::<u64>());
+
+    for (gap, _) in slowest {
+        steady::assert_within_session(gap, steady::session());
+    }
 }

@@ -13,11 +13,8 @@ use quorate_workload::SentRecord;
 use tokio::time::Instant;
 
 use crate::promises::{self, LONGEST_CRASH_GAP, SHORTEST_CRASH_GAP};
-use crate::steady::{self, FLAGS, Figures, TOPIC, binary, longest};
+use crate::steady::{self, FLAGS, Figures, LOST_NODES, OTHER_NODE, TOPIC, binary, longest};
 
-/// The kinds of killed nodes.
-const OTHER_NODE: &str = "another node";
-const CONTROLLER: &str = "active controller";
 /// A failover is over after this time, and so is the return of the leaderships.
 const OVER: Duration = Duration::from_millis(700);
 
@@ -42,10 +39,10 @@ async fn with_10000_idle_partitions() {
 }
 
 /// Kills nodes of a new cluster that has `idle` further partitions, and returns the gaps. Asserts that no record is lost,
-/// and that the median gaps keep [`LONGEST_CRASH_GAP`].
+/// that no failover waits for a session, and that the median gaps keep [`LONGEST_CRASH_GAP`].
 async fn measure_gaps(kills: usize, idle: u32) -> Figures {
     let levels = std::env::var("LOG_LEVEL").unwrap_or_else(|_| "info".to_owned());
-    let flags = [FLAGS, ["--log-level", &levels]].concat();
+    let flags = [&FLAGS, steady::patience(), &["--log-level", &levels]].concat();
     let mut cluster = Cluster::start_with(&binary(), &flags).await;
     if idle > 0 {
         cluster.create_in_sync("idle", idle).await;
@@ -54,7 +51,6 @@ async fn measure_gaps(kills: usize, idle: u32) -> Figures {
 
     let mut figures = Figures::default();
     let mut slowest: [(Duration, Vec<String>); 2] = Default::default();
-    let kinds = [OTHER_NODE, CONTROLLER];
     for kill in 0..kills {
         steady::rebalance(&cluster, &writer).await;
         steady::write_for(&writer, OVER).await;
@@ -73,7 +69,7 @@ async fn measure_gaps(kills: usize, idle: u32) -> Figures {
         let as_leader = longest(&gaps, |partition| led.contains(partition));
         let as_follower = longest(&gaps, |partition| !led.contains(partition));
         let gap = as_leader.max(as_follower);
-        let kind = kinds[usize::from(with_controller)];
+        let kind = LOST_NODES[usize::from(with_controller)];
         figures.add(kind, gap);
         figures.add(&format!("{kind} as leader"), as_leader);
         figures.add(&format!("{kind} as follower"), as_follower);
@@ -85,7 +81,7 @@ async fn measure_gaps(kills: usize, idle: u32) -> Figures {
         cluster.processes.start_node(node).unwrap();
     }
 
-    for ((gap, lines), kind) in slowest.iter().zip(kinds) {
+    for ((gap, lines), kind) in slowest.iter().zip(LOST_NODES) {
         println!("the longest, {kind}, {} ms:", gap.as_millis());
         lines.iter().for_each(|line| println!("  {line}"));
     }
@@ -93,7 +89,8 @@ async fn measure_gaps(kills: usize, idle: u32) -> Figures {
 
     cluster.all_active().await;
     assert_eq!(steady::violations(&cluster, writer, &[]).await, []);
-    for kind in kinds {
+    for (kind, (longest_gap, _)) in LOST_NODES.into_iter().zip(slowest) {
+        steady::assert_within_session(longest_gap, steady::session());
         promises::assert_time(kind, figures.median(kind), LONGEST_CRASH_GAP);
     }
     figures

@@ -1,7 +1,8 @@
 //! The times and sizes that README.md promises. Change both together.
 //!
-//! "Typically" and "about" mean the median of a test's samples. A time may be [`TIME_TOLERANCE`] times the README's
-//! figure, and memory [`MEMORY_TOLERANCE`] times. The quick tier uses a debug build, so it asserts none of them.
+//! "Typically" and "about" mean the median of a test's samples. `size::restart_size` and `store::new_node` take only one
+//! sample, because each needs large logs. A time may be [`TIME_TOLERANCE`] times the README's figure, and memory
+//! [`MEMORY_TOLERANCE`] times. The quick tier uses a debug build, so it asserts none of them.
 //!
 //! "Writes never wait for the store" needs no figure: `store::outage` writes while the store is disconnected.
 
@@ -31,7 +32,7 @@ const IDLE_MEBIBYTES: f64 = 75.0;
 /// `store::new_node`.
 pub const NEW_NODE_TIME: Duration = Duration::from_secs(10);
 
-/// Asserts that a median keeps one of the promises above.
+/// Asserts that a median or a single sample keeps one of the promises above.
 #[track_caller]
 pub fn assert_time(what: &str, median: Duration, promise: Duration) {
     let limit = promise * TIME_TOLERANCE;

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::promises::{self, START_TIME};
 use crate::resources::{measure_cpu, mebibytes, memory};
-use crate::steady::{FLAGS, binary};
+use crate::steady::{self, FLAGS, binary};
 
 /// The most partitions of one topic.
 const A_TOPIC: u32 = 10_000;
@@ -39,6 +39,8 @@ const MAX_READ_AT_START: u64 = 20 << 20;
 /// After a kill, a node reads at most what it wrote in this time.
 const UNSAVED: Duration = Duration::from_secs(10);
 const STOP: Duration = Duration::from_secs(60);
+/// The size of the records of [`fill`] in bytes.
+const RECORD: usize = 10_000;
 
 async fn start(flags: &[&str]) -> Cluster {
     Cluster::start_with(&binary(), &[&FLAGS, flags].concat()).await
@@ -164,9 +166,13 @@ async fn many_leaders_fail_over_with_slow_disks() {
 /// Kills a node of a cluster with many partitions, some of which are written to.
 async fn kill_many_leaders(flags: &[&str]) {
     const TOPIC: &str = "written";
+    /// Far longer than the failover of this many partitions. A refused connection reveals the kill, so the session does
+    /// not affect the measurement.
+    const SESSION: Duration = Duration::from_secs(12);
     let partitions = by_tier(600, 3_000, 9_000);
     let written = by_tier(60, 300, 300);
-    let mut cluster = start(flags).await;
+    let session = format!("{}s", SESSION.as_secs());
+    let mut cluster = start(&[flags, &["--broker-session-timeout", &session]].concat()).await;
     create(&cluster, "quiet", partitions - written).await;
     create(&cluster, TOPIC, written).await;
     let options = WriterOptions {
@@ -208,6 +214,7 @@ async fn kill_many_leaders(flags: &[&str]) {
     let client = &cluster.client;
     let stored = eventually("everything can be read", || read_all(client, TOPIC)).await;
     assert_eq!(check(&history, &stored), []);
+    steady::assert_within_session(longest.max(leaders), SESSION);
 }
 
 async fn last_metadata_entry(cluster: &Cluster) -> i64 {
@@ -271,7 +278,16 @@ async fn stop_and_return() {
 
 /// Writes about this many bytes at full speed, or for some time.
 async fn fill(client: Client, bytes: u64, duration: Duration) -> u64 {
-    const RECORD: usize = 10_000;
+    fill_monitored(client, bytes, duration, Arc::default()).await
+}
+
+/// Like [`fill`], and reports its progress to `monitor`.
+async fn fill_monitored(
+    client: Client,
+    bytes: u64,
+    duration: Duration,
+    monitor: Arc<Monitor>,
+) -> u64 {
     let options = ProduceOptions {
         topic: "large".to_owned(),
         plan: Plan {
@@ -285,7 +301,7 @@ async fn fill(client: Client, bytes: u64, duration: Duration) -> u64 {
         producer: ProducerOptions::default(),
         one_per_request: false,
     };
-    let report = produce(&[client], &options, &Arc::new(Monitor::default())).await;
+    let report = produce(&[client], &options, &monitor).await;
     report.unwrap().records * RECORD as u64
 }
 
@@ -336,9 +352,21 @@ async fn restart_size() {
     cluster.all_active().await;
     cluster.all_in_sync("large").await;
 
-    let load = tokio::spawn(fill(cluster.client.clone(), bytes, UNSAVED * 2));
-    sleep(UNSAVED / 2).await;
     let old = epoch(&cluster.client, node).await.unwrap();
+    let monitor = Arc::<Monitor>::default();
+    let load = fill_monitored(
+        cluster.client.clone(),
+        bytes,
+        UNSAVED * 2,
+        Arc::clone(&monitor),
+    );
+    let load = tokio::spawn(load);
+    // The load ends at its size or at its duration. The kill comes well before either.
+    let begun = Instant::now();
+    while monitor.done() * (RECORD as u64) < bytes / 3 && begun.elapsed() < UNSAVED / 2 {
+        sleep(Duration::from_millis(5)).await;
+    }
+    assert!(!load.is_finished(), "the load has ended before the kill");
     cluster.processes.kill(node).unwrap();
     let (killed, read) = registers(&mut cluster, node, old).await;
     let written = load.await.unwrap();

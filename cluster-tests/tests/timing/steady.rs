@@ -19,6 +19,10 @@ pub const TOPIC: &str = "steady";
 pub const PARTITIONS: u32 = 6;
 /// As many snapshots as by default: other tests take them more often.
 pub const FLAGS: [&str; 2] = ["--snapshot-every-entries", "10000"];
+/// The kinds of lost nodes.
+pub const OTHER_NODE: &str = "another node";
+pub const CONTROLLER: &str = "active controller";
+pub const LOST_NODES: [&str; 2] = [OTHER_NODE, CONTROLLER];
 /// A broker is no witness for a session after it was unfenced (M28).
 const UNTIL_WITNESS: Duration = Duration::from_secs(4);
 /// Followers have fetched a record after this time, even on a busy machine.
@@ -32,6 +36,21 @@ pub fn binary() -> PathBuf {
 /// every stall.
 pub fn patience() -> &'static [&'static str] {
     by_tier(&["--broker-session-timeout", "6s"], &[], &[])
+}
+
+/// The `broker-session-timeout` of a cluster with [`patience`].
+pub fn session() -> Duration {
+    Duration::from_secs(by_tier(6, 3, 3))
+}
+
+/// Asserts that the failover after a kill did not wait for the node's session to expire (M17). A median would hide a single
+/// such failover. The session counts from the last heartbeat, which is up to a sixth of it before the kill (M15).
+#[track_caller]
+pub fn assert_within_session(gap: Duration, session: Duration) {
+    assert!(
+        gap < session - session / 6,
+        "a gap of {gap:?} is as long as a wait for the session of {session:?}"
+    );
 }
 
 pub fn joined(addresses: &[Endpoint]) -> String {

@@ -5,7 +5,7 @@ mod kafka_writers;
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, MachineLock, Namespaces, by_tier};
+use cluster_tests::{Cluster, MachineLock, Namespaces, Tier, by_tier};
 use quorate_types::NodeId;
 use quorate_workload::Writer;
 use tokio::time::Instant;
@@ -13,11 +13,9 @@ use tokio::time::Instant;
 use self::kafka_writers::KafkaWriters;
 use crate::commit_gaps::{self, Committers};
 use crate::promises::{self, KAFKA_CRASH_GAP, UNREACHABLE_GAP};
-use crate::steady::{self, FLAGS, Figures, PARTITIONS, TOPIC, binary, longest};
+use crate::steady::{self, FLAGS, Figures, LOST_NODES, PARTITIONS, TOPIC, binary, longest};
 
 const COMMIT_EVERY: Duration = Duration::from_millis(25);
-/// The kind of the longest gap of any partition.
-const ALL_PARTITIONS: &str = "all partitions";
 
 #[derive(Clone, Copy)]
 enum Failure<'a> {
@@ -37,6 +35,7 @@ impl Failure<'_> {
         println!("node {node} is {state}");
     }
 
+    /// Brings the node back as the same process, unless it was killed.
     fn end(self, cluster: &mut Cluster, node: NodeId) {
         match self {
             Self::Kill => cluster.processes.start_node(node).unwrap(),
@@ -45,10 +44,18 @@ impl Failure<'_> {
         }
     }
 
+    /// Brings the node back as a new process.
+    fn end_with_restart(self, cluster: &mut Cluster, node: NodeId) {
+        if !matches!(self, Self::Kill) {
+            cluster.processes.kill(node).unwrap();
+        }
+        if let Self::Unplug(namespaces) = self {
+            namespaces.plug_in(node).unwrap();
+        }
+        cluster.processes.start_node(node).unwrap();
+    }
+
     /// The shortest duration of the failure. It lasts until all clients have continued.
-    ///
-    /// A node that is back within 10 s without a restart was a false alarm, and its limit doubles (M30). That distorts no
-    /// gap in the first three rounds, because each of them hits another node.
     fn duration(self) -> Duration {
         match self {
             Self::Kill => Duration::from_secs(2),
@@ -80,7 +87,7 @@ impl Clients {
     }
 }
 
-/// Takes a node away, and brings it back after all clients have continued without it.
+/// Takes a node away, waits until all clients have continued without it, and adds their gaps to `figures`.
 async fn fail_node(
     cluster: &mut Cluster,
     clients: &Clients,
@@ -89,7 +96,7 @@ async fn fail_node(
     figures: &mut Figures,
 ) {
     let is_controller = cluster.controller().await == node;
-    let lost = ["another node", "active controller"][usize::from(is_controller)];
+    let lost = LOST_NODES[usize::from(is_controller)];
     let led = steady::led(cluster, TOPIC, node).await;
     let kafka_led = clients.kafka.led(cluster, node).await;
     let coordinated = commit_gaps::coordinated(cluster, &clients.committers).await;
@@ -104,7 +111,7 @@ async fn fail_node(
     let gaps = clients.writer.gaps(at);
     let commits = clients.committers.gaps(at);
     let its_groups = coordinated[&node].iter().map(|group| commits[group]);
-    figures.add(ALL_PARTITIONS, longest(&gaps, |_| true));
+    figures.add(lost, longest(&gaps, |_| true));
     for (role, gap) in [
         ("leader", longest(&gaps, |it| led.contains(it))),
         ("follower", longest(&gaps, |it| !led.contains(it))),
@@ -112,9 +119,7 @@ async fn fail_node(
     ] {
         figures.add(&format!("{lost} as {role}"), gap);
     }
-    clients.kafka.add_gaps(at, &kafka_led, figures);
-
-    failure.end(cluster, node);
+    clients.kafka.add_gaps(at, lost, &kafka_led, figures);
 }
 
 /// Runs the rounds, two with each of the `failures` in turn. Asserts that nothing is lost, and returns the gaps.
@@ -141,6 +146,14 @@ async fn fail_nodes(
 
         let failure = failures[round / 2 % failures.len()];
         fail_node(&mut cluster, &clients, node, failure, &mut figures).await;
+
+        // A process that is back within 10 s was a false alarm, which doubles its next gap (M30). The failures of the long
+        // tier outlast that, and the last two rounds hit different nodes.
+        if Tier::current() == Tier::Long || round + 2 >= rounds {
+            failure.end(&mut cluster, node);
+        } else {
+            failure.end_with_restart(&mut cluster, node);
+        }
     }
     figures.record();
 
@@ -156,8 +169,10 @@ async fn frozen_machines() {
     let cluster = Cluster::start_with(&binary(), &FLAGS).await;
 
     let kafka = KafkaWriters::none(&cluster).await;
-    let mut figures = fail_nodes(cluster, kafka, &[Failure::Freeze], by_tier(2, 3, 10)).await;
-    promises::assert_time("gap", figures.median(ALL_PARTITIONS), UNREACHABLE_GAP);
+    let mut figures = fail_nodes(cluster, kafka, &[Failure::Freeze], by_tier(2, 6, 10)).await;
+    for lost in LOST_NODES {
+        promises::assert_time(lost, figures.median(lost), UNREACHABLE_GAP);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,8 +184,10 @@ async fn unplugged_and_frozen_machines() {
 
     let kafka = KafkaWriters::for_unreachable_machines(&cluster).await;
     let failures = [Failure::Unplug(&namespaces), Failure::Freeze];
-    let mut figures = fail_nodes(cluster, kafka, &failures, by_tier(2, 3, 50)).await;
-    promises::assert_time("gap", figures.median(ALL_PARTITIONS), UNREACHABLE_GAP);
+    let mut figures = fail_nodes(cluster, kafka, &failures, by_tier(2, 6, 50)).await;
+    for lost in LOST_NODES {
+        promises::assert_time(lost, figures.median(lost), UNREACHABLE_GAP);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,7 +198,7 @@ async fn killed_processes_with_kafka_clients() {
 
     let kafka = KafkaWriters::with_default_settings(&cluster).await;
     let kinds = kafka.leader_kinds();
-    let mut figures = fail_nodes(cluster, kafka, &[Failure::Kill], by_tier(2, 5, 20)).await;
+    let mut figures = fail_nodes(cluster, kafka, &[Failure::Kill], by_tier(2, 6, 20)).await;
     for kind in kinds {
         promises::assert_time(&kind, figures.median(&kind), KAFKA_CRASH_GAP);
     }

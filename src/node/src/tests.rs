@@ -414,9 +414,10 @@ async fn the_feature_level_is_shown_and_cannot_exceed_what_the_brokers_support()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: creates logs for longer than two sessions"]
 async fn creating_logs_for_longer_than_a_session_fences_no_node() {
-    const SESSION: Duration = Duration::from_secs(1);
-    const PARTITIONS: u32 = 20;
+    const SESSION: Duration = Duration::from_secs(3);
+    const PARTITIONS: u32 = 60;
     let root = tempfile::tempdir().unwrap();
     let plan = plan(1);
     let slow = |settings: &mut NodeSettings| {

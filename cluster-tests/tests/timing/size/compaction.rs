@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use cluster_tests::{
@@ -33,14 +35,31 @@ const MEMORY_BUDGET: u64 = 144 << 20;
 const TIMEOUT_FACTOR: f64 = 10.0;
 const MIN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Updates random keys at full speed. Returns the size of the last records of all keys in bytes.
-async fn update(client: Client, topic: &'static str, records: u64, keys: u64) -> u64 {
+/// The result of [`update`].
+struct Updates {
+    records: u64,
+    took: Duration,
+    /// The size of the last records of all keys in bytes.
+    live: u64,
+}
+
+/// Updates random keys at full speed: `min_records` times, and after that for as long as `must_continue` is set.
+async fn update(
+    client: Client,
+    topic: &'static str,
+    min_records: u64,
+    keys: u64,
+    must_continue: Arc<AtomicBool>,
+) -> Updates {
     const IN_FLIGHT: usize = 100_000;
+    let begun = Instant::now();
     let producer = client.producer(ProducerOptions::default());
     let mut random = StdRng::seed_from_u64(1);
     let mut is_live = vec![false; keys as usize];
     let mut deliveries = VecDeque::new();
-    for _ in 0..records {
+    let mut records = 0;
+    while records < min_records || must_continue.load(Ordering::Relaxed) {
+        records += 1;
         let number = random.random_range(0..keys);
         is_live[number as usize] = true;
         let key = number.to_string();
@@ -59,10 +78,16 @@ async fn update(client: Client, topic: &'static str, records: u64, keys: u64) ->
     for delivery in deliveries {
         delivery.wait().await.unwrap();
     }
+    let took = begun.elapsed();
     producer.close().await;
+
     let live = (0..keys).filter(|number| is_live[*number as usize]);
     let sizes = live.map(|number| number.to_string().len() + VALUE.len() + OVERHEAD);
-    sizes.sum::<usize>() as u64
+    Updates {
+        records,
+        took,
+        live: sizes.sum::<usize>() as u64,
+    }
 }
 
 /// The size of the topic's segments on a node in bytes.
@@ -81,7 +106,7 @@ fn most_memory(cluster: &Cluster) -> u64 {
 }
 
 /// Waits for a load. Returns its result, and the most memory that a node has used meanwhile.
-async fn watch(load: JoinHandle<u64>, cluster: &Cluster) -> (u64, u64) {
+async fn watch(load: JoinHandle<Updates>, cluster: &Cluster) -> (Updates, u64) {
     let mut peak = 0;
     while !load.is_finished() {
         peak = peak.max(most_memory(cluster));
@@ -143,8 +168,9 @@ async fn compacted(cluster: &Cluster, live: u64, timeout: Duration) -> (f64, u64
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_size() {
     let _machine = MachineLock::exclusive();
-    let records = by_tier(300_000, 600_000, 20_000_000);
-    let keys = by_tier(30_000, 60_000, 3_000_000);
+    // The nightly topic has over twice the `MEMORY_BUDGET`, so a node that kept it in memory would exceed that.
+    let records = by_tier(300_000, 3_000_000, 20_000_000);
+    let keys = by_tier(30_000, 300_000, 3_000_000);
     let window = Duration::from_secs(by_tier(2, 4, 46));
     let mut cluster = start(&[]).await;
     create(&cluster, "steady", 6).await;
@@ -153,16 +179,29 @@ async fn compaction_size() {
 
     let client = cluster.client.clone();
     // The same load without compaction.
-    let load = tokio::spawn(update(client.clone(), "plain", records, keys));
+    let load = tokio::spawn(update(
+        client.clone(),
+        "plain",
+        records,
+        keys,
+        Arc::default(),
+    ));
     let (_, highest) = watch(load, &cluster).await;
     // The newest records of each log are in memory. These do not fill a segment, so nothing is compacted yet.
-    update(client.clone(), TOPIC, records / 70, keys).await;
+    update(client.clone(), TOPIC, records / 70, keys, Arc::default()).await;
     record_latency(&cluster, "produce without compaction", sleep(window)).await;
     // Its newest records are in memory, too.
     let memory = highest.max(most_memory(&cluster));
 
-    let begun = Instant::now();
-    let load = tokio::spawn(update(client.clone(), TOPIC, records, keys));
+    let must_continue = Arc::new(AtomicBool::new(true));
+    let load = update(
+        client.clone(),
+        TOPIC,
+        records,
+        keys,
+        Arc::clone(&must_continue),
+    );
+    let load = tokio::spawn(load);
     let addresses = cluster.processes.addresses();
     eventually("the first pass of compaction", || async {
         let answer = metric(&addresses[0], "quorate_compacted_bytes_total").await;
@@ -177,9 +216,11 @@ async fn compaction_size() {
     cluster.processes.kill(killed).unwrap();
     // So much does it miss.
     sleep(Duration::from_secs(1)).await;
+    assert!(!load.is_finished(), "the load has ended too early");
+    must_continue.store(false, Ordering::Relaxed);
     cluster.processes.start_node(killed).unwrap();
-    let (live, highest) = watch(load, &cluster).await;
-    let took = begun.elapsed().as_secs_f64();
+    let (updates, highest) = watch(load, &cluster).await;
+    let took = updates.took.as_secs_f64();
     cluster.all_active().await;
     cluster.all_in_sync(TOPIC).await;
     let full = stored(&cluster, killed);
@@ -192,9 +233,9 @@ async fn compaction_size() {
     close_segments(&client).await;
     record_latency(&cluster, "produce with compaction", sleep(window)).await;
     let timeout = Duration::from_secs_f64(took * TIMEOUT_FACTOR).max(MIN_TIMEOUT);
-    let (size, last) = compacted(&cluster, live, timeout).await;
+    let (size, last) = compacted(&cluster, updates.live, timeout).await;
     let growth = highest.max(last).saturating_sub(memory);
-    record_figure("write rate", records as f64 / took, "records/s");
+    record_figure("write rate", updates.records as f64 / took, "records/s");
     record_figure("log after the writes", mebibytes(full), "MiB");
     record_duration("time until the log is compacted", begun.elapsed());
     record_figure("compacted log", size, "times the last records");

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
-use crate::steady::{self, Figures, PARTITIONS, longest};
+use crate::steady::{self, Figures, LOST_NODES, PARTITIONS, longest};
 
 const TOPIC: &str = "kafka-clients";
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/kafka");
@@ -89,9 +89,9 @@ impl KafkaWriter {
         }
     }
 
-    /// The kind of this writer's gaps in the partitions in which the lost node had this role.
-    fn kind(&self, role: &str) -> String {
-        format!("{}, {role}", self.name)
+    /// The kind of this writer's gaps in the partitions in which a `lost` node of this kind had this role.
+    fn kind(&self, lost: &str, role: &str) -> String {
+        format!("{}, {lost} as {role}", self.name)
     }
 }
 
@@ -129,7 +129,10 @@ impl KafkaWriters {
 
     /// The kinds of the writers' gaps in the partitions that the lost node led.
     pub fn leader_kinds(&self) -> Vec<String> {
-        self.0.iter().map(|writer| writer.kind("leader")).collect()
+        let writers = self.0.iter();
+        writers
+            .flat_map(|writer| LOST_NODES.map(|lost| writer.kind(lost, "leader")))
+            .collect()
     }
 
     pub async fn led(&self, cluster: &Cluster, node: NodeId) -> BTreeSet<PartitionId> {
@@ -153,7 +156,13 @@ impl KafkaWriters {
 
     /// Adds the gaps from `since` until now: in the partitions that the lost node `led`, and in the others. Asserts that
     /// none of them is a [`DEFAULT_REQUEST_TIMEOUT`].
-    pub fn add_gaps(&self, since: Instant, led: &BTreeSet<PartitionId>, figures: &mut Figures) {
+    pub fn add_gaps(
+        &self,
+        since: Instant,
+        lost: &str,
+        led: &BTreeSet<PartitionId>,
+        figures: &mut Figures,
+    ) {
         for writer in &self.0 {
             let now = Instant::now();
             let gaps: BTreeMap<_, _> = (writer.acks.lock().iter())
@@ -165,7 +174,7 @@ impl KafkaWriters {
                     continue;
                 }
                 let gap = longest(&gaps, has_role);
-                figures.add(&writer.kind(role), gap);
+                figures.add(&writer.kind(lost, role), gap);
                 assert!(gap < DEFAULT_REQUEST_TIMEOUT, "{}: {gap:?}", writer.name);
             }
         }

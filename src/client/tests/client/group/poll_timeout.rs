@@ -81,10 +81,11 @@ async fn a_member_whose_program_does_not_poll_leaves_until_the_next_poll() {
 
 #[tokio::test]
 async fn a_member_that_could_not_leave_during_an_outage_leaves_before_it_joins_again() {
+    const CALL_TIMEOUT: Duration = Duration::from_millis(500);
     let cluster = cluster(1, Duration::from_millis(50), LONG).await;
     cluster.group.assign([0]);
     let options = ClientOptions {
-        call_timeout: Duration::from_millis(500),
+        call_timeout: CALL_TIMEOUT,
         ..ClientOptions::default()
     };
     let address = Endpoint {
@@ -99,8 +100,13 @@ async fn a_member_that_could_not_leave_during_an_outage_leaves_before_it_joins_a
     let mut consumer = client.group(group_options).unwrap();
     assigned(&mut consumer).await;
     cluster.group.change(|state| state.is_cut_off = true);
-    // It leaves after the rebalance timeout, and gives up after the call timeout.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    let is_leaving = |state: &GroupState| state.calls.contains(&Call::Leave(v1::Leave::ForGood));
+    cluster
+        .group
+        .wait_until("an attempt to leave", is_leaving)
+        .await;
+    // The call's timer is running by now, on the same runtime, so it fires before this one.
+    tokio::time::sleep(CALL_TIMEOUT * 3).await;
     let before = cluster.group.change(|state| {
         state.is_cut_off = false;
         state.calls.len()

@@ -34,7 +34,6 @@ async fn a_broker_that_restarts_keeps_its_rack() {
         let id = settings.node_id.get();
         settings.kafka_listeners = vec![listener(&ports[id as usize - 1])];
         settings.rack = Some(format!("r{id}"));
-        settings.broker_session_timeout = Duration::from_secs(1);
     })
     .await;
     let all = [(1, "r1"), (2, "r2"), (3, "r3")].map(|(id, rack)| (id, rack.to_owned()));
