@@ -7,9 +7,11 @@ import importlib.util
 import json
 import os
 import random
+import resource
 import socket
 import subprocess
 import time
+import urllib.request
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -18,6 +20,8 @@ BINARY = os.environ["BINARY_UNDER_TEST"]
 PORTS = range(10_000, 32_768)
 #: The number of lines from each node's log that a failed test shows.
 LOG_LINES = 40
+#: The deadline of a command. It suits a debug build on a busy machine.
+COMMAND_SECONDS = 120
 
 _next_port = random.choice(PORTS)
 
@@ -27,6 +31,7 @@ def _import_fixture():
     spec = importlib.util.spec_from_file_location("quorate_fixture", ROOT / "proto/examples/testing/conftest.py")
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
+    module.TIMEOUT_SECONDS = COMMAND_SECONDS
     return module
 
 
@@ -60,11 +65,11 @@ def wait_until(description, condition, seconds=60, interval=0.05):
     return value
 
 
-def run(command, stdin=None, seconds=120):
+def run(command, stdin=None, seconds=COMMAND_SECONDS, environment=None):
     """Runs a command, which must succeed, and returns its output. `stdin` is text or bytes."""
     if isinstance(stdin, str):
         stdin = stdin.encode()
-    result = subprocess.run(list(map(str, command)), input=stdin or b"", capture_output=True, timeout=seconds)
+    result = subprocess.run(list(map(str, command)), input=stdin or b"", capture_output=True, timeout=seconds, env=environment)
     if result.returncode != 0:
         output = (result.stdout + result.stderr).decode(errors="replace")
         raise RuntimeError(f"{command} exited with status {result.returncode}: {output}")
@@ -81,6 +86,20 @@ def child_process(command, **options):
             process.kill()
 
 
+def raise_open_file_limit():
+    """Lets this process, and those that it starts afterward, open as many files as the system allows."""
+    _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
+
+
+def read_metrics(address):
+    """Returns the value of each series of the node at HOST:PORT. The keys include the labels."""
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=60) as page:
+        lines = page.read().decode().splitlines()
+    samples = [line.rsplit(" ", 1) for line in lines if line and not line.startswith("#")]
+    return {series: float(value) for series, value in samples}
+
+
 def print_log(name, path):
     """Prints the end of a log file."""
     lines = Path(path).read_text(errors="replace").splitlines()
@@ -94,13 +113,16 @@ class Cluster(_import_fixture().QuorateCluster):
         super().__init__(nodes, topics, flags, {"TEST_QUORATE_BINARY": binary, **(environment or {})})
 
     def command(self, *arguments):
-        """Returns a command of Quorate that addresses this cluster, for a test that runs it itself."""
+        """Returns a command of Quorate that addresses the running nodes, for a test that runs it itself."""
         credentials = ["--tls-dir", self.security["tls_dir"]] if self.security else []
-        return [self._binary, *map(str, arguments), "--bootstrap", self.bootstrap, *credentials]
+        addresses = [address for node, address in self.addresses.items() if node not in self._stopped_nodes]
+        return [self._binary, *map(str, arguments), "--bootstrap", ",".join(addresses), *credentials]
 
     def run(self, *arguments, stdin=None):
         """Runs a command of Quorate, which must succeed, and returns its output."""
-        return run(self.command(*arguments), stdin)
+        if stdin is None:
+            return super().run(*map(str, arguments))
+        return run(self.command(*arguments), stdin, environment=self._environment)
 
     def json(self, *arguments):
         """Like `run`, but requests JSON and parses it."""
@@ -118,8 +140,13 @@ class Cluster(_import_fixture().QuorateCluster):
     def controller(self):
         """Returns the active controller, or `None` during an election."""
         # The exit status of this command only reports the cluster's health.
-        status = subprocess.run(self.command("cluster", "status", "--output", "json"), stdout=subprocess.PIPE, timeout=120)
+        command = self.command("cluster", "status", "--output", "json")
+        status = subprocess.run(command, stdout=subprocess.PIPE, env=self._environment, timeout=COMMAND_SECONDS)
         return json.loads(status.stdout).get("controller")
+
+    def leaders(self, topic):
+        """Returns the leader of each partition, or `None` for a partition that has none."""
+        return [partition.get("leader") for partition in self.json("topic", "describe", topic)["partitions"]]
 
     def wait_in_sync(self, topic, replicas=3):
         """Waits until every partition of the topic has this many in-sync replicas."""

@@ -185,9 +185,16 @@ def credentials(issuer):
     }
 
 
+@pytest.fixture(scope="module")
+def writers():
+    """The writers that have finished since the installation."""
+    return []
+
+
 @contextlib.contextmanager
-def writing(credentials):
-    """Checks that no write fails or is lost during the `with` block, and that no container crashes."""
+def writing(credentials, writers):
+    """Checks that no write fails during the `with` block, that no container crashes, and that no record is lost,
+    including those of earlier tests."""
     with Confluent(BOOTSTRAP, credentials | {"delivery.timeout.ms": 30_000, "linger.ms": 50}) as writer:
         writer.wait_for_writes(DEADLINE_SECONDS)
         began = time.monotonic()
@@ -196,7 +203,8 @@ def writing(credentials):
         writer.wait_for_writes(DEADLINE_SECONDS)
         record_figure("longest gap", writer.gap(began), "s")
 
-    check_stored_once(BOOTSTRAP, [writer], credentials)
+    writers.append(writer)
+    check_stored_once(BOOTSTRAP, writers, credentials)
     for pod in get("pods")["items"]:
         assert pod["status"]["containerStatuses"][0]["restartCount"] == 0, f"{pod['metadata']['name']} has restarted"
 
@@ -207,8 +215,8 @@ def test_the_chart_installs_a_secure_cluster(issuer):
     assert racks() == {1: None, 2: None, 3: None}
 
 
-def test_an_update_replaces_every_pod(credentials):
-    with writing(credentials):
+def test_an_update_replaces_every_pod(credentials, writers):
+    with writing(credentials, writers):
         before = pod_ids()
         kubectl("label", "node/machine", "topology.kubernetes.io/zone=zone-a")
         upgrade(r"settings.retention\.ms=259200000")
@@ -217,8 +225,8 @@ def test_an_update_replaces_every_pod(credentials):
         assert racks() == {1: "zone-a", 2: "zone-a", 3: "zone-a"}
 
 
-def test_a_fourth_pod_is_added_and_removed(credentials):
-    with writing(credentials):
+def test_a_fourth_pod_is_added_and_removed(credentials, writers):
+    with writing(credentials, writers):
         before = pod_ids()
         upgrade("replicas=4")
         wait_for_pods(4)
@@ -233,8 +241,8 @@ def test_a_fourth_pod_is_added_and_removed(credentials):
         assert sorted(racks()) == [1, 2, 3]
 
 
-def test_only_one_pod_can_be_evicted_at_a_time(credentials):
-    with writing(credentials):
+def test_only_one_pod_can_be_evicted_at_a_time(credentials, writers):
+    with writing(credentials, writers):
         wait_for("the budget", lambda: get("pdb/quorate")["status"]["disruptionsAllowed"] == 1)
         before = pod_ids()
         first = evict("quorate-2")
@@ -247,8 +255,8 @@ def test_only_one_pod_can_be_evicted_at_a_time(credentials):
         assert pod_ids()["quorate-3"] == before["quorate-3"]
 
 
-def test_a_renewed_secret_is_used_without_a_restart(issuer, credentials):
-    with writing(credentials):
+def test_a_renewed_secret_is_used_without_a_restart(issuer, credentials, writers):
+    with writing(credentials, writers):
         pods = pod_ids()
         certificate = issuer.write_secret()
         wait_for("the new certificate", lambda: all(issuer.certificate_of(pod) == certificate for pod in pods))

@@ -17,7 +17,6 @@ import sys
 import tempfile
 import time
 import traceback
-import urllib.request
 import uuid
 from collections.abc import Callable
 
@@ -26,7 +25,7 @@ import confluent_kafka
 from apache_kafka import JARS, Kafka
 from benchmark_loads import TIMEOUT, client_settings, wait_until
 from confluent_kafka.admin import AdminClient, NewTopic
-from harness import BINARY, Cluster, run
+from harness import BINARY, Cluster, read_metrics, run
 
 NODES = 3
 # Clients run for this many seconds before each measurement starts.
@@ -218,11 +217,7 @@ class System:
         """The batches that Quorate has acknowledged so far, or None for Kafka."""
         if self.is_kafka:
             return None
-        total = 0
-        for address in self.cluster.addresses.values():
-            with urllib.request.urlopen(f"http://{address}/metrics", timeout=TIMEOUT) as page:
-                total += sum(int(line.split()[1]) for line in page if line.startswith(b"quorate_produced_batches_total "))
-        return total
+        return sum(int(read_metrics(address).get("quorate_produced_batches_total", 0)) for address in self.cluster.addresses.values())
 
     def partitions(self, topic):
         # Requesting all topics cannot create one by accident.
@@ -534,6 +529,12 @@ class Benchmark:
             print(f"\nWarning: {problem}")
 
 
+class ClusterBesideClients(Cluster):
+    """Linux divides CPU time between sessions first (autogroups), so Quorate must share the clients' session as Kafka does."""
+
+    has_own_session = False
+
+
 @contextlib.contextmanager
 def started(binary):
     """Starts a new cluster of this build, or of Apache Kafka for None. Yields its `System` and the time at which its
@@ -544,7 +545,7 @@ def started(binary):
         kafka = None if binary else Kafka(directory, NODES, KAFKA_SETTINGS, KAFKA_JVM_OPTIONS)
         os.sync()
         started_at = time.monotonic()
-        with kafka or Cluster(NODES, environment=settings, binary=binary) as cluster:
+        with kafka or ClusterBesideClients(NODES, environment=settings, binary=binary) as cluster:
             yield System(cluster), started_at
 
 

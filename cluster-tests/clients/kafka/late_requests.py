@@ -18,6 +18,7 @@ TRANSACTIONS = by_tier(300, 500, 10_000)
 HELD = {0: "Produce", 26: "EndTxn", 28: "TxnOffsetCommit"}
 SHARE_HELD = 0.02
 TOPIC, PARTITIONS = "late", 3
+DEADLINE_SECONDS = 120
 
 
 def encode_address(port):
@@ -80,20 +81,21 @@ def transact(proxy, direct):
     # (its issue 5511).
     settings = {"bootstrap.servers": at, "transactional.id": "late", "metadata.recovery.strategy": "none"}
     producer = confluent_kafka.Producer(quick | settings)
-    producer.init_transactions()
+    producer.init_transactions(DEADLINE_SECONDS)
     place, committed = confluent_kafka.TopicPartition(TOPIC, 0), []
     for number in range(1, TRANSACTIONS + 1):
         proxy.transaction = number
         producer.begin_transaction()
         for partition in range(PARTITIONS):
             producer.produce(TOPIC, str(number), partition=partition)
-        producer.flush()
-        producer.send_offsets_to_transaction([confluent_kafka.TopicPartition(TOPIC, 0, number)], direct.consumer_group_metadata())
+        assert producer.flush(DEADLINE_SECONDS) == 0, f"the records of transaction {number} were not acknowledged"
+        offsets = [confluent_kafka.TopicPartition(TOPIC, 0, number)]
+        producer.send_offsets_to_transaction(offsets, direct.consumer_group_metadata(), DEADLINE_SECONDS)
         if number == TRANSACTIONS or random.random() < 0.5:
-            producer.commit_transaction()
+            producer.commit_transaction(DEADLINE_SECONDS)
             committed.append(number)
         else:
-            producer.abort_transaction()
+            producer.abort_transaction(DEADLINE_SECONDS)
         if committed:
             assert direct.committed([place], 30)[0].offset == committed[-1], f"the offset is wrong after transaction {number}"
     return committed

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from consumers import Clients, membership, wait_for, wait_until_shared
+from consumers import membership, wait_for, wait_until_shared
 from managed_groups import group_environment
 from tiers import by_tier, record_figure
 
@@ -12,12 +12,6 @@ VISITS = by_tier(3, 10, 50)
 HEARTBEAT_SECONDS = 0.5
 
 pytestmark = [pytest.mark.nightly, pytest.mark.quorate(environment=group_environment(HEARTBEAT_SECONDS, session=45))]
-
-
-@pytest.fixture
-def clients(cluster):
-    with Clients(cluster.kafka_bootstrap) as clients:
-        yield clients
 
 
 def test_a_program_may_commit_partitions_that_were_revoked(clients):

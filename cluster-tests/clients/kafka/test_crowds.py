@@ -4,14 +4,13 @@ Other clients continue meanwhile, memory stays within its bound, and no healthy 
 import contextlib
 import os
 import re
-import resource
 import socket
 import struct
 import subprocess
 import time
 
 import pytest
-from harness import wait_until
+from harness import raise_open_file_limit, wait_until
 from secured import Servers, librdkafka_settings
 from tiers import by_tier, record_figure
 from writers import PARTITIONS, TOPIC, Confluent
@@ -31,8 +30,7 @@ FIRST_BYTES = {
 
 @pytest.fixture
 def servers():
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    raise_open_file_limit()
     # One principal gets only a share of the connections.
     with Servers(True, "--max-connections", str(max(12_000, CONNECTIONS * 3 // 2))) as servers:
         servers.run("topic", "create", TOPIC, "--partitions", PARTITIONS)

@@ -3,7 +3,6 @@
 import pytest
 from apache_kafka import java
 from exchange import CLIENTS, CODECS, TOOLS, TOPIC, records
-from harness import Cluster
 
 
 def bootstrap_for(client, cluster):
@@ -11,9 +10,8 @@ def bootstrap_for(client, cluster):
 
 
 @pytest.fixture(scope="module")
-def shared_cluster():
-    with Cluster(topics={TOPIC: 1}) as cluster:
-        yield cluster
+def shared_cluster(start_shared_cluster):
+    return start_shared_cluster(topics={TOPIC: 1})
 
 
 @pytest.fixture(scope="module")

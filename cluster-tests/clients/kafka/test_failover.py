@@ -14,7 +14,7 @@ pytestmark = pytest.mark.quorate(topics={TOPIC: PARTITIONS})
 
 #: The roles of the failing node. The active controller also leads partitions.
 ROLES = ["leader", "controller"]
-KILLS = by_tier(2, 10, 20)
+KILLS_PER_ROLE = by_tier(1, 5, 10)
 #: README.md says that Kafka clients with their default settings can take about 1 s after a crash. That is librdkafka's
 #: longest backoff between metadata requests (`retry.backoff.max.ms`). A gap from this bound on would round to 2 s.
 PROMISED_GAP_SECONDS = 1.5
@@ -37,22 +37,18 @@ def wait_for_writes(writers):
         writer.wait_for_writes()
 
 
-def leaders(cluster):
-    return [partition["leader"] for partition in cluster.json("topic", "describe", TOPIC)["partitions"]]
-
-
 def choose_node(cluster, role):
     """Returns a node that has the role and leads partitions. After a restart, that can take until leadership returns."""
 
     def candidates():
         controller = cluster.controller()
-        return controller and [node for node in leaders(cluster) if node and (node == controller) == (role == "controller")]
+        return controller and [node for node in cluster.leaders(TOPIC) if node and (node == controller) == (role == "controller")]
 
     return wait_until(f"a {role} to fail", candidates)[0]
 
 
 def wait_until_replaced(cluster, node):
-    wait_until(f"other nodes to replace node {node}", lambda: not {node, None} & set(leaders(cluster)))
+    wait_until(f"other nodes to replace node {node}", lambda: not {node, None} & set(cluster.leaders(TOPIC)))
 
 
 def crash_and_restart(cluster, role, writers):
@@ -66,7 +62,7 @@ def crash_and_restart(cluster, role, writers):
 
     cluster.start(node)
     cluster.wait_in_sync(TOPIC)
-    wait_until(f"node {node} to lead again", lambda: node in leaders(cluster))
+    wait_until(f"node {node} to lead again", lambda: node in cluster.leaders(TOPIC))
     wait_for_writes(writers)
     return gaps
 
@@ -77,12 +73,13 @@ def test_each_record_is_stored_once_when_a_node_is_killed(cluster, role):
         crash_and_restart(cluster, role, writers)
 
 
-def test_each_record_is_stored_once_when_a_leader_is_frozen(cluster):
+@pytest.mark.parametrize("role", ROLES)
+def test_each_record_is_stored_once_when_a_node_is_frozen(cluster, role):
     # With their defaults, the writers wait for the frozen node. This one retries its requests on the new leaders, while
     # the frozen node still has the originals in its socket buffers.
     impatient_writer = Confluent(cluster.kafka_bootstrap, {"socket.timeout.ms": 2000})
     with writing(cluster, impatient_writer) as writers:
-        node = choose_node(cluster, "leader")
+        node = choose_node(cluster, role)
         cluster.pause(node)
         wait_until_replaced(cluster, node)
         impatient_writer.wait_for_writes()
@@ -93,9 +90,10 @@ def test_each_record_is_stored_once_when_a_leader_is_frozen(cluster):
 
 
 @pytest.mark.nightly
-def test_writes_resume_about_a_second_after_a_crash(cluster):
+@pytest.mark.parametrize("role", ROLES)
+def test_writes_resume_about_a_second_after_a_crash(cluster, role):
     with writing(cluster) as writers:
-        gaps_by_kill = [crash_and_restart(cluster, ROLES[kill % len(ROLES)], writers) for kill in range(KILLS)]
+        gaps_by_kill = [crash_and_restart(cluster, role, writers) for _ in range(KILLS_PER_ROLE)]
 
     medians = {}
     for writer, gaps in zip(writers, zip(*gaps_by_kill)):

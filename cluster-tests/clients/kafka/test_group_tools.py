@@ -3,7 +3,7 @@ they show is compared with what the members themselves report."""
 
 import pytest
 from confluent_kafka import ConsumerGroupState, ConsumerGroupType
-from consumers import Clients, pairs, partitions_of, table, wait_for, wait_until_shared
+from consumers import pairs, partitions_of, table, wait_for, wait_until_shared
 from managed_groups import NEVER, group_environment
 
 GROUP, CLASSIC_GROUP, TOPIC = "managed", "managed-classic", "managed"
@@ -17,12 +17,6 @@ pytestmark = [
     pytest.mark.nightly,
     pytest.mark.quorate(topics={TOPIC: len(PARTITIONS)}, environment=group_environment(interval=0.5, session=NEVER)),
 ]
-
-
-@pytest.fixture
-def clients(cluster):
-    with Clients(cluster.kafka_bootstrap) as clients:
-        yield clients
 
 
 @pytest.fixture

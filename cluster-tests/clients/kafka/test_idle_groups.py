@@ -3,11 +3,12 @@
 import asyncio
 import collections
 import os
-import resource
 import time
 from pathlib import Path
 
 import pytest
+from harness import raise_open_file_limit
+from managed_groups import group_environment
 from tiers import by_tier, record_figure
 from wire import FIND_COORDINATOR, LOADING, REBALANCING, Connection, ConsumerMember, Member, string
 
@@ -20,6 +21,8 @@ TOPIC = "idle"
 HEARTBEAT_INTERVAL = 3
 # The default of the coordinator for the new protocol, in seconds.
 CONSUMER_INTERVAL = 5
+# The tests watch for longer than this, so that members expire if their heartbeats do not renew their sessions.
+SESSION_SECONDS = 12
 # The duration of each measurement, and the time that a new cluster gets to come to rest.
 MEASURED_SECONDS = by_tier(5, 5, 30)
 SETTLING_SECONDS = by_tier(1, 1, 5)
@@ -32,8 +35,7 @@ pytestmark = pytest.mark.nightly
 @pytest.fixture(autouse=True)
 def many_open_files():
     """Each member has a connection. The nodes inherit this limit."""
-    _, maximum = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (maximum, maximum))
+    raise_open_file_limit()
 
 
 def cpu_seconds(cluster):
@@ -144,6 +146,8 @@ async def measure_consumer(cluster):
         due = len(everyone) * MEASURED_SECONDS / CONSUMER_INTERVAL
         record_figure("heartbeats that were sent on time", 100 * heartbeats.total() / due, "%")
 
+        await asyncio.sleep(max(SESSION_SECONDS - MEASURED_SECONDS, 0))
+        heartbeats.clear()
         async with asyncio.timeout(60):
             while len(heartbeats) < len(everyone):
                 await asyncio.sleep(0.1)
@@ -161,18 +165,32 @@ async def measure_classic(cluster):
     nodes = cluster.kafka_bootstrap.split(",")
     await asyncio.sleep(SETTLING_SECONDS)
     alone = await used(cluster)
+
     members, joined, shared = [], asyncio.Semaphore(0), {}
-    for first in range(0, GROUPS, AT_A_TIME):
-        names = [f"idle-{number}" for number in range(first, min(first + AT_A_TIME, GROUPS))]
-        new = [Member(nodes, name) for name in names for _ in range(CLASSIC_MEMBERS)]
-        members += [asyncio.create_task(take_part(member, joined, shared)) for member in new]
-        for _ in new:
-            await asyncio.wait_for(joined.acquire(), 60)
-    await asyncio.sleep(10)
-    together = await used(cluster)
-    for member in members:
-        assert not member.done(), member.result()
-        member.cancel()
+    async with asyncio.TaskGroup() as task_group:
+        tasks = []
+        for first in range(0, GROUPS, AT_A_TIME):
+            names = [f"idle-{number}" for number in range(first, min(first + AT_A_TIME, GROUPS))]
+            new = [Member(nodes, name, SESSION_SECONDS) for name in names for _ in range(CLASSIC_MEMBERS)]
+            members += new
+            tasks += [task_group.create_task(take_part(member, joined, shared)) for member in new]
+            for _ in new:
+                await asyncio.wait_for(joined.acquire(), 60)
+
+        def generations():
+            return {(member.group, member.generation) for member in members}
+
+        # The members of a group learn of its last generation one after another.
+        async with asyncio.timeout(60):
+            while len(generations()) > GROUPS:
+                await asyncio.sleep(0.1)
+        before = generations()
+
+        await asyncio.sleep(SESSION_SECONDS)
+        together = await used(cluster)
+        assert generations() == before, "the groups were not at rest"
+        for task in tasks:
+            task.cancel()
 
     record_figure("CPU without groups", alone, "cores")
     record_figure("CPU that the groups add", together - alone, "cores")
@@ -182,6 +200,6 @@ def test_idle_classic_groups_keep_their_members(cluster):
     asyncio.run(measure_classic(cluster))
 
 
-@pytest.mark.quorate(topics={TOPIC: CONSUMER_MEMBERS})
+@pytest.mark.quorate(topics={TOPIC: CONSUMER_MEMBERS}, environment=group_environment(CONSUMER_INTERVAL, SESSION_SECONDS))
 def test_idle_groups_with_the_consumer_protocol_stay_at_rest(cluster):
     asyncio.run(measure_consumer(cluster))

@@ -7,13 +7,13 @@ at the same rate, and the CPU time that the node uses at rest is subtracted."""
 import statistics
 import subprocess
 import time
-import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 from apache_kafka import java_command
 from confluent_kafka import Producer
+from harness import read_metrics
 from tiers import by_tier, record_figure
 
 IDLE_PARTITIONS = by_tier(300, 3_000, 3_000)
@@ -30,10 +30,8 @@ def cpu_seconds(pid):
 
 
 def count_fetches(cluster):
-    with urllib.request.urlopen(f"http://{cluster.addresses[1]}/metrics", timeout=30) as page:
-        lines = page.read().decode().splitlines()
-    counters = [line for line in lines if line.startswith("quorate_kafka_requests_total") and 'api="Fetch"' in line]
-    return sum(float(line.split()[-1]) for line in counters)
+    metrics = read_metrics(cluster.addresses[1]).items()
+    return sum(value for series, value in metrics if series.startswith("quorate_kafka_requests_total") and 'api="Fetch"' in series)
 
 
 def write_batches(cluster, count):

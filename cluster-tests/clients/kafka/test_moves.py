@@ -12,7 +12,6 @@ import signal
 import subprocess
 import threading
 import time
-import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -20,7 +19,7 @@ import confluent_kafka
 import pytest
 import writers
 from apache_kafka import java
-from harness import run, wait_until
+from harness import read_metrics, run, wait_until
 from tiers import by_tier, record_figure
 
 pytestmark = pytest.mark.nightly
@@ -64,9 +63,7 @@ def moves(cluster):
 
 
 def metric(cluster, node, name):
-    with urllib.request.urlopen(f"http://{cluster.addresses[node]}/metrics", timeout=10) as page:
-        match = re.search(rf"^{name} (\S+)$", page.read().decode(), re.MULTILINE)
-    return float(match[1]) if match else 0
+    return read_metrics(cluster.addresses[node]).get(name, 0)
 
 
 def resident_mib(cluster, node):

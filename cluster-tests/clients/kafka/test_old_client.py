@@ -53,19 +53,19 @@ def read(consumer, count):
 
 
 @pytest.fixture(scope="module", params=["0.9.0", "1.0.0"])
-def written(request):
+def written(request, start_shared_cluster):
     """A topic with the records of PyKafka in one of its modes, and with one record of a current client."""
-    with Cluster(topics={TOPIC: PARTITIONS}) as cluster:
-        client = pykafka.KafkaClient(hosts=cluster.kafka_bootstrap, broker_version=request.param)
-        topic = client.topics[TOPIC.encode()]
-        values = write(topic, request.param)
+    cluster = start_shared_cluster(topics={TOPIC: PARTITIONS})
+    client = pykafka.KafkaClient(hosts=cluster.kafka_bootstrap, broker_version=request.param)
+    topic = client.topics[TOPIC.encode()]
+    values = write(topic, request.param)
 
-        # What newer clients write has headers and another format.
-        producer = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka_bootstrap, "compression.type": "zstd"})
-        producer.produce(TOPIC, b"new", headers=[("h", b"1")])
-        assert producer.flush(60) == 0
+    # What newer clients write has headers and another format.
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.kafka_bootstrap, "compression.type": "zstd"})
+    producer.produce(TOPIC, b"new", headers=[("h", b"1")])
+    assert producer.flush(60) == 0
 
-        yield WrittenTopic(cluster, topic, [*values, b"new"])
+    return WrittenTopic(cluster, topic, [*values, b"new"])
 
 
 def test_a_current_client_reads_what_pykafka_wrote(written):

@@ -36,11 +36,6 @@ def write_mixed_records(queue):
     time.sleep(0.1)
 
 
-def leaders(queue):
-    description = queue.cluster.json("topic", "describe", queue.name)
-    return [partition.get("leader") for partition in description["partitions"]]
-
-
 def mark_expired_deliveries(queue):
     """Java can fetch a second record before the application has seen the first. The lock of the second one then expires
     while the first one is renewed. No other acknowledgement may fail."""
@@ -56,7 +51,7 @@ def mark_expired_deliveries(queue):
 
 
 def share_without_failures(queue):
-    nodes = leaders(queue)
+    nodes = queue.cluster.leaders(queue.name)
     queue.check(len(set(nodes)) == 3, f"the leaders are {nodes}")
 
     def everyone_has_worked():
@@ -86,7 +81,7 @@ def share_without_failures(queue):
 
 def kill_leader(queue, node):
     """Returns the seconds until each worker had a record that was written to one of the node's partitions after the kill."""
-    moved = {partition for partition, leader in enumerate(leaders(queue)) if leader == node}
+    moved = {partition for partition, leader in enumerate(queue.cluster.leaders(queue.name)) if leader == node}
     for _ in range(3):
         write_mixed_records(queue)
     start = time.monotonic()

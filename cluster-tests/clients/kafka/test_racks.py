@@ -12,19 +12,17 @@ import contextlib
 import functools
 import json
 import os
-import re
 import subprocess
 import sys
 import threading
 import time
-import urllib.request
 from pathlib import Path
 
 import confluent_kafka
 import pytest
 from background_loop import BackgroundLoop
 from confluent_kafka.admin import AdminClient, NewTopic
-from harness import BINARY, free_ports, run, wait_until
+from harness import BINARY, free_ports, read_metrics, run, wait_until
 from java_programs import java_program
 from rack_consumer import PARTITIONS
 from tiers import by_tier, record_figure
@@ -108,8 +106,7 @@ class Nodes:
         return subprocess.run(check, capture_output=True, timeout=60).returncode == 0
 
     def fetched_bytes(self, node):
-        with urllib.request.urlopen(f"http://{self.address(node)}/metrics", timeout=60) as page:
-            return float(re.search(r"^quorate_fetched_bytes_total (\S+)$", page.read().decode(), re.MULTILINE)[1])
+        return read_metrics(self.address(node))["quorate_fetched_bytes_total"]
 
     def isrs(self):
         description = json.loads(self.run("topic", "describe", TOPIC, "--output", "json"))

@@ -17,7 +17,7 @@ import pykafka
 import pytest
 from apache_kafka import java
 from confluent_kafka import TopicPartition
-from harness import Cluster, wait_until
+from harness import wait_until
 from pykafka.common import OffsetType
 
 # `.ci/store` also runs these tests, with a debug build on a machine that may be busy.
@@ -121,30 +121,21 @@ class TwinWriter:
 
 
 @pytest.fixture(scope="module")
-def shared_cluster():
-    environment = {"QUORATE_STORE": f"{os.environ['STORE']}/{uuid.uuid4()}"} if "STORE" in os.environ else {}
-    with Cluster(environment=environment) as cluster:
-        cluster.run("cluster", "set", "store-interval=1s", "balance=off")
-        create_topics(cluster)
-        if environment:
-            assert environment["QUORATE_STORE"] in cluster.run("cluster", "status"), "the nodes use another store"
-        yield cluster
-
-
-@pytest.fixture
-def cluster(shared_cluster):
+def cluster(start_shared_cluster):
     """All tests use one cluster, because they only read the twins, which take a while to write and upload."""
-    yield shared_cluster
-    shared_cluster.print_logs()
+    environment = {"QUORATE_STORE": f"{os.environ['STORE']}/{uuid.uuid4()}"} if "STORE" in os.environ else {}
+    cluster = start_shared_cluster(environment=environment)
+    cluster.run("cluster", "set", "store-interval=1s", "balance=off")
+    create_topics(cluster)
+    if environment:
+        assert environment["QUORATE_STORE"] in cluster.run("cluster", "status"), "the nodes use another store"
+    return cluster
 
 
 @pytest.fixture(scope="module")
-def writer(shared_cluster):
+def writer(cluster):
     writer = TwinWriter()
-    try:
-        writer.write_overlapping_transactions(shared_cluster)
-    finally:
-        shared_cluster.print_logs()
+    writer.write_overlapping_transactions(cluster)
     return writer
 
 

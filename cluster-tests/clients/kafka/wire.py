@@ -98,8 +98,9 @@ def coordinator_node(cluster, group):
 class Member:
     """A member of a group whose leader assigns nothing to anybody."""
 
-    def __init__(self, nodes, group):
+    def __init__(self, nodes, group, session_seconds=30):
         self.nodes, self.group, self.id, self.connection = nodes, group, "", None
+        self.session_ms = session_seconds * 1000
 
     async def connect(self):
         """Raises TimeoutError if the group has no coordinator that answers for 30 s."""
@@ -116,7 +117,7 @@ class Member:
         if self.connection is None:
             await self.connect()
         while True:
-            joining = string(self.group) + struct.pack(">ii", 30_000, 60_000) + string(self.id) + string("consumer")
+            joining = string(self.group) + struct.pack(">ii", self.session_ms, 60_000) + string(self.id) + string("consumer")
             joining += struct.pack(">i", 1) + string("range") + data(b"")
             joined = await self.connection.call(JOIN, joining)
             _, error, self.generation = joined.number("i"), joined.number("h"), joined.number("i")

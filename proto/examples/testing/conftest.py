@@ -21,6 +21,9 @@ TIMEOUT_SECONDS = 60
 class QuorateCluster:
     """A running `quorate dev` on free ports. Its nodes are numbered from 1."""
 
+    #: In its own session, `quorate dev` can clean up even if the whole process group of the tests is killed.
+    has_own_session = True
+
     def __init__(self, nodes=3, topics=None, flags=(), environment=None):
         """Starts the cluster, and waits until the topics have leaders.
 
@@ -36,10 +39,13 @@ class QuorateCluster:
         command = [self._binary, "dev", f"--nodes={nodes}", "--base-port=0", "--exit-with-parent", "--output=json"]
         command += [f"--topic={name}:{partitions}" for name, partitions in (topics or {}).items()]
         command += flags
-        # The pipe to standard input closes when this process ends, which stops the cluster. In its own session,
-        # `quorate dev` can clean up even if the whole process group of the tests is killed.
+        # The pipe to standard input closes when this process ends, which stops the cluster.
         self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=self._environment, start_new_session=True
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=self._environment,
+            start_new_session=self.has_own_session,
         )
         try:
             status = {}
