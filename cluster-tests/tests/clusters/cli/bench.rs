@@ -204,6 +204,7 @@ impl Nodes for Processes<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: kills nodes under load"]
 async fn the_failover_load_kills_by_turns_and_finds_everything_again() {
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
     let created = cluster

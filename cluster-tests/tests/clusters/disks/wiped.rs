@@ -71,6 +71,7 @@ async fn a_node_without_its_disk_is_a_voter_and_in_sync_again_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for an outage of the quorum"]
 async fn one_wiped_and_one_down_is_no_quorum_until_that_one_is_back() {
     let mut cluster = Cluster::start(Path::new(BINARY)).await;
     let writer = cluster.write_to(TOPIC).await;

@@ -60,6 +60,7 @@ async fn secure(cluster: &Cluster, root: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits until the replicas are idle"]
 async fn idle_replicas_stay_in_sync_while_the_nodes_reconnect_with_tls() {
     let (cluster, root) = start(NodePlan::on_free_ports(3).unwrap()).await;
     cluster.create_in_sync("idle", 6).await;

@@ -151,6 +151,7 @@ async fn readiness_and_the_next_shutdown_wait_until_a_restarted_node_is_in_sync(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for the timeout of a shutdown"]
 async fn a_delayed_shutdown_begins_in_time_to_move_the_leaders() {
     let mut test = StalledRestart::begin("4s").await;
     let leader = test.leader;

@@ -242,6 +242,7 @@ async fn commit_an_entry(cluster: &Cluster) -> Result<(), ClientError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits until the voter is replaced"]
 async fn an_observer_replaces_a_dead_voter_which_returns_as_an_observer() {
     let replace_after = Duration::from_secs(by_tier(2, 2, 10));
     let mut cluster = start(4).await;

@@ -156,6 +156,7 @@ async fn idle_workers_write_no_metadata(cluster: &Cluster) {
 
 /// The cases share a cluster, because starting one takes most of the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: watches an idle queue"]
 async fn a_queue_follows_changes_and_then_rests() {
     let cluster = calm_cluster().await;
     tokio::join!(

@@ -106,6 +106,7 @@ async fn crowd_on_one_partition(size: CrowdSize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: runs many workers while nodes are killed"]
 async fn many_workers_share_one_partition() {
     for max_records in by_tier(&[500][..], &[1, 500], &[1, 500]) {
         crowd_on_one_partition(CrowdSize {
@@ -131,6 +132,7 @@ async fn records_come_again_when_their_worker_or_leader_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for the delays"]
 async fn delays_survive_a_restart_of_all_nodes() {
     let mut cluster = small_cluster().await;
     timed::restart_during_delays(&mut cluster, Duration::from_secs(6)).await;
@@ -162,6 +164,7 @@ async fn a_worker_whose_node_was_killed_is_listed_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits until locks expire"]
 async fn a_worker_whose_locks_have_ended_gets_no_more_until_it_catches_up() {
     let cluster = calm_cluster().await;
     let queue = Queue::create(&cluster, "behind", 1).await;

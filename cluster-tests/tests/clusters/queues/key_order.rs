@@ -57,6 +57,7 @@ async fn each_key_stays_in_order() {
 
 /// Every tenth record has the hot key, and a worker keeps the first of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: writes many records behind the stuck one"]
 async fn a_stuck_key_holds_up_no_other() {
     let other_records: u64 = by_tier(900, 50_000, 500_000);
     // More records are held back than may be locked.

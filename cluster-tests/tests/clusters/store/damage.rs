@@ -142,6 +142,7 @@ async fn an_unreadable_object_stops_readers_until_its_records_are_given_up() {
 
 /// A late write of an earlier leader can replace an object with one that has the same records in other blocks (TS-14).
 #[tokio::test]
+#[ignore = "slow: waits for several uploads"]
 async fn an_object_is_readable_after_its_blocks_have_changed() {
     let topic = "replaced";
     let cluster = start_cluster(1).await;

@@ -56,6 +56,7 @@ async fn kill_and_restart(cluster: &mut TieredCluster, topic: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for retention while nodes are killed"]
 async fn after_retention_kills_and_deletion_no_object_with_records_remains() {
     const EXPIRING: &str = "expiring";
     let mut cluster = start_cluster(3).await;

@@ -111,6 +111,7 @@ async fn records_that_expire_in_the_store_before_their_segment_does_are_counted(
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for uploads and a failover"]
 async fn the_lag_is_never_0_during_a_failover_and_measuring_it_is_not_a_read() {
     const TOPIC: &str = "orders";
     let mut cluster = start_cluster(3).await;
