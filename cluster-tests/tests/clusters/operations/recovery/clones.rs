@@ -49,7 +49,6 @@ async fn assert_unchanged(store: &TestStore, objects: &BTreeMap<String, Vec<u8>>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits until the claim is renewed"]
 async fn a_clone_changes_nothing_in_the_store_and_its_recovery_is_a_copy() {
     let store = TestStore::from_env();
     let mut original = start_original(&store).await;
