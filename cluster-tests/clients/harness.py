@@ -137,12 +137,14 @@ class Cluster(_import_fixture().QuorateCluster):
         """Returns the process IDs of the running nodes."""
         return [int(pid) for pid in run(["pgrep", "--parent", self._process.pid]).split()]
 
+    def status(self, *options):
+        """Returns the output of `quorate cluster status`, whose exit status only reports the cluster's health."""
+        command = self.command("cluster", "status", *options)
+        return subprocess.run(command, stdout=subprocess.PIPE, text=True, env=self._environment, timeout=COMMAND_SECONDS).stdout
+
     def controller(self):
         """Returns the active controller, or `None` during an election."""
-        # The exit status of this command only reports the cluster's health.
-        command = self.command("cluster", "status", "--output", "json")
-        status = subprocess.run(command, stdout=subprocess.PIPE, env=self._environment, timeout=COMMAND_SECONDS)
-        return json.loads(status.stdout).get("controller")
+        return json.loads(self.status("--output", "json")).get("controller")
 
     def leaders(self, topic):
         """Returns the leader of each partition, or `None` for a partition that has none."""

@@ -127,8 +127,9 @@ def cluster(start_shared_cluster):
     cluster = start_shared_cluster(environment=environment)
     cluster.run("cluster", "set", "store-interval=1s", "balance=off")
     create_topics(cluster)
+    cluster.wait_until_healthy()
     if environment:
-        assert environment["QUORATE_STORE"] in cluster.run("cluster", "status"), "the nodes use another store"
+        assert environment["QUORATE_STORE"] in cluster.status(), "the nodes use another store"
     return cluster
 
 

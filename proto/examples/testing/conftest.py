@@ -144,7 +144,7 @@ class QuorateCluster:
             timeout=TIMEOUT_SECONDS,
         )
         if result.returncode != 0:
-            raise RuntimeError(f"`quorate {' '.join(arguments)}` failed: {result.stderr}")
+            raise RuntimeError(f"`quorate {' '.join(arguments)}` failed: {result.stdout}{result.stderr}")
         return result.stdout
 
 
