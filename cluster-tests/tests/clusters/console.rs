@@ -366,7 +366,8 @@ async fn a_failover_is_shown_as_clients_see_it() {
     record_duration("pause on the page", shown);
     record_duration("pause of a client", measured);
     // Both writers saw the same outage, but each has its own backoff, and a busy machine may stall just one of them.
-    let (shorter, longer) = (shown.min(measured), shown.max(measured));
+    let shorter = shown.min(measured);
+    let longer = shown.max(measured);
     assert!(
         !shown.is_zero() && longer <= shorter * 3 + Duration::from_secs(2),
         "the page shows a pause of {shown:?}, but a client measured {measured:?}"
