@@ -4,6 +4,6 @@ description: A replicated log in one binary, for Kafka and gRPC clients
 type: application
 version: 1.0.0-rc.1
 appVersion: 1.0.0-rc.1
-# Node IDs start at 1, which needs `ordinals.start` in the StatefulSet.
+# The chart numbers its nodes from 1, which needs `ordinals.start` in the StatefulSet.
 kubeVersion: ">=1.31.0-0"
 keywords: [kafka, streaming, log]

@@ -93,9 +93,9 @@ impl SettingKind {
         };
 
         match self {
-            Self::Node => match value.parse::<NodeId>() {
-                Ok(node) if node.get() > 0 => Ok(node.to_string()),
-                _ => Err("must be a whole number, 1 or more".to_owned()),
+            Self::Node => match parse_node_id(value) {
+                Some(node) => Ok(node.to_string()),
+                None => Err(format!("must be a whole number from 0 to {}", i32::MAX)),
             },
             Self::Listener => match value.parse::<Endpoint>() {
                 Ok(endpoint) => Ok(endpoint.to_string()),
@@ -208,6 +208,12 @@ fn check_levels(text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Parses a node ID. It must fit into Kafka's broker ID, which is a signed number.
+fn parse_node_id(text: &str) -> Option<NodeId> {
+    let number: i32 = text.parse().ok()?;
+    u32::try_from(number).ok().map(NodeId::new)
+}
+
 /// Parses `1@host:port,2@host:port,…`.
 ///
 /// # Errors
@@ -218,8 +224,7 @@ pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> 
         let malformed =
             || format!("{part:?} must have the form node@host:port, such as 1@127.0.0.1:7071");
         let (id, address) = part.split_once('@').ok_or_else(malformed)?;
-        let node = id.parse().ok().filter(|node: &NodeId| node.get() > 0);
-        let node = node.ok_or_else(malformed)?;
+        let node = parse_node_id(id).ok_or_else(malformed)?;
         let endpoint = parse_advertised(address).map_err(|why| format!("node {node}: {why}"))?;
 
         if controllers

@@ -59,7 +59,7 @@ settings! {
     /// Every setting of a node, in the order in which the help and `--print-config` show them.
     KEYS: SettingDefinition;
 
-    /// ID of this node: a number of 1 or more that is unique in the cluster
+    /// ID of this node: a number of 0 or more that is unique in the cluster
     node_id: NodeId = key("node-id", Kind::Node, None);
     /// Directory in which this node stores all its data
     data_dir: PathBuf = key("data-dir", Kind::Path, None);
@@ -254,7 +254,9 @@ mod tests {
         for wrong in ["", "verbose", "loud=", "=info", "info,", "a b=info"] {
             assert!(check("log-level", wrong).is_err(), "{wrong:?}");
         }
-        assert!(check("node-id", "0").is_err());
+        assert_eq!(check("node-id", "0").as_deref(), Ok("0"));
+        assert!(check("node-id", "-1").is_err());
+        assert!(check("node-id", "2147483648").is_err());
         assert!(check("listen", "7070").is_err());
     }
 

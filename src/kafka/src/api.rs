@@ -325,8 +325,8 @@ fn nodes<'a>(
     assignments: impl Iterator<Item = &'a Vec<i32>>,
 ) -> Result<Vec<Vec<NodeId>>, RequestError> {
     let node = |number: &i32| match u32::try_from(*number) {
-        Ok(id) if id > 0 => Ok(NodeId::new(id)),
-        _ => {
+        Ok(id) => Ok(NodeId::new(id)),
+        Err(_) => {
             let why = format!("there is no broker {number}");
             Err(RequestError::new(ErrorCode::InvalidReplicaAssignment, why))
         }

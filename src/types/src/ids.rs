@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use uuid::Uuid;
 
-/// A node's id: a number of 1 or more that the operator chooses and that is unique in the cluster.
+/// A node's id: a number of 0 or more that the operator chooses and that is unique in the cluster.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]

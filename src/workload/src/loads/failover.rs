@@ -291,10 +291,10 @@ impl FailoverRun {
                 .collect();
             nodes.sort_unstable();
 
-            let previous_id = previous.map_or(0, NodeId::get);
+            let previous_id = previous.map(NodeId::get);
             let next = nodes
                 .iter()
-                .find(|node| **node > previous_id)
+                .find(|node| Some(**node) > previous_id)
                 .or(nodes.first());
             let next = *next.ok_or("there is no other node to kill")?;
             Ok((NodeId::new(next), next == controller))
