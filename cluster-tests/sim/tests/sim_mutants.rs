@@ -150,6 +150,7 @@ mutants! {
         a_queue_that_ignores_lost_records: NoQueueTruncation,
         a_queue_that_delivers_before_its_start_is_stored: UnstoredQueueStart,
         an_unread_record_that_counts_as_deleted: UnreadIsGone,
+        a_record_that_is_given_up_for_another_ones_failure: BlameSharedDelivery,
         an_acknowledgment_of_another_workers_record: AnyLockHolder,
         a_backoff_that_a_new_leader_forgets: ForgetBackoff,
         a_successor_that_is_delivered_early: SuccessorBeforeStored,

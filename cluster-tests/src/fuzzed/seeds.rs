@@ -356,7 +356,10 @@ fn queue_entries(partition: TopicPartition) -> [Vec<Command>; 2] {
     };
 
     let record = OpenRecord {
+        deliveries: 4,
         failures: 2,
+        closes: 1,
+        is_suspect: true,
         due: Some(Timestamp::from_millis(20_000)),
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
@@ -378,6 +381,7 @@ fn queue_entries(partition: TopicPartition) -> [Vec<Command>; 2] {
         counts: QueueCounts {
             held: 1,
             given_up: 2,
+            suspects: 1,
         },
     };
 

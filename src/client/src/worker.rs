@@ -33,7 +33,8 @@ use crate::worker::types::{DeliveryId, QueueRecord, WorkerOptions};
 /// deliveries fail, and their records are delivered again.
 ///
 /// To stop without leaving records unfinished, call [`Self::drain`], process records until [`Self::poll`] returns `None`,
-/// and call [`Self::close`]. A record that has no outcome when the worker is closed or dropped counts as a failed delivery.
+/// and call [`Self::close`]. A record that has no outcome when the worker is closed is delivered again. If the worker is
+/// dropped, that also counts as a failed delivery.
 ///
 /// ```no_run
 /// # use quorate_client::{Client, WorkerOptions};

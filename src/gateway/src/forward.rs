@@ -1,6 +1,7 @@
 //! The interface through which the gateway queries other nodes, such as the leader of a partition that it must read.
 //! A client request that is forwarded as a whole does not use it: the gRPC frontend forwards that unchanged.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -13,7 +14,7 @@ use quorate_controller::LoadSource;
 use quorate_group::QueueStatus;
 use quorate_quorum::QuorumDescription;
 use quorate_record::Batch;
-use quorate_types::{Endpoint, ErrorCode, GroupId, NodeId, RequestError, TopicPartition};
+use quorate_types::{Endpoint, ErrorCode, GroupId, MemberId, NodeId, RequestError, TopicPartition};
 
 use crate::calls::{OffsetLookup, PartitionMetadata};
 
@@ -69,6 +70,15 @@ pub trait Forward: LoadSource {
         to: &Endpoint,
         group: &GroupId,
     ) -> Result<Vec<(TopicPartition, QueueStatus)>, ForwardError>;
+
+    /// Tells a leader which workers of a queue `node` has reserved, and returns those that are still busy there (Q14).
+    async fn reserve_workers(
+        &self,
+        to: &Endpoint,
+        group: &GroupId,
+        node: NodeId,
+        workers: &BTreeSet<MemberId>,
+    ) -> Result<BTreeSet<MemberId>, ForwardError>;
 
     /// Asks the leader of the metadata quorum for its members' progress.
     async fn describe_quorum(

@@ -43,11 +43,13 @@ pub use member::{
 };
 pub use members::{GroupState, classic_partitions, partition_owners};
 pub use plan::{PendingChanges, Release, next_change, preferred_assignor};
+pub use queue::attempts::{Company, SessionEnd};
 pub use queue::partition::{
     AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, Demand, DiscardCause,
     LeaderLog, QueueContext, SharePartition, WorkerSession,
 };
 pub use queue::reads::{BacklogLimits, QueueRead, QueueRecord};
+pub use queue::reservations::{MAX_RESERVATIONS, Reservations};
 pub use queue::settings::{QueueSettings, ReleaseBackoff};
 pub use queue::status::{QueueProblem, QueueProblemKind, QueueStatus};
 pub use subscription::SubscriptionSize;

@@ -319,6 +319,8 @@ pub enum Bug {
     UnstoredQueueStart,
     /// An open record counts as deleted although no read has covered its offset (violates Q4).
     UnreadIsGone,
+    /// The end of a worker's session can give up a record although the worker had others (violates Q6).
+    BlameSharedDelivery,
     /// A worker can acknowledge another worker's record (violates Q5).
     AnyLockHolder,
     /// A new leader forgets when delayed records are due (violates Q6).

@@ -6,7 +6,7 @@ use std::ops::Range;
 use quorate_group::{
     AcknowledgeTicket, DiscardCause, LeaderLog, QueueRecord, SharePartition, WorkerSession,
 };
-use quorate_metadata::{CommittedPosition, QueueUpdate};
+use quorate_metadata::{CommittedPosition, DeadCause, QueueUpdate};
 use quorate_types::{LeaderEpoch, Offset, Timestamp, TransactionKey};
 
 use crate::queues::metadata::{PARTITION, QueueImage, group};
@@ -33,6 +33,8 @@ pub(super) struct QueueLeader {
     pub(super) high_watermark: usize,
     /// The session to which each offset was last delivered.
     pub(super) holders: BTreeMap<Offset, WorkerSession>,
+    /// The offsets whose last delivery was made alone, or was released.
+    pub(super) blamable: BTreeSet<Offset>,
     /// By record ID.
     pub(super) unanswered: Vec<(AcknowledgeTicket, u64, Promise)>,
     pub(super) dead_letters: Option<DeadLetters>,
@@ -58,6 +60,7 @@ impl QueueLeader {
             queue: SharePartition::load(group(), image.committed.as_ref(), reset, &leader_log),
             high_watermark,
             holders: BTreeMap::new(),
+            blamable: BTreeSet::new(),
             unanswered: Vec::new(),
             dead_letters: None,
         }
@@ -92,6 +95,11 @@ impl QueueLeader {
         has_dead_letters: bool,
     ) {
         for (offset, cause) in self.queue.take_discarded() {
+            if cause == DiscardCause::GivenUp(DeadCause::DeliveryLimit)
+                && !self.blamable.contains(&offset)
+            {
+                oracle.wrongly_given_up = Some(offset);
+            }
             if cause != DiscardCause::Deleted && !has_dead_letters {
                 oracle.finished.insert(log[offset.get() as usize].id);
             }

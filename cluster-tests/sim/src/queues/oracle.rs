@@ -53,6 +53,7 @@ pub(super) struct QueueOracle {
     pub(super) backoff_ends: BTreeMap<u64, Timestamp>,
     /// Delivered by the leader that was current at the time.
     pub(super) delivered: BTreeSet<u64>,
+    pub(super) wrongly_given_up: Option<Offset>,
 }
 
 impl QueueOracle {
@@ -82,6 +83,15 @@ impl QueueOracle {
             return Err(format!("I45 record {id} gets a second dead letter"));
         }
         Ok(())
+    }
+
+    pub(super) fn check_give_ups(&self) -> Result<(), String> {
+        match self.wrongly_given_up {
+            Some(offset) => Err(format!(
+                "I47 offset {offset} is given up, but its worker may have failed on another record"
+            )),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn check_state(

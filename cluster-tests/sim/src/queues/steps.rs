@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_group::{
-    AcknowledgeType, BacklogLimits, Demand, QueueContext, QueueRead, QueueSettings, ReleaseBackoff,
-    SharePartition, WorkerSession,
+    AcknowledgeType, BacklogLimits, Company, Demand, QueueContext, QueueRead, QueueSettings,
+    ReleaseBackoff, SessionEnd, SharePartition, WorkerSession,
 };
 use quorate_metadata::{CommittedPosition, KeyHash, QueueState, QueueUpdate, TransactionStatus};
 use quorate_types::{ClusterTime, LeaderEpoch, Offset, Timestamp};
@@ -115,6 +115,7 @@ impl QueueRun {
             } else {
                 self.step(true)?;
             }
+            self.oracle.check_give_ups()?;
         }
 
         if let Some(clocks) = &mut self.clocks {
@@ -237,7 +238,10 @@ impl QueueRun {
             84..90 => drop(take_any(&mut self.proposals, &mut self.rng)),
             90..93 => {
                 let session = WorkerSession(self.rng.random_range(0..WORKERS as u64));
-                self.with_queue(latest.leader, |queue, cx| queue.end_session(cx, session));
+                let end = [SessionEnd::Closed, SessionEnd::Lost][self.rng.random_range(0..2)];
+                self.with_queue(latest.leader, |queue, cx| {
+                    queue.end_session(cx, session, end)
+                });
             }
             93..97 if self.settings.has_dead_letters => self.disturb_transaction(latest.leader),
             _ => drop(take_any(&mut self.jobs, &mut self.rng)),
@@ -537,10 +541,18 @@ impl QueueRun {
             max_records: self.rng.random_range(1..3),
             workers: WORKERS,
             waiting: self.rng.random_range(1..3),
-            is_response_empty: self.rng.random_bool(0.8),
         };
-        let acquisition = self.with_queue(node, |queue, cx| queue.acquire(cx, demand));
-        for (offset, _) in acquisition.unwrap_or_default().records {
+        let company = [Company::Alone, Company::Shared][self.rng.random_range(0..2)];
+        let is_reserved = self.rng.random_bool(0.8);
+        let acquisition = self.with_queue(node, |queue, cx| {
+            if is_reserved && queue.has_ready_suspects() {
+                queue.acquire_suspect(cx, demand.session, company)
+            } else {
+                Some(queue.acquire(cx, demand))
+            }
+        });
+        let acquisition = acquisition.flatten().unwrap_or_default();
+        for (offset, _) in acquisition.records {
             let exists = self.read(node, offset, 1, |queue, _, read| {
                 if read.records.is_empty() {
                     queue.return_unsent(demand.session, offset);
@@ -554,6 +566,11 @@ impl QueueRun {
                 continue;
             };
             leader.holders.insert(offset, demand.session);
+            if acquisition.is_isolated && company == Company::Alone {
+                leader.blamable.insert(offset);
+            } else {
+                leader.blamable.remove(&offset);
+            }
             let job = Job {
                 node,
                 epoch: leader.epoch,
@@ -601,6 +618,9 @@ impl QueueRun {
             Some(kind) if has_failures => *kind,
             _ => Accept,
         };
+        if let (Release(_), Some(leader)) = (kind, &mut self.leaders[job.node]) {
+            leader.blamable.insert(job.offset);
+        }
         let acknowledgment = [(job.offset..job.offset.next(), kind)];
         let result = self.with_queue(job.node, |queue, cx| {
             queue.acknowledge(cx, job.session, &acknowledgment)

@@ -7,5 +7,6 @@ mod dead_letters;
 mod failures;
 mod key_order;
 mod log_contents;
+mod poison;
 mod setup;
 mod wrong_input;

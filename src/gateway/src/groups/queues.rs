@@ -1,4 +1,4 @@
-//! Runs the queues (share groups, KIP-932) in the partitions that this node leads. The rules are Q1 to Q13 in the README
+//! Runs the queues (share groups, KIP-932) in the partitions that this node leads. The rules are Q1 to Q14 in the README
 //! of the `group` crate, whose [`SharePartition`](quorate_group::SharePartition) makes the decisions about records.
 //!
 //! - The [`Dispatcher`](dispatcher::Dispatcher) has the state of all queues behind one lock, and never waits for anything.
@@ -18,5 +18,6 @@ mod driver;
 mod jobs;
 mod partition;
 pub(crate) mod queue;
+mod rounds;
 mod shared;
 pub(crate) mod worker;

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use imbl::OrdMap;
-use quorate_metadata::{DeadCause, KeyHash, MAX_OPEN_RECORDS, OpenRecord};
+use quorate_metadata::{KeyHash, MAX_OPEN_RECORDS, OpenRecord};
 use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
 use crate::queue::reads::{BacklogLimits, QueueRead, QueueRecord};
@@ -50,6 +50,9 @@ pub(super) struct Backlog {
     /// The next offset that the rescan needs, until it has reached `next` (Q8).
     rescan_offset: Option<Offset>,
     ready: BTreeSet<Offset>,
+    /// The ready records that must be delivered alone (Q14). They are not in `ready`.
+    ready_suspects: BTreeSet<Offset>,
+    suspect_count: u64,
     delayed: BTreeSet<(Timestamp, Offset)>,
     /// Waiting for the rescan, or for the image to show that the previous record of their key is done.
     blocked: BTreeSet<Offset>,
@@ -69,6 +72,7 @@ impl Backlog {
             ..Self::default()
         };
         for (offset, record) in open {
+            backlog.suspect_count += u64::from(record.is_suspect);
             if is_injected(Bug::ForgetBackoff) {
                 backlog.open[&offset].due = None;
             }
@@ -100,6 +104,15 @@ impl Backlog {
 
     pub(super) fn ready(&self) -> &BTreeSet<Offset> {
         &self.ready
+    }
+
+    pub(super) fn ready_suspects(&self) -> &BTreeSet<Offset> {
+        &self.ready_suspects
+    }
+
+    /// The number of open records that are suspects, whether or not they are ready.
+    pub(super) fn suspect_count(&self) -> u64 {
+        self.suspect_count
     }
 
     pub(super) fn dead(&self) -> &BTreeSet<Offset> {
@@ -137,6 +150,14 @@ impl Backlog {
         } else if let Some(due) = record.due {
             self.delayed.insert((due, offset));
         } else {
+            self.make_ready(offset);
+        }
+    }
+
+    fn make_ready(&mut self, offset: Offset) {
+        if self.open[&offset].is_suspect {
+            self.ready_suspects.insert(offset);
+        } else {
             self.ready.insert(offset);
         }
     }
@@ -144,6 +165,7 @@ impl Backlog {
     /// Takes an open record out of its set.
     pub(super) fn unschedule(&mut self, offset: Offset) {
         self.ready.remove(&offset);
+        self.ready_suspects.remove(&offset);
         self.blocked.remove(&offset);
         self.dead.remove(&offset);
         if let Some(due) = self.open[&offset].due {
@@ -172,14 +194,14 @@ impl Backlog {
             && due <= now
         {
             self.delayed.pop_first();
-            self.ready.insert(offset);
+            self.make_ready(offset);
         }
     }
 
     /// Makes a record ready if it is still delayed until `due`.
     pub(super) fn release(&mut self, offset: Offset, due: Timestamp) {
         if self.delayed.remove(&(due, offset)) {
-            self.ready.insert(offset);
+            self.make_ready(offset);
         }
     }
 
@@ -241,11 +263,10 @@ impl Backlog {
 
     fn open_record(&mut self, offset: Offset, key: Option<KeyHash>, due: Option<Timestamp>) {
         let record = OpenRecord {
-            failures: 0,
             due,
             key,
             has_successors: key.is_some_and(|key| self.keys[&key].has_successors()),
-            dead: None,
+            ..OpenRecord::default()
         };
         self.open.insert(offset, record);
         self.schedule(offset);
@@ -318,26 +339,17 @@ impl Backlog {
             .map(|(offset, _)| *offset)
     }
 
-    /// Records a failed delivery, and schedules the next one.
-    pub(super) fn retry(&mut self, offset: Offset, failures: u16, due: Option<Timestamp>) {
-        let record = &mut self.open[&offset];
-        record.failures = failures;
-        record.due = due;
-        self.schedule(offset);
-    }
-
-    /// Records the last failed delivery of a record that must be written to the dead-letter topic.
-    pub(super) fn mark_dead(&mut self, offset: Offset, cause: DeadCause) {
-        let record = &mut self.open[&offset];
-        record.failures = record.failures.saturating_add(1);
-        record.due = None;
-        record.dead = Some(cause);
+    /// Takes a record's counts and its new state after a delivery, and schedules it.
+    pub(super) fn end_delivery(&mut self, offset: Offset, record: OpenRecord) {
+        let earlier = std::mem::replace(&mut self.open[&offset], record);
+        self.suspect_count += u64::from(record.is_suspect && !earlier.is_suspect);
         self.schedule(offset);
     }
 
     /// Removes a record that is done, and opens the next one with its key.
     pub(super) fn finish(&mut self, offset: Offset) {
         self.unschedule(offset);
+        self.suspect_count -= u64::from(self.open[&offset].is_suspect);
         let Some(key) = self.open.remove(&offset).and_then(|record| record.key) else {
             return;
         };

@@ -16,6 +16,8 @@ pub(super) struct Locks {
     by_expiry: BTreeSet<(Duration, Offset)>,
     /// A session without locks has no entry.
     by_session: BTreeMap<WorkerSession, BTreeSet<Offset>>,
+    /// The locks whose holders have had no other record since they got this one (Q14).
+    alone: BTreeSet<Offset>,
 }
 
 impl Locks {
@@ -40,12 +42,31 @@ impl Locks {
         self.by_expiry.first().copied()
     }
 
-    /// Takes or renews a lock.
+    pub(super) fn is_alone(&self, offset: Offset) -> bool {
+        self.alone.contains(&offset)
+    }
+
+    pub(super) fn mark_alone(&mut self, offset: Offset) {
+        self.alone.insert(offset);
+    }
+
+    pub(super) fn mark_shared(&mut self, offset: Offset) {
+        self.alone.remove(&offset);
+    }
+
+    /// Locks a record that has no lock.
     pub(super) fn insert(&mut self, offset: Offset, session: WorkerSession, expires_at: Duration) {
-        self.remove(offset);
         self.by_offset.insert(offset, (session, expires_at));
         self.by_expiry.insert((expires_at, offset));
         self.by_session.entry(session).or_default().insert(offset);
+    }
+
+    pub(super) fn renew(&mut self, offset: Offset, expires_at: Duration) {
+        if let Some((_, expiry)) = self.by_offset.get_mut(&offset) {
+            self.by_expiry.remove(&(*expiry, offset));
+            self.by_expiry.insert((expires_at, offset));
+            *expiry = expires_at;
+        }
     }
 
     pub(super) fn remove(&mut self, offset: Offset) {
@@ -53,6 +74,7 @@ impl Locks {
             return;
         };
         self.by_expiry.remove(&(expires_at, offset));
+        self.alone.remove(&offset);
         if let Some(offsets) = self.by_session.get_mut(&session) {
             offsets.remove(&offset);
             if offsets.is_empty() {

@@ -13,6 +13,9 @@ use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
 };
 
+use crate::queue::attempts::{
+    Company, DeliveryEnd, SessionEnd, Verdict, count_delivery, max_group_size,
+};
 use crate::queue::backlog::Backlog;
 use crate::queue::locks::Locks;
 use crate::queue::reads::{BacklogLimits, QueueRead};
@@ -75,8 +78,6 @@ pub struct Demand {
     pub workers: usize,
     /// Those of them that are waiting for records now. They share the records that are ready.
     pub waiting: usize,
-    /// Whether the response has no records of other partitions yet.
-    pub is_response_empty: bool,
 }
 
 /// The records that a worker has been given.
@@ -84,7 +85,7 @@ pub struct Demand {
 pub struct Acquisition {
     /// Their offsets in ascending order, each with the number of this delivery, counted from 1.
     pub records: Vec<(Offset, u16)>,
-    /// Whether the response must have no other record (Q6).
+    /// Whether this is a suspect, which the worker should have without any other record (Q14).
     pub is_isolated: bool,
 }
 
@@ -266,48 +267,116 @@ impl SharePartition {
         }
     }
 
-    /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5).
+    /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5). They are never suspects.
     pub fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Acquisition {
         self.tick(cx);
-        let pending_since = self.pending.as_ref().map(|pending| pending.since);
-        if !cx.has_lease || pending_since.is_some_and(|since| cx.now >= since + MAX_UNDECIDED) {
+        if !self.may_deliver(cx) {
             return Acquisition::default();
         }
 
         let settings = cx.settings;
         let lock_share = (settings.max_locks / demand.workers.max(1)).max(1);
-        let count = demand
+        let mut count = demand
             .max_records
             .min(lock_share.saturating_sub(self.locks.count_of(demand.session)))
-            .min(settings.max_locks.saturating_sub(self.locks.len()))
+            .min(self.free_locks(settings))
             .min(self.backlog.ready().len().div_ceil(demand.waiting.max(1)));
 
-        // A record that kills its workers must not take other records with it to the delivery limit (Q6).
-        let isolate_from = settings.delivery_limit.saturating_sub(2).max(1);
-        let mut acquisition = Acquisition::default();
+        let mut offsets = Vec::new();
         for &offset in self.backlog.ready().range(..cx.readable_end) {
-            if acquisition.records.len() == count || acquisition.is_isolated {
+            let record = &self.backlog.open()[&offset];
+            count = count.min(max_group_size(record, settings.delivery_limit));
+            if offsets.len() >= count {
                 break;
             }
-
-            let failures = self.backlog.open()[&offset].failures;
-            if failures >= isolate_from {
-                if !demand.is_response_empty || !acquisition.records.is_empty() {
-                    continue;
-                }
-                acquisition.is_isolated = true;
-            }
-            acquisition
-                .records
-                .push((offset, failures.saturating_add(1)));
+            offsets.push(offset);
         }
 
-        for &(offset, _) in &acquisition.records {
-            self.backlog.unschedule(offset);
-            self.locks
-                .insert(offset, demand.session, cx.now + settings.lock_duration);
+        let records = offsets
+            .into_iter()
+            .map(|offset| self.lock(cx, demand.session, offset));
+        Acquisition {
+            records: records.collect(),
+            is_isolated: false,
         }
-        acquisition
+    }
+
+    /// Locks the first suspect for a worker that has been [reserved](crate::Reservations) (Q14).
+    pub fn acquire_suspect(
+        &mut self,
+        cx: &QueueContext<'_>,
+        session: WorkerSession,
+        company: Company,
+    ) -> Option<Acquisition> {
+        self.tick(cx);
+        let offset = self.deliverable_suspects(cx).next()?;
+        let record = self.lock(cx, session, offset);
+        if company == Company::Alone {
+            self.locks.mark_alone(offset);
+        }
+        Some(Acquisition {
+            records: vec![record],
+            is_isolated: true,
+        })
+    }
+
+    /// The suspects that can be delivered now, in ascending order.
+    pub fn deliverable_suspects(
+        &self,
+        cx: &QueueContext<'_>,
+    ) -> impl Iterator<Item = Offset> + use<'_> {
+        let count = if self.may_deliver(cx) {
+            cx.settings.max_locks.saturating_sub(self.locks.len())
+        } else {
+            0
+        };
+        let suspects = self.backlog.ready_suspects().range(..cx.readable_end);
+        suspects.copied().take(count)
+    }
+
+    /// Whether any suspect waits for a worker.
+    pub fn has_ready_suspects(&self) -> bool {
+        !self.backlog.ready_suspects().is_empty()
+    }
+
+    /// Notes that the worker that has this suspect may now have other records too.
+    pub fn end_isolation(&mut self, offset: Offset) {
+        self.locks.mark_shared(offset);
+    }
+
+    fn may_deliver(&self, cx: &QueueContext<'_>) -> bool {
+        let pending_since = self.pending.as_ref().map(|pending| pending.since);
+        cx.has_lease && pending_since.is_none_or(|since| cx.now < since + MAX_UNDECIDED)
+    }
+
+    /// The locks that are left for records that are not suspects. Those would otherwise take every lock that ends.
+    pub fn free_locks(&self, settings: &QueueSettings) -> usize {
+        let taken = self.locks.len() + self.backlog.ready_suspects().len();
+        settings.max_locks.saturating_sub(taken)
+    }
+
+    /// Locks a ready record, and returns it with the number of this delivery.
+    fn lock(
+        &mut self,
+        cx: &QueueContext<'_>,
+        session: WorkerSession,
+        offset: Offset,
+    ) -> (Offset, u16) {
+        self.backlog.unschedule(offset);
+        self.locks
+            .insert(offset, session, cx.now + cx.settings.lock_duration);
+        let deliveries = self.backlog.open()[&offset].deliveries;
+        (offset, deliveries.saturating_add(1))
+    }
+
+    /// The session that has the lock of a record.
+    pub fn holder(&self, offset: Offset) -> Option<WorkerSession> {
+        self.locks.holder(offset)
+    }
+
+    /// Whether a session has any lock.
+    pub fn has_locks(&self, session: WorkerSession) -> bool {
+        self.locks.count_of(session) > 0
     }
 
     /// Takes back a record that was acquired but never sent to the worker. That does not count as a delivery.
@@ -353,11 +422,16 @@ impl SharePartition {
         for (offset, kind) in records {
             match kind {
                 AcknowledgeType::Accept => self.finish(offset),
-                AcknowledgeType::Release(delay) => self.fail(cx, offset, delay),
-                AcknowledgeType::Reject => self.give_up(cx, offset, DeadCause::Rejected),
+                AcknowledgeType::Release(delay) => {
+                    self.end_delivery(cx, offset, DeliveryEnd::Released, delay);
+                }
+                AcknowledgeType::Reject => {
+                    let mut record = self.backlog.open()[&offset];
+                    record.deliveries = record.deliveries.saturating_add(1);
+                    self.give_up(cx, offset, record, DeadCause::Rejected);
+                }
                 AcknowledgeType::Renew => {
-                    self.locks
-                        .insert(offset, session, cx.now + cx.settings.lock_duration);
+                    self.locks.renew(offset, cx.now + cx.settings.lock_duration);
                 }
             }
         }
@@ -374,10 +448,14 @@ impl SharePartition {
         ticket.0 <= self.stored_updates
     }
 
-    /// Ends a session's locks. Each counts as a failed delivery.
-    pub fn end_session(&mut self, cx: &QueueContext<'_>, session: WorkerSession) {
+    /// Ends a session's locks (Q6).
+    pub fn end_session(&mut self, cx: &QueueContext<'_>, session: WorkerSession, end: SessionEnd) {
+        let end = match end {
+            SessionEnd::Closed => DeliveryEnd::Closed,
+            SessionEnd::Lost => DeliveryEnd::Abandoned,
+        };
         while let Some(offset) = self.locks.first_of(session) {
-            self.fail(cx, offset, None);
+            self.end_delivery(cx, offset, end, None);
         }
     }
 
@@ -387,7 +465,7 @@ impl SharePartition {
         while let Some((expires_at, offset)) = self.locks.next_expiry()
             && expires_at <= cx.now
         {
-            self.fail(cx, offset, None);
+            self.end_delivery(cx, offset, DeliveryEnd::Abandoned, None);
         }
         self.release_due(cx);
 
@@ -432,10 +510,18 @@ impl SharePartition {
         self.finished += 1;
     }
 
-    fn give_up(&mut self, cx: &QueueContext<'_>, offset: Offset, cause: DeadCause) {
+    fn give_up(
+        &mut self,
+        cx: &QueueContext<'_>,
+        offset: Offset,
+        mut record: OpenRecord,
+        cause: DeadCause,
+    ) {
         if cx.settings.has_dead_letters {
+            record.due = None;
+            record.dead = Some(cause);
             self.locks.remove(offset);
-            self.backlog.mark_dead(offset, cause);
+            self.backlog.end_delivery(offset, record);
             self.has_outcomes = true;
         } else {
             self.finish(offset);
@@ -444,14 +530,26 @@ impl SharePartition {
         self.discarded.push((offset, DiscardCause::GivenUp(cause)));
     }
 
-    /// Counts a failed delivery of a locked record (Q6).
-    fn fail(&mut self, cx: &QueueContext<'_>, offset: Offset, delay: Option<Duration>) {
-        let failures = self.backlog.open()[&offset].failures.saturating_add(1);
-        if failures >= cx.settings.delivery_limit {
-            return self.give_up(cx, offset, DeadCause::DeliveryLimit);
-        }
+    /// Ends the delivery of a locked record that was neither accepted nor rejected (Q6). `delay` replaces the backoff.
+    fn end_delivery(
+        &mut self,
+        cx: &QueueContext<'_>,
+        offset: Offset,
+        end: DeliveryEnd,
+        delay: Option<Duration>,
+    ) {
+        let company = if self.locks.is_alone(offset) || is_injected(Bug::BlameSharedDelivery) {
+            Company::Alone
+        } else {
+            Company::Shared
+        };
+        let mut record = self.backlog.open()[&offset];
+        let delay = match count_delivery(&mut record, end, company, cx.settings.delivery_limit) {
+            Verdict::Return => Duration::ZERO,
+            Verdict::Retry(failures) => delay.unwrap_or(cx.settings.backoff.after(failures)),
+            Verdict::GiveUp => return self.give_up(cx, offset, record, DeadCause::DeliveryLimit),
+        };
 
-        let delay = delay.unwrap_or_else(|| cx.settings.backoff.after(failures));
         let millis = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
         let due = Timestamp::from_millis(cx.latest_time().millis().saturating_add(millis));
         if millis > 0 {
@@ -467,8 +565,8 @@ impl SharePartition {
                 .insert((cx.now.saturating_add(delay), offset, due));
         }
         self.locks.remove(offset);
-        self.backlog
-            .retry(offset, failures, (millis > 0).then_some(due));
+        record.due = (millis > 0).then_some(due);
+        self.backlog.end_delivery(offset, record);
         self.has_outcomes = true;
     }
 
@@ -532,6 +630,7 @@ impl SharePartition {
         QueueCounts {
             held,
             given_up: self.given_up,
+            suspects: self.backlog.suspect_count(),
         }
     }
 
@@ -564,7 +663,7 @@ impl SharePartition {
         Some(self.pending.insert(pending).update.clone())
     }
 
-    /// The number of records that can be delivered now.
+    /// The number of records that can be delivered now, without the suspects.
     pub fn ready_count(&self) -> usize {
         self.backlog.ready().len()
     }
@@ -600,7 +699,7 @@ impl SharePartition {
                 Some(session) => format!(
                     "is in progress at worker {} (delivery {})",
                     worker_name(session),
-                    record.failures + 1
+                    record.deliveries.saturating_add(1)
                 ),
                 None if backlog.is_blocked(*offset) && backlog.rescan_offset().is_some() => {
                     "waits while the new leader looks for the next record with its key".to_owned()

@@ -81,6 +81,7 @@ pub(super) fn waiting_reason(record: &OpenRecord, now: Timestamp) -> String {
             "is delayed for another {}",
             duration(Duration::from_millis(millis))
         ),
+        _ if record.is_suspect => "waits for a worker that has no other record".to_owned(),
         _ => UNREAD.to_owned(),
     };
     match record.failures {

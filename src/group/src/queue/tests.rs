@@ -13,9 +13,9 @@ use quorate_types::{
 };
 
 use crate::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, BacklogLimits, Demand, DiscardCause,
-    LeaderLog, QueueContext, QueueRead, QueueRecord, QueueSettings, ReleaseBackoff, SharePartition,
-    WorkerSession,
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, BacklogLimits, Company, Demand,
+    DiscardCause, LeaderLog, QueueContext, QueueRead, QueueRecord, QueueSettings, ReleaseBackoff,
+    SessionEnd, SharePartition, WorkerSession,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -27,6 +27,8 @@ struct TestQueue {
     now: Duration,
     workers: usize,
     has_lease: bool,
+    /// How suspects are delivered.
+    company: Company,
     /// The cluster time for a time on the wall clock.
     time_of: fn(Timestamp) -> ClusterTime,
     updates: u64,
@@ -59,6 +61,7 @@ impl TestQueue {
             now: Duration::ZERO,
             workers: 1,
             has_lease: true,
+            company: Company::Alone,
             time_of: ClusterTime::exactly,
             updates: 0,
         };
@@ -93,11 +96,12 @@ impl TestQueue {
             max_records,
             workers: self.workers,
             waiting: 1,
-            is_response_empty: true,
         };
+        let company = self.company;
         let acquisition = self.with(|queue, cx, read| {
             queue.read_new_records(cx, read, max_records, BacklogLimits::default());
-            queue.acquire(cx, demand)
+            let suspect = queue.acquire_suspect(cx, demand.session, company);
+            suspect.unwrap_or_else(|| queue.acquire(cx, demand))
         });
         acquisition
             .records
@@ -115,6 +119,10 @@ impl TestQueue {
         self.with(|queue, cx, _| {
             queue.acknowledge(cx, WorkerSession(session), &[(offsets(range), kind)])
         })
+    }
+
+    fn end_session(&mut self, session: u64, end: SessionEnd) {
+        self.with(|queue, cx, _| queue.end_session(cx, WorkerSession(session), end));
     }
 
     /// Makes an update, if one is due, and shows it in the image.
@@ -201,29 +209,87 @@ fn invalid_acknowledgments_change_nothing() {
 }
 
 #[test]
-fn a_record_that_kills_its_workers_is_given_up_alone() {
+fn a_record_that_ends_its_workers_is_given_up_alone() {
     const POISON: u64 = 250;
-    let mut test = TestQueue::new(QueueSettings::default(), 0..500);
-    let mut accepted = 0;
-    for session in 0..600 {
-        let records = test.fetch(session, 500);
-        if records.contains(&POISON) {
-            test.with(|queue, cx, _| queue.end_session(cx, WorkerSession(session)));
-            continue;
+    for (end, delivery_limit, poison_deliveries) in [
+        (SessionEnd::Lost, 5, 5),
+        (SessionEnd::Lost, 2, 2),
+        (SessionEnd::Lost, 1, 2),
+        (SessionEnd::Closed, 5, 8),
+    ] {
+        let settings = QueueSettings {
+            delivery_limit,
+            ..QueueSettings::default()
+        };
+        let mut test = TestQueue::new(settings, 0..500);
+        let mut accepted = 0;
+        let mut group_sizes = Vec::new();
+        for session in 0..600 {
+            let records = test.fetch(session, 500);
+            if records.contains(&POISON) {
+                group_sizes.push(records.len());
+                test.end_session(session, end);
+                continue;
+            }
+            for offset in records {
+                test.acknowledge(session, offset..offset + 1, AcknowledgeType::Accept)
+                    .unwrap();
+                accepted += 1;
+            }
         }
-        for offset in records {
-            test.acknowledge(session, offset..offset + 1, AcknowledgeType::Accept)
-                .unwrap();
-            accepted += 1;
+
+        assert_eq!(accepted, 499);
+        assert_eq!(group_sizes.len(), poison_deliveries);
+        if delivery_limit == 5 {
+            assert_eq!(group_sizes[..5], [500, 100, 10, 1, 1]);
+        }
+        let discarded = [(
+            Offset::new(POISON),
+            DiscardCause::GivenUp(DeadCause::DeliveryLimit),
+        )];
+        assert_eq!(test.queue.take_discarded(), discarded);
+        assert_eq!(test.store().unwrap().counts.suspects, 0);
+    }
+}
+
+#[test]
+fn a_worker_that_may_have_other_records_never_ends_a_records_attempts() {
+    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    test.company = Company::Shared;
+    for session in 0..30 {
+        assert_eq!(test.fetch(session, 1), [0]);
+        match session % 3 {
+            0 => test.end_session(session, SessionEnd::Lost),
+            1 => test.end_session(session, SessionEnd::Closed),
+            _ => test.now += test.settings.lock_duration,
         }
     }
 
-    assert_eq!(accepted, 499);
-    let discarded = [(
-        Offset::new(POISON),
-        DiscardCause::GivenUp(DeadCause::DeliveryLimit),
-    )];
-    assert_eq!(test.queue.take_discarded(), discarded);
+    test.company = Company::Alone;
+    for session in 30..40 {
+        assert_eq!(test.fetch(session, 1), [0]);
+        test.queue.end_isolation(Offset::ZERO);
+        test.end_session(session, SessionEnd::Lost);
+    }
+    let update = test.store().unwrap();
+    assert_eq!(update.open.changed[0].1.deliveries, 40);
+    assert_eq!(update.counts.suspects, 1);
+}
+
+#[test]
+fn workers_that_close_leave_a_record_all_of_its_attempts() {
+    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    for session in 0..7 {
+        assert_eq!(test.fetch(session, 1), [0]);
+        test.end_session(session, SessionEnd::Closed);
+    }
+
+    for _ in 0..5 {
+        assert_eq!(test.fetch(7, 1), [0]);
+        test.acknowledge(7, 0..1, AcknowledgeType::Release(None))
+            .unwrap();
+    }
+    assert!(test.fetch(7, 1).is_empty());
 }
 
 #[test]

@@ -120,7 +120,7 @@ pub struct QueueUpdate {
 impl QueueUpdate {
     /// The approximate size of the update in the metadata log, in bytes.
     pub fn size(&self) -> usize {
-        let changes = 48 * self.open.removed.len() + 128 * self.open.changed.len();
+        let changes = 48 * self.open.removed.len() + 176 * self.open.changed.len();
         256 + self.group.as_str().len() + changes
     }
 }

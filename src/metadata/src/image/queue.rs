@@ -29,7 +29,16 @@ impl KeyHash {
 pub struct OpenRecord {
     /// The number of deliveries that have ended without an acceptance (Q6).
     #[serde(skip_serializing_if = "is_default")]
+    pub deliveries: u16,
+    /// Those of them that count as failed.
+    #[serde(skip_serializing_if = "is_default")]
     pub failures: u16,
+    /// Those of them that ended because a worker closed while it had only this record.
+    #[serde(skip_serializing_if = "is_default")]
+    pub closes: u16,
+    /// Whether the record has come back so often that it is only delivered alone (Q14).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_suspect: bool,
     /// The cluster time before which the record must not be delivered (Q6, Q9).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub due: Option<Timestamp>,
@@ -54,7 +63,7 @@ pub enum DeadCause {
     DeliveryLimit,
 }
 
-/// Figures that a leader stores for display. No decision depends on them.
+/// Figures that a leader stores for display, or as a hint for other leaders. No outcome depends on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct QueueCounts {
@@ -64,6 +73,9 @@ pub struct QueueCounts {
     /// The records that have been given up since the queue started or was reset.
     #[serde(skip_serializing_if = "is_default")]
     pub given_up: u64,
+    /// The open records that are only delivered alone (Q14).
+    #[serde(skip_serializing_if = "is_default")]
+    pub suspects: u64,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {

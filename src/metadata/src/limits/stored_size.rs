@@ -26,7 +26,7 @@ pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
-/// The number of open records of all queues at which leaders stop reading new ones. They take a quarter of
+/// The number of open records of all queues at which leaders stop reading new ones. They take a third of
 /// [`MAX_GROUP_BYTES`].
 pub(crate) const MAX_TOTAL_OPEN_RECORDS: u64 = 1_000_000;
 /// The maximum number of aborted transactions that are kept in the metadata.
@@ -51,9 +51,9 @@ const GROUP_CONFIG_BYTES: u64 = 64;
 const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
-const QUEUE_STATE_BYTES: u64 = 240;
+const QUEUE_STATE_BYTES: u64 = 272;
 const EXPIRED_RECORDS_BYTES: u64 = 104;
-pub(crate) const OPEN_RECORD_BYTES: u64 = 128;
+pub(crate) const OPEN_RECORD_BYTES: u64 = 176;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 /// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;

@@ -22,7 +22,7 @@ use quorate_proto::{internal, v1};
 use quorate_quorum::{QuorumDescription, QuorumHandle};
 use quorate_record::Batch;
 use quorate_types::{
-    Endpoint, ErrorCode, GroupId, LeaderEpoch, NodeId, Offset, RequestError, Timestamp,
+    Endpoint, ErrorCode, GroupId, LeaderEpoch, MemberId, NodeId, Offset, RequestError, Timestamp,
     TopicPartition,
 };
 use quorate_wire::{FORWARDED, FORWARDED_LOGIN, isolation_to_proto, was_not_sent};
@@ -49,6 +49,7 @@ const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
 const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
 const PRODUCE: &str = "/quorate.v1.Producer/Produce";
 const DESCRIBE_QUEUE: &str = "/quorate.internal.v1.Queues/Describe";
+const RESERVE_WORKERS: &str = "/quorate.internal.v1.Queues/ReserveWorkers";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
 /// The error message for a request whose target node was fenced before it responded.
@@ -442,6 +443,31 @@ impl Forward for Peers {
         statuses
             .collect::<Option<_>>()
             .ok_or_else(|| malformed("a partition's state is incomplete"))
+    }
+
+    async fn reserve_workers(
+        &self,
+        to: &Endpoint,
+        group: &GroupId,
+        node: NodeId,
+        workers: &BTreeSet<MemberId>,
+    ) -> Result<BTreeSet<MemberId>, ForwardError> {
+        let message = internal::ReserveWorkersRequest {
+            group: group.to_string(),
+            node_id: node.get(),
+            member_ids: workers.iter().map(MemberId::to_string).collect(),
+        };
+        let response: internal::ReserveWorkersResponse = self
+            .call(
+                to,
+                RESERVE_WORKERS,
+                message,
+                NETWORK_TIMEOUT,
+                &Login::node(),
+            )
+            .await?;
+        let busy = response.busy_member_ids.iter().map(|id| MemberId::new(id));
+        busy.collect::<Result<_, _>>().map_err(malformed)
     }
 
     async fn describe_quorum(

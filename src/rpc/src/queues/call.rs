@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use prost::Message;
 use quorate_gateway::Caller;
+use quorate_group::SessionEnd;
 use quorate_proto::internal::QueuedRecord;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request, Type};
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
@@ -41,15 +42,17 @@ const DELIVERY_OVERHEAD: usize = 16;
 /// The client's messages are not read while this many responses or unanswered IDs wait.
 const MAX_OUTBOX: usize = 256;
 const MAX_UNANSWERED_IDS: usize = 2 * MAX_IDS;
-/// How long a record that should come alone waits for the worker to finish its other records (Q6).
-const ISOLATION_WAIT: Duration = Duration::from_secs(1);
+/// A client that cancels its call may end its requests first. It counts as having closed if no cancellation follows
+/// within this time (Q6).
+const CANCEL_WAIT: Duration = Duration::from_millis(100);
 /// The pause after records had to go back for lack of memory.
 const MEMORY_WAIT: Duration = Duration::from_millis(100);
 
 /// Why a call ends without an error of its own.
 enum WorkEnd {
-    /// The client has closed its side and has all answers, or is gone.
-    ClientLeft,
+    /// The client has closed its side and has all answers.
+    ClientClosed,
+    ClientLost,
     NodeStopping,
 }
 
@@ -74,8 +77,6 @@ struct WorkCall {
     last_request_id: u64,
     /// Set until `joined` has been sent, which happens at this time at the latest.
     joins_by: Option<Instant>,
-    /// A record that should come alone, and the time at which it is sent even if the worker still has others.
-    isolated: Option<(SessionId, response::Fetched, Instant)>,
     paused_until: Option<Instant>,
     is_draining: bool,
     has_client_closed: bool,
@@ -113,8 +114,12 @@ pub(super) async fn run(
         error = membership.keep(first_heartbeat) => Err(error),
         () = stopping.cancelled() => Ok(WorkEnd::NodeStopping),
     };
+    let end = match result {
+        Ok(WorkEnd::ClientClosed | WorkEnd::NodeStopping) => SessionEnd::Closed,
+        Ok(WorkEnd::ClientLost) | Err(_) => SessionEnd::Lost,
+    };
     let error = match result {
-        Ok(WorkEnd::ClientLeft) => None,
+        Ok(WorkEnd::ClientClosed | WorkEnd::ClientLost) => None,
         Ok(WorkEnd::NodeStopping) => {
             // The worker is not to blame, so its records do not count as failed.
             for (session, records) in call.in_flight.take_locked() {
@@ -125,9 +130,6 @@ pub(super) async fn run(
         Err(error) => Some(error),
     };
 
-    if let Some((session, fetched, _)) = call.isolated.take() {
-        call.give_back(session, records_of(&fetched));
-    }
     // After an error, the client should connect again at once. Otherwise, the end of the call tells it that it has left.
     let _responses = match error {
         Some(error) => {
@@ -137,7 +139,7 @@ pub(super) async fn run(
         }
         None => Some(responses),
     };
-    call.sessions.close().await;
+    call.sessions.close(end).await;
     membership.leave().await;
 }
 
@@ -253,7 +255,6 @@ impl WorkCall {
             unanswered_ids: 0,
             last_request_id: 0,
             joins_by: None,
-            isolated: None,
             paused_until: None,
             is_draining: false,
             has_client_closed: false,
@@ -276,16 +277,16 @@ impl WorkCall {
         loop {
             self.advance();
             if self.has_client_closed && self.unanswered.is_empty() && self.outbox.0.is_empty() {
-                return Ok(WorkEnd::ClientLeft);
+                let is_canceled =
+                    !self.in_flight.is_empty() && timeout(CANCEL_WAIT, closed).await.is_ok();
+                return Ok(if is_canceled {
+                    WorkEnd::ClientLost
+                } else {
+                    WorkEnd::ClientClosed
+                });
             }
 
-            let isolated_until = self.isolated.as_ref().map(|(_, _, until)| *until);
-            let deadlines = [
-                self.joins_by,
-                isolated_until,
-                self.paused_until,
-                self.sessions.deadline(),
-            ];
+            let deadlines = [self.joins_by, self.paused_until, self.sessions.deadline()];
             let deadline = deadlines.into_iter().flatten().min();
             let is_backlogged =
                 self.outbox.0.len() >= MAX_OUTBOX || self.unanswered_ids >= MAX_UNANSWERED_IDS;
@@ -299,7 +300,7 @@ impl WorkCall {
 
             tokio::select! {
                 biased;
-                () = &mut closed => return Ok(WorkEnd::ClientLeft),
+                () = &mut closed => return Ok(WorkEnd::ClientLost),
                 Ok(permit) = responses.reserve(), if !self.outbox.0.is_empty() => {
                     if let Some(response) = self.outbox.0.pop_front() {
                         permit.send(response);
@@ -321,9 +322,8 @@ impl WorkCall {
 
     /// The number of records that the worker may be sent now.
     fn room(&self) -> usize {
-        let takes_records =
-            !self.is_draining && !self.has_client_closed && !self.in_flight.has_isolated_record();
-        if takes_records && self.isolated.is_none() && !self.in_flight.is_behind(Instant::now()) {
+        let takes_records = !self.is_draining && !self.has_client_closed;
+        if takes_records && !self.in_flight.is_behind(Instant::now()) {
             self.max_records - self.in_flight.len()
         } else {
             0
@@ -343,13 +343,6 @@ impl WorkCall {
                 member_id,
                 missing_topics,
             }));
-        }
-
-        if let Some((session, fetched, _)) = self
-            .isolated
-            .take_if(|(_, _, until)| self.in_flight.is_empty() || *until <= now)
-        {
-            self.deliver(session, fetched);
         }
 
         self.paused_until.take_if(|until| *until <= now);
@@ -467,7 +460,6 @@ impl WorkCall {
             {
                 // The locks have ended with the session.
                 self.in_flight.on_session_lost(session);
-                self.isolated.take_if(|(holder, _, _)| *holder == session);
                 let (lost, kept): (BTreeMap<_, _>, _) = std::mem::take(&mut self.unanswered)
                     .into_iter()
                     .partition(|(_, outcomes)| outcomes.session == session);
@@ -486,16 +478,14 @@ impl WorkCall {
         if !self.in_flight.is_empty() {
             for record in records_of(&fetched) {
                 self.in_flight.on_fetched(&record);
+                // The leaders know only the records that are still locked.
+                if fetched.is_isolated && self.in_flight.has_other_than(&record) {
+                    self.sessions
+                        .send(session, Request::EndIsolation(request::EndIsolation {}));
+                }
             }
         }
-
-        if fetched.is_isolated && !self.in_flight.is_empty() && self.room() > 0 {
-            let wait =
-                ISOLATION_WAIT.min(Duration::from_millis((fetched.lock_duration_ms / 4).into()));
-            self.isolated = Some((session, fetched, Instant::now() + wait));
-        } else {
-            self.deliver(session, fetched);
-        }
+        self.deliver(session, fetched);
     }
 
     fn on_acknowledged(&mut self, answer: response::Acknowledged) {
@@ -576,9 +566,7 @@ impl WorkCall {
                 }
 
                 room -= 1;
-                delivery.id =
-                    self.in_flight
-                        .insert(session, record, lock_duration, fetched.is_isolated);
+                delivery.id = self.in_flight.insert(session, record, lock_duration);
                 match responses.last_mut() {
                     Some((deliveries, total)) if *total + size <= self.response_limit => {
                         deliveries.push(delivery);

@@ -68,8 +68,6 @@ pub(super) struct InFlightRecords {
     /// The latest delivery of each record, by topic ID, partition and offset.
     ids: BTreeMap<(Bytes, i32, i64), u64>,
     last_id: u64,
-    /// The delivery that must remain the only new one until it has an outcome (Q6).
-    isolated: Option<u64>,
 }
 
 fn key_of(record: &QueuedRecord) -> (Bytes, i32, i64) {
@@ -85,8 +83,9 @@ impl InFlightRecords {
         self.records.is_empty()
     }
 
-    pub(super) fn has_isolated_record(&self) -> bool {
-        self.isolated.is_some()
+    /// Whether the worker has any delivery of another record than this one.
+    pub(super) fn has_other_than(&self, record: &QueuedRecord) -> bool {
+        self.records.values().any(|held| held.record != *record)
     }
 
     /// Whether the worker has several records whose locks have ended. Leaders no longer count those toward its share, so
@@ -122,7 +121,6 @@ impl InFlightRecords {
         session: SessionId,
         record: QueuedRecord,
         lock_duration: Duration,
-        is_isolated: bool,
     ) -> u64 {
         self.last_id += 1;
         let id = self.last_id;
@@ -135,9 +133,6 @@ impl InFlightRecords {
             lock_end: Instant::now() + lock_duration,
         };
         self.records.insert(id, held);
-        if is_isolated {
-            self.isolated = Some(id);
-        }
         id
     }
 
@@ -155,7 +150,6 @@ impl InFlightRecords {
         if held.session.is_some() {
             self.ids.remove(&key_of(&held.record));
         }
-        self.isolated.take_if(|isolated| *isolated == id);
         Some(held)
     }
 

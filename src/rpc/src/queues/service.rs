@@ -6,8 +6,10 @@ use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
 use quorate_proto::internal::{
-    DescribeQueueRequest, DescribeQueueResponse, WorkerSessionRequest, WorkerSessionResponse,
+    DescribeQueueRequest, DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse,
+    WorkerSessionRequest, WorkerSessionResponse,
 };
+use quorate_types::{MemberId, NodeId};
 use quorate_wire::FORWARDED_LOGIN;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -37,6 +39,22 @@ impl Queues for GrpcServices {
         let requests = requests_of(request, SMALL_REQUEST_BYTES)
             .scan((), |(), message| std::future::ready(message.ok()));
         Ok(respond_with(session::serve(caller, requests)))
+    }
+
+    async fn reserve_workers(
+        &self,
+        request: Request<ReserveWorkersRequest>,
+    ) -> Result<Response<ReserveWorkersResponse>, Status> {
+        let request = request.into_inner();
+        let group = quorate_wire::group_id_from_proto(&request.group).map_err(into_status)?;
+        let workers = request.member_ids.iter();
+        let workers = workers.map(|id| quorate_wire::member_id_from_proto(id));
+        let workers = workers.collect::<Result<_, _>>().map_err(into_status)?;
+
+        let node = NodeId::new(request.node_id);
+        let busy = self.gateway().reserve_workers(&group, node, workers);
+        let busy_member_ids = busy.iter().map(MemberId::to_string).collect();
+        Ok(Response::new(ReserveWorkersResponse { busy_member_ids }))
     }
 
     async fn describe(

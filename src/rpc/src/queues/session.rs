@@ -107,13 +107,19 @@ async fn run(
                 let records = unsent.records.iter().map(parse_record);
                 worker.return_unsent(records.collect::<Result<Vec<_>, _>>()?);
             }
-            Some(Request::Close(close)) if close.is_fetching => {
+            Some(Request::EndIsolation(_)) => worker.end_isolation(),
+            Some(Request::Close(close)) => {
                 // The fetch would get the returned records again.
                 drop(fetch);
-                worker.return_unsent(last_fetched);
+                if close.is_fetching {
+                    worker.return_unsent(last_fetched);
+                }
+                if !close.is_worker_lost {
+                    worker.announce_close();
+                }
                 return Ok(());
             }
-            Some(Request::Close(_)) | None => return Ok(()),
+            None => return Ok(()),
             Some(Request::Open(_) | Request::Fetch(_)) => {
                 return Err(invalid_request("the message is out of order"));
             }

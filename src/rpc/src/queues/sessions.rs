@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use quorate_gateway::{Caller, Retry};
+use quorate_group::SessionEnd;
 use quorate_proto::internal::WorkerSessionRequest;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request};
 use quorate_proto::internal::worker_session_response::Message as Response;
@@ -264,10 +265,12 @@ impl LeaderSessions {
     }
 
     /// Ends all sessions, and waits briefly until the leaders have handled their last requests.
-    pub(super) async fn close(mut self) {
+    pub(super) async fn close(mut self, end: SessionEnd) {
         for session in self.sessions.values() {
-            let is_fetching = session.is_fetching;
-            session.send(Request::Close(request::Close { is_fetching }));
+            session.send(Request::Close(request::Close {
+                is_fetching: session.is_fetching,
+                is_worker_lost: end == SessionEnd::Lost,
+            }));
         }
         let _slow = timeout(CLOSE_TIMEOUT, async {
             while self.responses.next().await.is_some() {}

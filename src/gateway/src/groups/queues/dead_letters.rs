@@ -95,7 +95,7 @@ fn context_headers(
         ("partition", job.load.partition.partition.to_string()),
         ("offset", offset.to_string()),
         ("group", job.load.group.to_string()),
-        ("delivery.count", open.failures.to_string()),
+        ("delivery.count", open.deliveries.to_string()),
         ("message", format!("the record {reason}")),
     ];
     let headers = values.into_iter().map(|(name, value)| RecordHeader {

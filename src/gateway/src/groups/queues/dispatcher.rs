@@ -117,10 +117,23 @@ impl Dispatcher {
     ) -> Option<T> {
         let queue = self.queues.get_mut(id)?;
         let result = access(queue, &mut self.shared);
+        queue.update_reservations(&mut self.shared);
         if queue.is_unused() {
             self.queues.remove(id);
         }
         Some(result)
+    }
+
+    /// Like [`Self::with_queue`], but creates the queue's state if there is none. The driver must then be started.
+    pub(super) fn with_new_queue<T>(
+        &mut self,
+        id: &GroupId,
+        access: impl FnOnce(&mut Queue, &mut SharedState) -> T,
+    ) -> T {
+        let shared = &self.shared;
+        let new_queue = || Queue::new(shared.me, QueueConfig::new(&shared.image, id));
+        self.queues.entry(id.clone()).or_insert_with(new_queue);
+        self.with_queue(id, access).expect("the queue has state")
     }
 
     pub(super) fn with_partition(
@@ -184,8 +197,8 @@ impl Dispatcher {
     }
 
     fn serve_all(&mut self) {
-        for queue in self.queues.values_mut() {
-            queue.refresh_active(&mut self.shared);
+        for id in self.queues.keys().cloned().collect::<Vec<_>>() {
+            self.with_queue(&id, Queue::refresh_active);
         }
     }
 
@@ -195,14 +208,24 @@ impl Dispatcher {
         for (group, id) in due.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
             self.with_queue(&group, |queue, shared| queue.refresh(shared, id));
         }
+
+        let timers = self.shared.reservation_timers.iter();
+        let due = timers.take_while(|(at, _)| *at <= now);
+        for group in due.map(|(_, group)| group.clone()).collect::<Vec<_>>() {
+            self.with_queue(&group, Queue::update_reservations);
+        }
     }
 
     /// When the driver must next call [`Self::run_timers`].
     pub(super) fn next_deadline(&self) -> Option<Duration> {
         let timer = self.shared.timers.first().map(|(at, _)| *at);
+        let reservation_timer = self.shared.reservation_timers.first().map(|(at, _)| *at);
         let lease_check =
             (!self.shared.has_lease).then_some(self.shared.now + LEASE_CHECK_INTERVAL);
-        timer.into_iter().chain(lease_check).min()
+        [timer, reservation_timer, lease_check]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn has_work_for_driver(&self) -> bool {
@@ -216,6 +239,7 @@ impl Dispatcher {
         has_earlier_deadline
             || can_propose
             || !self.shared.jobs.is_empty()
+            || !self.shared.reservation_rounds.is_empty()
             || self.queues.is_empty()
     }
 

@@ -17,6 +17,7 @@ use crate::gateway::Gateway;
 use crate::groups::queues::dead_letters::DeadLetterWriter;
 use crate::groups::queues::dispatcher::{Dispatcher, DriverState};
 use crate::groups::queues::jobs::{Job, JobResult, LoadId, StartJob};
+use crate::groups::queues::rounds::run_round;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a proposal whose outcome is unknown.
@@ -147,6 +148,9 @@ impl QueueDriver {
                     if !updates.is_empty() {
                         proposal = Some(Box::pin(self.propose_updates(updates)));
                     }
+                }
+                for (group, workers) in dispatcher.shared.reservation_rounds.drain(..) {
+                    tokio::spawn(run_round(self.gateway.clone(), group, workers));
                 }
                 let wakes_at = dispatcher.next_deadline();
                 let is_proposing = proposal.is_some();

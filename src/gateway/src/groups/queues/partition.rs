@@ -9,8 +9,9 @@ use std::time::Duration;
 use quorate_broker::{FetchError, WatchedLog};
 use quorate_config::QueueStart;
 use quorate_group::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, BacklogLimits, Demand,
-    LeaderLog, QueueContext, QueueRead, QueueStatus, SharePartition, WorkerSession,
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, BacklogLimits, Company,
+    Demand, LeaderLog, MAX_RESERVATIONS, QueueContext, QueueRead, QueueStatus, SessionEnd,
+    SharePartition, WorkerSession,
 };
 use quorate_metadata::{CommittedPosition, QueueUpdate, QueueUpdateId};
 use quorate_net::SharedPermit;
@@ -446,7 +447,7 @@ impl QueuePartition {
         let Some(loaded) = &self.loaded else {
             return false;
         };
-        if loaded.share.lock_count() >= config.settings.max_locks {
+        if loaded.share.free_locks(&config.settings) == 0 {
             return false;
         }
 
@@ -465,8 +466,7 @@ impl QueuePartition {
         reading: &Reading,
     ) -> Option<(Source, Acquisition)> {
         let loaded = self.loaded.as_mut()?;
-        let max_locks = config.settings.max_locks;
-        let free_locks = max_locks.saturating_sub(loaded.share.lock_count());
+        let free_locks = loaded.share.free_locks(&config.settings);
         let wanted = demand
             .max_records
             .saturating_mul(demand.waiting)
@@ -477,6 +477,40 @@ impl QueuePartition {
             .share
             .acquire(&loaded.context(shared, config), demand);
         (!acquisition.records.is_empty()).then(|| (loaded.source(config), acquisition))
+    }
+
+    /// Locks a suspect for a reserved worker (Q14).
+    pub(super) fn acquire_suspect(
+        &mut self,
+        shared: &SharedState,
+        config: &QueueConfig,
+        session: WorkerSession,
+        company: Company,
+    ) -> Option<(Source, Acquisition)> {
+        let loaded = self.loaded.as_mut()?;
+        let cx = loaded.context(shared, config);
+        let acquisition = loaded.share.acquire_suspect(&cx, session, company)?;
+        Some((loaded.source(config), acquisition))
+    }
+
+    /// The number of suspects that can be delivered now, up to [`MAX_RESERVATIONS`].
+    pub(super) fn deliverable_suspects(&self, shared: &SharedState, config: &QueueConfig) -> usize {
+        self.loaded.as_ref().map_or(0, |loaded| {
+            let cx = loaded.context(shared, config);
+            let suspects = loaded.share.deliverable_suspects(&cx);
+            suspects.take(MAX_RESERVATIONS).count()
+        })
+    }
+
+    /// The records and their locks, if the queue is loaded.
+    pub(super) fn share(&self) -> Option<&SharePartition> {
+        self.loaded.as_ref().map(|loaded| &loaded.share)
+    }
+
+    pub(super) fn end_isolation(&mut self, offset: Offset) {
+        if let Some(loaded) = &mut self.loaded {
+            loaded.share.end_isolation(offset);
+        }
     }
 
     pub(super) fn return_unsent(&mut self, session: WorkerSession, offsets: &[Offset]) {
@@ -562,11 +596,12 @@ impl QueuePartition {
         shared: &SharedState,
         config: &QueueConfig,
         session: WorkerSession,
+        end: SessionEnd,
     ) {
         if let Some(loaded) = &mut self.loaded {
             loaded
                 .share
-                .end_session(&loaded.context(shared, config), session);
+                .end_session(&loaded.context(shared, config), session, end);
         }
     }
 

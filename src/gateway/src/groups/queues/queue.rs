@@ -1,17 +1,22 @@
 //! One queue on one node: its sessions, its partitions, and the order in which workers are served (Q5).
 
+mod suspects;
+
+use std::borrow::Cow;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{self, Excluded, Unbounded};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_auth::Tenant;
 use quorate_group::{
-    AcknowledgeError, AcknowledgeType, Acquisition, Demand, QueueStatus, WorkerSession,
+    AcknowledgeError, AcknowledgeType, Acquisition, Demand, QueueStatus, Reservations, SessionEnd,
+    SharePartition, WorkerSession,
 };
 use quorate_metadata::CommittedPosition;
-use quorate_types::{ErrorCode, MemberId, Offset, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, MemberId, NodeId, Offset, RequestError, TopicPartition};
 use tokio::sync::{Notify, oneshot};
 
 use crate::groups::queues::chunks::{Chunk, ChunkReader, Source};
@@ -49,8 +54,12 @@ pub(super) struct Grant {
 struct SessionState {
     member: MemberId,
     partitions: BTreeSet<TopicPartition>,
-    /// The partitions in which the session has ever had locks.
+    /// The partitions in which the session may have locks.
     served_from: BTreeSet<TopicPartition>,
+    /// The last suspect that the session has been given (Q14).
+    suspect: Option<(TopicPartition, Offset)>,
+    /// What the end of the session will count as.
+    end: SessionEnd,
     /// Where the next fetch starts, so that the first partitions do not starve the others.
     cursor: Bound<TopicPartition>,
     max_fetch_records: usize,
@@ -69,6 +78,13 @@ pub(super) struct Queue {
     sessions: BTreeMap<WorkerSession, SessionState>,
     /// The sessions whose fetches wait for records, oldest first.
     waiting: VecDeque<WorkerSession>,
+    /// The latest session of each worker.
+    members: BTreeMap<MemberId, WorkerSession>,
+    /// The partitions in which suspects wait for a worker (Q14).
+    with_suspects: BTreeSet<TopicPartition>,
+    reservations: Reservations,
+    /// The queue's entry in [`SharedState::reservation_timers`].
+    reservation_timer: Option<Duration>,
 }
 
 pub(super) fn out_of_memory() -> RequestError {
@@ -77,19 +93,38 @@ pub(super) fn out_of_memory() -> RequestError {
     RequestError::new(ErrorCode::ShareSessionLimitReached, message)
 }
 
+impl SessionState {
+    fn add_grant(&mut self, source: Source, acquisition: Acquisition) {
+        self.wanted -= acquisition.records.len();
+        if self.grants.is_empty() {
+            self.cursor = Excluded(source.partition);
+        }
+        self.served_from.insert(source.partition);
+        self.grants.push(Grant {
+            source,
+            acquisition,
+        });
+        self.wake.notify_one();
+    }
+}
+
 impl Queue {
-    pub(super) fn new(config: QueueConfig) -> Self {
+    pub(super) fn new(me: NodeId, config: QueueConfig) -> Self {
         Self {
             config,
             partitions: BTreeMap::new(),
             active: BTreeSet::new(),
             sessions: BTreeMap::new(),
             waiting: VecDeque::new(),
+            members: BTreeMap::new(),
+            with_suspects: BTreeSet::new(),
+            reservations: Reservations::new(me),
+            reservation_timer: None,
         }
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.sessions.is_empty() && self.partitions.is_empty()
+        self.sessions.is_empty() && self.partitions.is_empty() && self.reservations.is_empty()
     }
 
     /// Refreshes a partition, applies a change to it, and serves the waiting workers from it.
@@ -145,6 +180,14 @@ impl Queue {
             self.active.insert(id);
         } else {
             self.active.remove(&id);
+        }
+        let has_suspects = partition
+            .share()
+            .is_some_and(SharePartition::has_ready_suspects);
+        if partition.sessions > 0 && has_suspects {
+            self.with_suspects.insert(id);
+        } else {
+            self.with_suspects.remove(&id);
         }
 
         if partition.is_unused() {
@@ -208,46 +251,40 @@ impl Queue {
         ) else {
             return false;
         };
+        if !self.reservations.is_free(&state.member) {
+            return false;
+        }
+
         let demand = Demand {
             session,
             max_records: state.wanted,
             workers: partition.sessions,
             // Counting only the workers that wait for this partition would take time for each of them.
             waiting: self.waiting.len().clamp(1, partition.sessions.max(1)),
-            is_response_empty: state.grants.is_empty(),
         };
         let Some((source, acquisition)) = partition.acquire(shared, &self.config, demand, reading)
         else {
             return false;
         };
 
-        state.wanted -= acquisition.records.len();
-        if acquisition.is_isolated {
-            state.wanted = 0;
-        }
-        // Rotate the first partition of a response, because only that partition can contribute an isolated record (Q6).
-        if state.grants.is_empty() {
-            state.cursor = Excluded(id);
-        }
-        state.grants.push(Grant {
-            source,
-            acquisition,
-        });
-        state.served_from.insert(id);
-        state.wake.notify_one();
+        state.add_grant(source, acquisition);
         true
     }
 
     pub(super) fn open_session(
         &mut self,
+        shared: &SharedState,
         session: WorkerSession,
         member: MemberId,
         wake: Arc<Notify>,
     ) {
+        self.add_worker(shared, &member, session);
         let state = SessionState {
             member,
             partitions: BTreeSet::new(),
             served_from: BTreeSet::new(),
+            suspect: None,
+            end: SessionEnd::Lost,
             cursor: Unbounded,
             max_fetch_records: FIRST_FETCH_RECORDS,
             wanted: 0,
@@ -317,16 +354,27 @@ impl Queue {
         })
     }
 
-    /// Ends a session. Each record that it was sent and has not acknowledged counts as a failed delivery (Q6).
+    /// Notes that a session is about to end in an orderly way (Q6).
+    pub(super) fn announce_close(&mut self, session: WorkerSession) {
+        if let Some(state) = self.sessions.get_mut(&session) {
+            state.end = SessionEnd::Closed;
+        }
+    }
+
+    /// Ends a session, and with it the deliveries that it has not acknowledged (Q6).
     pub(super) fn close_session(&mut self, shared: &mut SharedState, session: WorkerSession) {
         self.cancel_fetch(shared, session);
+        self.end_unconfirmed_isolations(shared);
         let Some(state) = self.sessions.remove(&session) else {
             return;
         };
+        if self.members.get(&state.member) == Some(&session) {
+            self.members.remove(&state.member);
+        }
         for id in state.partitions.union(&state.served_from) {
             self.change(shared, *id, |partition, shared, config| {
                 partition.sessions -= usize::from(state.partitions.contains(id));
-                partition.end_session(shared, config, session);
+                partition.end_session(shared, config, session, state.end);
             });
         }
     }
@@ -345,6 +393,11 @@ impl Queue {
         state.wanted = max_records.min(state.max_fetch_records);
         let first = state.cursor;
         self.waiting.push_back(session);
+        self.serve_suspects(shared);
+        let state = &self.sessions[&session];
+        if !state.grants.is_empty() || !self.reservations.is_free(&state.member) {
+            return;
+        }
 
         let reading = self.reading(None);
         let mut from = first;
@@ -438,12 +491,21 @@ impl Queue {
             }
         }
 
+        let state = self.sessions.get(&session);
+        let is_closing = state.is_some_and(|state| state.end == SessionEnd::Closed);
         let mut stored = BTreeMap::new();
         for (id, items) in by_partition {
             let answer = self.change(shared, id, |partition, shared, config| {
                 let mut last_ticket = None;
                 for (index, item) in &items {
-                    match partition.acknowledge(shared, config, session, &item.ranges)? {
+                    let mut ranges = Cow::from(&item.ranges);
+                    if is_closing {
+                        // Some clients release the records that they have fetched ahead. Those end with the session.
+                        ranges
+                            .to_mut()
+                            .retain(|(_, kind)| !matches!(kind, AcknowledgeType::Release(_)));
+                    }
+                    match partition.acknowledge(shared, config, session, &ranges)? {
                         Ok(ticket) => last_ticket = last_ticket.max(Some(ticket)),
                         Err(error) => results[*index] = Err(refusal(error)),
                     }

@@ -10,7 +10,7 @@ use quorate_config::GroupSettings;
 use quorate_group::{DiscardCause, QueueSettings};
 use quorate_metadata::{DeadCause, MetadataImage, Offsets};
 use quorate_net::SharedLimit;
-use quorate_types::{ClusterTime, GroupId, NodeId, Offset, Timestamp, TopicPartition};
+use quorate_types::{ClusterTime, GroupId, MemberId, NodeId, Offset, Timestamp, TopicPartition};
 use tracing::warn;
 
 use crate::groups::queues::chunks::ChunkReader;
@@ -79,6 +79,9 @@ pub(super) struct SharedState {
     /// The partitions that have an update to propose, in the order in which they got it.
     pub(super) updates: VecDeque<QueueKey>,
     pub(super) jobs: Vec<Job>,
+    pub(super) reservation_timers: BTreeSet<(Duration, GroupId)>,
+    /// The queues whose reserved workers must be sent to their other leaders (Q14).
+    pub(super) reservation_rounds: Vec<(GroupId, BTreeSet<MemberId>)>,
     dropped: BTreeMap<QueueKey, DroppedRecords>,
     last_number: u64,
     warned_at: Option<Duration>,
@@ -101,6 +104,8 @@ impl SharedState {
             timers: BTreeSet::new(),
             updates: VecDeque::new(),
             jobs: Vec::new(),
+            reservation_timers: BTreeSet::new(),
+            reservation_rounds: Vec::new(),
             dropped: BTreeMap::new(),
             last_number: 0,
             warned_at: None,

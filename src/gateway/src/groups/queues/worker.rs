@@ -27,7 +27,7 @@ use crate::groups::queues::batch_writer::BatchWriter;
 use crate::groups::queues::chunks::Chunk;
 use crate::groups::queues::driver::QueueDriver;
 use crate::groups::queues::queue::{Acknowledgments, Grant, PendingAnswers, Queue, out_of_memory};
-use crate::groups::queues::shared::{QueueConfig, SharedState};
+use crate::groups::queues::shared::SharedState;
 
 /// The memory that is charged for a session, and for each partition that it names or fetches from.
 const SESSION_BYTES: usize = 2 << 10;
@@ -77,7 +77,7 @@ pub struct Delivery {
 pub struct Deliveries {
     /// The partitions with records.
     pub partitions: Vec<Delivery>,
-    /// Whether this is a single record that the worker should get without any other (Q6).
+    /// Whether this is a single record that the worker should get without any other (Q14).
     pub is_isolated: bool,
     /// The partitions that the worker has named, but that this node cannot serve.
     pub errors: Vec<(TopicPartition, ErrorCode)>,
@@ -100,7 +100,7 @@ struct WorkerSubscription {
     memory: SharedPermit,
 }
 
-/// A worker's session. Dropping it ends the worker's locks, each of which counts as a failed delivery (Q6).
+/// A worker's session. Dropping it ends the worker's locks as if it had crashed, unless it has announced its close (Q6).
 pub struct Worker {
     gateway: Gateway,
     group: GroupId,
@@ -145,12 +145,9 @@ impl Groups<'_> {
             let shared = &mut dispatcher.shared;
             let memory = shared.session_memory.try_acquire(&tenant, SESSION_BYTES)?;
             let session = WorkerSession(shared.next_number());
-            let new_queue = || Queue::new(QueueConfig::new(&shared.image, &group));
-            let queue = dispatcher
-                .queues
-                .entry(group.clone())
-                .or_insert_with(new_queue);
-            queue.open_session(session, member, Arc::clone(&wake));
+            dispatcher.with_new_queue(&group, |queue, shared| {
+                queue.open_session(shared, session, member, Arc::clone(&wake));
+            });
             QueueDriver::start(self.gateway, dispatcher);
             Some((session, memory))
         });
@@ -571,6 +568,17 @@ impl Worker {
             let message = || format!("the record at offset {offset} cannot be delivered: {error}");
             self.with_queue(|_, shared| shared.warn(&self.group, partition, message));
         }
+    }
+
+    /// Notes that the session is about to end in an orderly way, so that its records lose no attempt, including those that
+    /// it releases from now on (Q6).
+    pub fn announce_close(&self) {
+        self.with_queue(|queue, _| queue.announce_close(self.session));
+    }
+
+    /// Notes that the worker is still busy with records whose locks have ended, so that its suspect is not alone (Q14).
+    pub fn end_isolation(&self) {
+        self.with_queue(|queue, _| queue.end_isolation(self.session));
     }
 
     /// Gives back records that were fetched but never sent to the worker. That does not count as a delivery.

@@ -205,7 +205,10 @@ async fn continue_session(
                 "this connection has no share session for the member; open one with epoch 0";
             Err(RequestError::new(ErrorCode::ShareSessionNotFound, message))
         }
-        (Some(_), CLOSE_EPOCH) => Ok(()),
+        (Some(share), CLOSE_EPOCH) => {
+            share.worker.announce_close();
+            Ok(())
+        }
         (Some(share), epoch) if epoch == share.next_epoch => {
             share.next_epoch = epoch.checked_add(1).unwrap_or(1);
             Ok(())

@@ -206,7 +206,10 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
     assert!(room <= 1_000_000);
 
     let largest = OpenRecord {
+        deliveries: u16::MAX,
         failures: u16::MAX,
+        closes: u16::MAX,
+        is_suspect: true,
         due: Some(Timestamp::from_millis(i64::MIN)),
         key: Some(KeyHash::of(b"")),
         has_successors: true,
@@ -227,6 +230,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
             counts: QueueCounts {
                 held: u64::MAX,
                 given_up: u64::MAX,
+                suspects: u64::MAX,
             },
         };
         committed.queue = Some(state.into());

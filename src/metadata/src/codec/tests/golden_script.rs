@@ -435,7 +435,10 @@ fn queue(life: &mut Life) {
         ..queues::update(&life.image, 9, &[3, 4, 7])
     };
     first.open.changed[1].1 = OpenRecord {
+        deliveries: 4,
         failures: 2,
+        closes: 1,
+        is_suspect: true,
         due: Some(Timestamp::from_millis(60_000)),
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
@@ -444,6 +447,7 @@ fn queue(life: &mut Life) {
     first.counts = QueueCounts {
         held: 1,
         given_up: 2,
+        suspects: 1,
     };
     let mut second = first.clone();
     let updates = vec![first.clone(), first];

@@ -1,0 +1,213 @@
+//! Delivers each suspect to a worker that has no other record of the queue, from this or any other node (Q14).
+
+use std::collections::BTreeSet;
+
+use quorate_group::{Company, MAX_RESERVATIONS, WorkerSession};
+use quorate_types::{MemberId, NodeId, Offset, TopicPartition};
+
+use crate::groups::queues::partition::QueuePartition;
+use crate::groups::queues::queue::Queue;
+use crate::groups::queues::shared::SharedState;
+
+impl Queue {
+    /// Notes a worker's new session.
+    pub(super) fn add_worker(
+        &mut self,
+        shared: &SharedState,
+        member: &MemberId,
+        session: WorkerSession,
+    ) {
+        self.members.insert(member.clone(), session);
+
+        let has_remote_suspects = self.config.offsets.iter().any(|(id, committed)| {
+            let state = committed.queue.as_ref();
+            let leader = || shared.image.partition(id)?.leader;
+            state.is_some_and(|state| state.counts.suspects > 0)
+                && leader().is_some_and(|leader| leader != shared.me)
+        });
+        if has_remote_suspects {
+            self.reservations.pause_new_worker(member, shared.now);
+        }
+    }
+
+    /// Acts on the reservations after any change of the queue, and sets their timer.
+    pub(in crate::groups::queues) fn update_reservations(&mut self, shared: &mut SharedState) {
+        self.serve_suspects(shared);
+        if self.reservations.take_freed() {
+            self.refresh_active(shared);
+        }
+
+        let group = &self.config.id;
+        if let Some(workers) = self.reservations.begin_round(shared.now) {
+            shared.reservation_rounds.push((group.clone(), workers));
+        }
+        let deadline = self.reservations.next_deadline();
+        if deadline != self.reservation_timer {
+            if let Some(old) = std::mem::replace(&mut self.reservation_timer, deadline) {
+                shared.reservation_timers.remove(&(old, group.clone()));
+            }
+            let timer = deadline.map(|deadline| (deadline, group.clone()));
+            shared.reservation_timers.extend(timer);
+        }
+    }
+
+    /// Gives suspects to the reserved workers that are idle, and reserves or releases workers to match the suspects.
+    pub(super) fn serve_suspects(&mut self, shared: &mut SharedState) {
+        if self.with_suspects.is_empty() && self.reservations.is_empty() {
+            return;
+        }
+        self.end_unconfirmed_isolations(shared);
+        self.reservations.tick(shared.now);
+
+        let mut promising = 0;
+        for member in self.reservations.own().cloned().collect::<Vec<_>>() {
+            if self.suspect_of(&member).is_some() {
+                continue;
+            }
+            let session = self.members.get(&member).copied();
+            let partition = session.and_then(|session| self.suspect_partition(shared, session));
+            let (Some(session), Some(id)) = (session, partition) else {
+                self.reservations.release(&member, shared.now);
+                continue;
+            };
+
+            let has_locks = self.has_locks(&member);
+            let company = self.reservations.company(&member, has_locks, shared.now);
+            if !company.is_some_and(|company| self.grant_suspect(shared, session, id, company)) {
+                promising += usize::from(self.reservations.is_promising(&member, shared.now));
+            }
+        }
+        self.reserve_workers(shared, promising);
+    }
+
+    /// Reserves waiting workers for the suspects that remain when the `promising` workers have taken one each.
+    fn reserve_workers(&mut self, shared: &SharedState, promising: usize) {
+        let counts = self.with_suspects.iter().take(MAX_RESERVATIONS);
+        let counts =
+            counts.map(|id| self.partitions[id].deliverable_suspects(shared, &self.config));
+        let room = MAX_RESERVATIONS - self.reservations.own().count();
+        let mut missing = counts.sum::<usize>().saturating_sub(promising).min(room);
+
+        for session in &self.waiting {
+            if missing == 0 {
+                break;
+            }
+            let member = &self.sessions[session].member;
+            if self.members.get(member) == Some(session)
+                && self.suspect_partition(shared, *session).is_some()
+                && self.reservations.reserve(member, shared.now)
+            {
+                missing -= 1;
+            }
+        }
+    }
+
+    /// Returns whether the session was waiting, and has been given a suspect.
+    fn grant_suspect(
+        &mut self,
+        shared: &mut SharedState,
+        session: WorkerSession,
+        id: TopicPartition,
+        company: Company,
+    ) -> bool {
+        let (Some(position), Some(state), Some(partition)) = (
+            self.waiting.iter().position(|waiting| *waiting == session),
+            self.sessions.get_mut(&session),
+            self.partitions.get_mut(&id),
+        ) else {
+            return false;
+        };
+
+        partition.refresh(shared, &self.config);
+        let suspect = partition.acquire_suspect(shared, &self.config, session, company);
+        let is_granted = suspect.is_some();
+        if let Some((source, acquisition)) = suspect {
+            state.suspect = Some((id, acquisition.records[0].0));
+            state.add_grant(source, acquisition);
+            self.waiting.remove(position);
+        }
+        self.schedule(shared, id);
+        is_granted
+    }
+
+    /// The first of a session's partitions that has a suspect for it.
+    fn suspect_partition(
+        &self,
+        shared: &SharedState,
+        session: WorkerSession,
+    ) -> Option<TopicPartition> {
+        let partitions = &self.sessions[&session].partitions;
+        let mut candidates = self.with_suspects.intersection(partitions).copied();
+        candidates.find(|id| self.partitions[id].deliverable_suspects(shared, &self.config) > 0)
+    }
+
+    /// The suspect that a worker has now.
+    fn suspect_of(&self, member: &MemberId) -> Option<(TopicPartition, Offset)> {
+        let session = *self.members.get(member)?;
+        let (id, offset) = self.sessions[&session].suspect?;
+        let holder = self.partitions.get(&id)?.share()?.holder(offset);
+        (holder == Some(session)).then_some((id, offset))
+    }
+
+    /// Whether a worker has records from this node.
+    fn has_locks(&mut self, member: &MemberId) -> bool {
+        let Some(session) = self.members.get(member) else {
+            return false;
+        };
+        let Some(state) = self.sessions.get_mut(session) else {
+            return false;
+        };
+        state.served_from.retain(|id| {
+            let share = self.partitions.get(id).and_then(QueuePartition::share);
+            share.is_some_and(|share| share.has_locks(*session))
+        });
+        !state.served_from.is_empty()
+    }
+
+    /// Stops treating a suspect as alone if other leaders may have given its worker records.
+    pub(super) fn end_unconfirmed_isolations(&mut self, shared: &SharedState) {
+        for member in self.reservations.own().cloned().collect::<Vec<_>>() {
+            if self.suspect_of(&member).is_none() {
+                continue;
+            }
+            self.reservations.on_used(&member, shared.now);
+            if !self.reservations.is_confirmed(&member, shared.now) {
+                self.end_isolation(self.members[&member]);
+            }
+        }
+    }
+
+    /// Notes that a session's worker may have other records than its suspect.
+    pub(in crate::groups::queues) fn end_isolation(&mut self, session: WorkerSession) {
+        let state = self.sessions.get(&session);
+        if let Some((id, offset)) = state.and_then(|state| self.suspect_of(&state.member))
+            && let Some(partition) = self.partitions.get_mut(&id)
+        {
+            partition.end_isolation(offset);
+        }
+    }
+
+    /// Takes the workers that another node has reserved, and returns those that are not available to it yet.
+    pub(in crate::groups::queues) fn on_foreign_round(
+        &mut self,
+        shared: &SharedState,
+        node: NodeId,
+        workers: BTreeSet<MemberId>,
+    ) -> BTreeSet<MemberId> {
+        let mut with_locks = workers.clone();
+        with_locks.retain(|worker| self.has_locks(worker));
+        let has_locks = |worker: &MemberId| with_locks.contains(worker);
+        self.reservations
+            .on_foreign_round(node, workers, shared.now, has_locks)
+    }
+
+    pub(in crate::groups::queues) fn on_round_ended(
+        &mut self,
+        shared: &SharedState,
+        busy: Option<&BTreeSet<MemberId>>,
+    ) {
+        // A late confirmation does not cover the time since the last one has run out.
+        self.end_unconfirmed_isolations(shared);
+        self.reservations.on_round_ended(busy, shared.now);
+    }
+}
