@@ -291,10 +291,13 @@ download_kafka_jars() {
     fi
 }
 
-# The franz-go client as target/franz-go-member.
+# The franz-go client as target/franz-go-member, and the worker of a queue with two versions of franz-go.
 prepare_franz_go() {
     require_go
     with_lock franz-go go -C cluster-tests/clients/kafka/franz-go build -o "$target/franz-go-member" .
+    local worker=(with_lock franz-go go -C cluster-tests/clients/kafka/franz-go-worker build)
+    "${worker[@]}" -o "$target/franz-go-worker" .
+    "${worker[@]}" -modfile old.mod -o "$target/old-franz-go-worker" .
 }
 
 # KafkaJS in target/kafkajs.
@@ -313,6 +316,33 @@ install_kafkajs() {
     fi
 }
 
+# For .ci/kafka-suites: Apache Kafka's tests and the compiled adapter in target/kafka-suites.
+prepare_kafka_suites() {
+    install_commands javac:default-jdk-headless mvn:maven
+    with_lock kafka-suites build_kafka_suites
+}
+
+build_kafka_suites() {
+    local source=cluster-tests/kafka-suites directory=$target/kafka-suites checksum
+    local jars=$directory/jars classes=$directory/classes
+    if ! cmp -s "$source/pom.xml" "$jars/installed.xml"; then
+        rm -rf "$jars"
+        mvn --quiet --batch-mode --file "$source/pom.xml" dependency:copy-dependencies "-DoutputDirectory=$jars"
+        cp "$source/pom.xml" "$jars/installed.xml"
+    fi
+
+    checksum=$(cat "$source/pom.xml" "$source"/quorate/*/*.java | sha256sum)
+    if [ "$checksum" != "$(cat "$directory/installed.txt" 2>/dev/null)" ]; then
+        rm -rf "$classes"
+        javac -J-XX:TieredStopAtLevel=1 -proc:none -classpath "$jars/*" -d "$classes" "$source"/quorate/*/*.java
+        java -XX:TieredStopAtLevel=1 -classpath "$classes:$jars/*" quorate.adapter.Patches "$classes"
+        # A run that is in progress keeps the old file.
+        jar --create --file "$directory/new.jar" -C "$classes" .
+        mv "$directory/new.jar" "$directory/adapter.jar"
+        echo "$checksum" >"$directory/installed.txt"
+    fi
+}
+
 # For .ci/console.
 prepare_console() {
     install_commands chromium:chromium
@@ -320,7 +350,7 @@ prepare_console() {
 
 # For .ci/http: Chromium, and pytest and Schemathesis in target/http.
 prepare_http() {
-    install_commands chromium:chromium
+    install_commands chromium:chromium nginx:nginx-light
     with_lock http create_virtual_environment "$target/http" cluster-tests/http/requirements.txt
 }
 

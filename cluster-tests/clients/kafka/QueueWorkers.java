@@ -17,7 +17,7 @@ import org.apache.kafka.common.serialization.ByteArrayDeserializer;
  * jobs and events. These are the modes:
  *
  * <ul>
- * <li>implicit: Kafka's defaults, with which every record is accepted.
+ * <li>implicit: Kafka's defaults, with which the next poll accepts every record.
  * <li>explicit: acknowledges each record, and waits for the response.
  * <li>record_limit: the same, with a strict limit of RECORD_LIMIT records per response.
  * <li>renew: takes one record at a time, and keeps its first one for RENEWAL_ROUNDS times a third of the lock duration.
@@ -27,10 +27,13 @@ public class QueueWorkers extends Thread {
     static final int RECORD_LIMIT = 5;
     static final int RENEWAL_ROUNDS = 5;
     static final Duration POLL_TIMEOUT = Duration.ofMillis(200);
+    static final int HALT_STATUS = 3;
     static volatile boolean isClosing;
 
     final String mode;
-    final KafkaShareConsumer<byte[], byte[]> consumer;
+    final String topic;
+    final Map<String, Object> settings;
+    KafkaShareConsumer<byte[], byte[]> consumer;
 
     public static void main(String[] arguments) throws Exception {
         var workers = new ArrayList<QueueWorkers>();
@@ -46,8 +49,12 @@ public class QueueWorkers extends Thread {
     QueueWorkers(String at, String queue, String topic, String name) {
         super(name);
         mode = name.split("#")[0];
+        this.topic = topic;
 
-        var settings = new HashMap<String, Object>(Map.of("bootstrap.servers", at, "group.id", queue, "client.id", name));
+        settings = new HashMap<>(Map.of("bootstrap.servers", at, "group.id", queue, "client.id", name));
+        if (System.getenv("MAX_POLL_RECORDS") != null) {
+            settings.put("max.poll.records", System.getenv("MAX_POLL_RECORDS"));
+        }
         if (!mode.equals("implicit")) {
             settings.put("share.acknowledgement.mode", "explicit");
         }
@@ -55,6 +62,9 @@ public class QueueWorkers extends Thread {
             settings.put("share.acquire.mode", "record_limit");
             settings.put("max.poll.records", mode.equals("renew") ? 1 : RECORD_LIMIT);
         }
+    }
+
+    void subscribe() {
         consumer = new KafkaShareConsumer<>(settings, new ByteArrayDeserializer(), new ByteArrayDeserializer());
         consumer.setAcknowledgementCommitCallback((offsets, error) -> {
             if (error != null) {
@@ -68,42 +78,50 @@ public class QueueWorkers extends Thread {
         return bytes == null ? "null" : "x" + HexFormat.of().formatHex(bytes);
     }
 
-    static String[] job(ConsumerRecord<byte[], byte[]> record) {
-        return (record.value() == null ? "" : new String(record.value(), StandardCharsets.ISO_8859_1)).split(" ");
+    /** Takes as long as the record says, and returns its job. */
+    static String process(ConsumerRecord<byte[], byte[]> record) throws InterruptedException {
+        var words = (record.value() == null ? "" : new String(record.value(), StandardCharsets.ISO_8859_1)).split(" ");
+        if (words.length > 1 && words[1].endsWith("ms")) {
+            sleep(Long.parseLong(words[1].replace("ms", "")));
+        }
+        return words[0];
     }
 
     void report(String event) {
         System.out.println(System.nanoTime() + " " + getName() + " " + event);
     }
 
-    void report(ConsumerRecord<byte[], byte[]> record, AcknowledgeType outcome) {
+    void report(ConsumerRecord<byte[], byte[]> record, String outcome) {
         var words = new ArrayList<Object>(List.of("record", record.partition(), record.offset()));
         words.add(record.deliveryCount().orElseThrow());
-        words.add(outcome.name().toLowerCase(Locale.ROOT));
+        words.add(outcome);
         words.addAll(List.of(record.timestamp(), encode(record.key()), encode(record.value())));
         record.headers().forEach(header -> words.add(header.key() + "=" + encode(header.value())));
         report(String.join(" ", words.stream().map(String::valueOf).toList()));
     }
 
-    AcknowledgeType outcome(ConsumerRecord<byte[], byte[]> record) {
-        if (mode.equals("implicit")) {
-            return AcknowledgeType.ACCEPT;
-        }
-        return switch (job(record)[0]) {
-            case "release" -> record.deliveryCount().orElseThrow() == 1 ? AcknowledgeType.RELEASE : AcknowledgeType.ACCEPT;
-            case "reject" -> AcknowledgeType.REJECT;
-            default -> AcknowledgeType.ACCEPT;
+    String outcome(String job, ConsumerRecord<byte[], byte[]> record) {
+        var isImplicit = mode.equals("implicit");
+        return switch (job) {
+            case "halt", "throw" -> job;
+            case "fail" -> isImplicit ? "throw" : "release";
+            case "release" -> isImplicit || record.deliveryCount().orElseThrow() > 1 ? "accept" : "release";
+            case "reject" -> isImplicit ? "accept" : "reject";
+            default -> "accept";
         };
     }
 
     @Override
     public void run() {
-        try (consumer) {
-            if (mode.equals("renew")) {
-                keepFirstRecord();
-            }
+        try {
             while (!isClosing) {
-                poll();
+                subscribe();
+                try {
+                    work();
+                } finally {
+                    consumer.close();
+                }
+                report("closed");
             }
         } catch (RuntimeException | InterruptedException error) {
             report("error " + error + (error.getCause() == null ? "" : " caused by " + error.getCause()));
@@ -122,26 +140,37 @@ public class QueueWorkers extends Thread {
         }
     }
 
-    void poll() throws InterruptedException {
-        var records = consumer.poll(POLL_TIMEOUT);
-        if (mode.equals("record_limit")) {
-            checkRecordLimit();
+    /** Polls until the program ends or a job makes the consumer close. */
+    void work() throws InterruptedException {
+        if (mode.equals("renew")) {
+            keepFirstRecord();
         }
-        records.forEach(record -> report(record, outcome(record)));
 
-        for (var record : records) {
-            var job = job(record);
-            if (job[0].equals("halt")) {
-                Runtime.getRuntime().halt(1);
-            } else if (job[0].equals("sleep")) {
-                sleep(Long.parseLong(job[1]));
+        var isLastPoll = false;
+        while (!isLastPoll) {
+            var records = consumer.poll(POLL_TIMEOUT);
+            if (mode.equals("record_limit")) {
+                checkRecordLimit();
             }
-            if (!mode.equals("implicit")) {
-                consumer.acknowledge(record, outcome(record));
+
+            for (var record : records) {
+                var job = process(record);
+                var outcome = outcome(job, record);
+                report(record, outcome);
+                if (outcome.equals("halt")) {
+                    Runtime.getRuntime().halt(HALT_STATUS);
+                } else if (outcome.equals("throw")) {
+                    return;
+                } else if (!mode.equals("implicit")) {
+                    consumer.acknowledge(record, AcknowledgeType.valueOf(outcome.toUpperCase(Locale.ROOT)));
+                }
+                isLastPoll |= job.equals("last");
             }
-        }
-        if (!mode.equals("implicit") && !records.isEmpty()) {
-            consumer.commitSync();
+
+            isLastPoll |= isClosing;
+            if (!records.isEmpty() && (isLastPoll || !mode.equals("implicit"))) {
+                consumer.commitSync();
+            }
         }
     }
 
@@ -157,7 +186,7 @@ public class QueueWorkers extends Thread {
     /** After each renewal, the client returns the record again. */
     void keepFirstRecord() throws InterruptedException {
         var first = nextRecord();
-        report(first, AcknowledgeType.ACCEPT);
+        report(first, "accept");
 
         var record = first;
         for (int round = 1; round <= RENEWAL_ROUNDS; round++) {

@@ -1,4 +1,4 @@
-"""A worker of a queue: queue_worker.py NODES QUEUE TOPIC confluent-kafka|grpc. queue_workers.py describes its jobs and events.
+"""A worker of a queue: queue_worker.py NODES QUEUE TOPIC LIBRARY[#NUMBER]. queue_workers.py describes its jobs and events.
 
 The two libraries are in different virtual environments, so each is imported only when it is used."""
 
@@ -8,6 +8,9 @@ import threading
 import time
 
 NODES, QUEUE, TOPIC, NAME = sys.argv[1:]
+LIBRARY = NAME.split("#")[0]
+IS_IMPLICIT = LIBRARY == "librdkafka-implicit"
+HALT_STATUS = 3
 
 
 def report(*words):
@@ -18,43 +21,70 @@ def encode(field):
     return "null" if field is None else f"x{field.hex()}"
 
 
+def outcome_of(job, count):
+    if job in ("halt", "throw"):
+        return job
+    if IS_IMPLICIT:
+        return "throw" if job == "fail" else "accept"
+    if job == "fail" or (job == "release" and count == 1):
+        return "release"
+    return "reject" if job == "reject" else "accept"
+
+
 def process(partition, offset, count, timestamp, key, value, headers):
-    """Reports a record, and returns its outcome."""
-    job = (value or b"").split(b" ")[0]
-    outcome = "accept"
-    if job == b"reject":
-        outcome = "reject"
-    elif job == b"release" and count == 1:
-        outcome = "release"
+    """Takes as long as the record says, reports it, and returns its job and its outcome."""
+    job, *arguments = (value or b"").decode("latin-1").split(" ")
+    if arguments and arguments[0].endswith("ms"):
+        time.sleep(int(arguments[0].removesuffix("ms")) / 1_000)
+    outcome = outcome_of(job, count)
 
     headers = [f"{name}={encode(field)}" for name, field in headers]
     report("record", partition, offset, count, outcome, timestamp, encode(key), encode(value), *headers)
-    return outcome
+    if outcome == "halt":
+        os._exit(HALT_STATUS)
+    return job, outcome
 
 
-def work_with_confluent_kafka():
+def work_with_librdkafka():
     from confluent_kafka import AcknowledgeType, KafkaException, ShareConsumer
 
     def acknowledged(offsets, error):
         if error:
             report("refused", offsets, error)
 
+    def work(consumer):
+        """Polls until the program ends or a job makes the consumer close."""
+        is_last_poll = False
+        while not is_last_poll and end_of_input.is_alive():
+            for record in consumer.poll(0.2):
+                if record.error():
+                    raise KafkaException(record.error())
+                content = record.timestamp()[1], record.key(), record.value(), record.headers() or []
+                job, outcome = process(record.partition(), record.offset(), record.delivery_count(), *content)
+                if outcome == "throw":
+                    return
+                if not IS_IMPLICIT:
+                    consumer.acknowledge(record, AcknowledgeType[outcome.upper()])
+                is_last_poll |= job == "last"
+        consumer.commit_sync()
+
     end_of_input = threading.Thread(target=sys.stdin.read, daemon=True)
     end_of_input.start()
     settings = {"bootstrap.servers": NODES, "group.id": QUEUE, "client.id": NAME, "log_level": 0}
-    with ShareConsumer(settings | {"share.acknowledgement.mode": "explicit"}) as consumer:
-        consumer.set_acknowledgement_commit_callback(acknowledged)
-        consumer.subscribe([TOPIC])
-        try:
-            while end_of_input.is_alive():
-                for record in consumer.poll(0.2):
-                    if record.error():
-                        raise KafkaException(record.error())
-                    content = record.timestamp()[1], record.key(), record.value(), record.headers() or []
-                    outcome = process(record.partition(), record.offset(), record.delivery_count(), *content)
-                    consumer.acknowledge(record, AcknowledgeType[outcome.upper()])
-        except KafkaException as error:
-            report("error", error)
+    if not IS_IMPLICIT:
+        settings["share.acknowledgement.mode"] = "explicit"
+    if "MAX_POLL_RECORDS" in os.environ:
+        settings["max.poll.records"] = os.environ["MAX_POLL_RECORDS"]
+
+    try:
+        while end_of_input.is_alive():
+            with ShareConsumer(settings) as consumer:
+                consumer.set_acknowledgement_commit_callback(acknowledged)
+                consumer.subscribe([TOPIC])
+                work(consumer)
+            report("closed")
+    except KafkaException as error:
+        report("error", error)
 
 
 def work_with_grpc():
@@ -68,7 +98,8 @@ def work_with_grpc():
         record = delivery.record
         headers = [(header.key, optional(header, "value")) for header in record.headers]
         content = record.timestamp_ms, optional(record, "key"), optional(record, "value"), headers
-        return process(delivery.partition, record.offset, delivery.delivery_count, *content)
+        _, outcome = process(delivery.partition, record.offset, delivery.delivery_count, *content)
+        return outcome
 
     def exit_at_end_of_input():
         while os.read(sys.stdin.fileno(), 1):
@@ -80,4 +111,7 @@ def work_with_grpc():
 
 
 if __name__ == "__main__":
-    {"confluent-kafka": work_with_confluent_kafka, "grpc": work_with_grpc}[NAME]()
+    if LIBRARY == "grpc":
+        work_with_grpc()
+    else:
+        work_with_librdkafka()

@@ -1,17 +1,22 @@
 """Queues (share groups, KIP-932) whose workers a test starts and watches, in four client libraries.
 
-The workers run in QueueWorkers.java, queue_worker.py or franz-go/queue_worker.go, and close at the end of their standard
-input. A record's value tells them what to do, and they accept every other record:
+The workers run in QueueWorkers.java, queue_worker.py or franz-go-worker, and close at the end of their standard input.
+The first word of a record's value is its job, and a second word such as `20ms` is the time that it takes. Workers accept
+every record except these, of which the gRPC worker knows the first four:
 
-    release ...     Release the first delivery, and accept later ones.
-    reject ...      Reject the record.
-    sleep MS        Accept the record after this time (only Java).
-    halt ...        End the process without closing anything (only Java).
+    release     Release the first delivery, and accept later ones. Workers with implicit acknowledgment accept it.
+    reject      Reject the record. Workers with implicit acknowledgment accept it.
+    fail        Release every delivery. Workers with implicit acknowledgment cannot, and throw instead.
+    halt        End the process with HALT_STATUS, without closing anything.
+    throw       Close the client without finishing this record or the rest of its poll, and start a new client.
+    last        Accept the record, finish its poll, close the client, and start a new client.
 
 They print one event per line, after the nanoseconds of CLOCK_MONOTONIC and the name of the worker:
 
     record PARTITION OFFSET COUNT OUTCOME TIMESTAMP KEY VALUE HEADER=VALUE...
-                    The worker has received a record, and intends this outcome. Bytes are `null`, or `x` and hex digits.
+                    The worker has processed a record, and intends to accept, release, reject, halt or throw.
+                    Bytes are `null`, or `x` and hex digits.
+    closed          The worker has closed its client.
     renewed         The worker has accepted the record that it kept for longer than the lock duration.
     refused REASON  An acknowledgement has failed.
     error REASON    The client has reported an error to the application."""
@@ -20,6 +25,7 @@ import collections
 import contextlib
 import functools
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -27,7 +33,7 @@ import threading
 import time
 
 import confluent_kafka
-from harness import ROOT, run
+from harness import ROOT, run, wait_until
 from java_programs import HERE, java_program
 from managed_groups import group_environment
 
@@ -35,6 +41,12 @@ PROTOS = ROOT / "proto"
 EXAMPLES = PROTOS / "examples/python"
 # The settings of the nodes. Workers learn of their partitions from heartbeats.
 ENVIRONMENT = group_environment(interval=0.5, session=6)
+JAVA_MODES = ["implicit", "explicit", "record_limit", "renew"]
+# Java's two main modes, librdkafka's, and two versions of franz-go.
+KAFKA_CLIENTS = ["implicit", "explicit", "librdkafka-implicit", "librdkafka", "franz-go", "old-franz-go"]
+HALT_STATUS = 3
+# The default of `share.delivery.count.limit`.
+DELIVERY_LIMIT = 5
 
 Record = collections.namedtuple("Record", "timestamp key value headers")
 Delivery = collections.namedtuple("Delivery", "time worker partition offset count outcome record")
@@ -43,6 +55,10 @@ Event = collections.namedtuple("Event", "time worker kind text")
 
 def decode(field):
     return None if field == "null" else bytes.fromhex(field[1:])
+
+
+def summary(deliveries):
+    return [f"{it.time:.3f} {it.worker} {it.outcome} (delivery {it.count})" for it in deliveries]
 
 
 @functools.cache
@@ -67,9 +83,9 @@ class Workers:
 
     def __init__(self, queue, command, names):
         self.queue, self.names = queue, names
-        self.exit_time = None
         command = [*command, queue.name, queue.name, *names]
-        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        environment = os.environ | queue.worker_environment
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment)
         self.thread = threading.Thread(target=self.follow, daemon=True)
         self.thread.start()
 
@@ -78,7 +94,6 @@ class Workers:
             # A kill can cut the last line short.
             if line.endswith("\n"):
                 self.queue.observe(line)
-        self.exit_time = time.monotonic()
 
     def close(self):
         self.process.stdin.close()
@@ -86,16 +101,21 @@ class Workers:
         self.thread.join()
         return status
 
+    def kill(self):
+        self.process.kill()
+        self.close()
+
 
 class Queue:
     """A new topic, and a queue with the same name. Record number N is in partition N % partitions.
 
-    The end of the `with` block kills the workers."""
+    Every node leads a partition if there are enough. The end of the `with` block kills the workers."""
 
-    def __init__(self, cluster, name, partitions):
+    def __init__(self, cluster, name, partitions, max_poll_records=None):
         self.cluster, self.name, self.partitions = cluster, name, partitions
         self.records, self.deliveries, self.events, self.processes = [], [], [], []
-        self.workers_may_exit = False
+        self.worker_environment = {"MAX_POLL_RECORDS": str(max_poll_records)} if max_poll_records else {}
+        self.dead_letter_topic = f"{name}-dead-letters"
         self.write_errors = []
         settings = {"bootstrap.servers": cluster.kafka_bootstrap, "log_level": 0, "enable.idempotence": True, "compression.type": "gzip"}
         # The workers' wait after a failover includes that of the producer, so it must find new leaders quickly.
@@ -110,19 +130,32 @@ class Queue:
     def __enter__(self):
         # Only processes are killed, and a slow disk must not count as a pause of a worker.
         self.cluster.run("topic", "create", self.name, "--partitions", self.partitions, "--config", "durability=page-cache")
+        leader_count = min(self.partitions, len(self.cluster.addresses))
+        wait_until("leaders on different nodes", lambda: len(set(self.cluster.leaders(self.name)) - {None}) == leader_count)
         return self
 
     def __exit__(self, *_):
         for workers in self.processes:
-            workers.process.kill()
-            workers.process.wait()
+            workers.kill()
         self.producer.purge()
         self.producer.close()
 
     def configure(self, settings=None):
         """Makes the queue start at the first record, and applies further group settings."""
-        settings = {"share.auto.offset.reset": "earliest"} | (settings or {})
+        self.alter({"share.auto.offset.reset": "earliest"} | (settings or {}))
+
+    def alter(self, settings):
         self.cluster.run("group", "alter", self.name, *(f"--config={name}={value}" for name, value in settings.items()))
+
+    def keep_dead_letters(self):
+        topic = self.dead_letter_topic
+        self.cluster.run("topic", "create", topic, "--partitions", 1, "--config", "errors.deadletterqueue.group.enable=true")
+        self.alter({"errors.deadletterqueue.topic.name": topic, "errors.deadletterqueue.copy.record.enable": "true"})
+
+    def dead_letters(self):
+        """Each dead letter, as `KEY|VALUE|HEADERS`."""
+        options = ["--from", "beginning", "--exit-at-end", "--format", "{key}|{value}|{headers}"]
+        return self.cluster.run("consume", self.dead_letter_topic, *options).splitlines()
 
     def start(self, command, names):
         workers = Workers(self, command, names)
@@ -132,11 +165,26 @@ class Queue:
     def start_java(self, *names, heap="128m"):
         return self.start([*java_program("QueueWorkers", heap), self.cluster.kafka_bootstrap], names)
 
-    def start_confluent_kafka(self):
-        return self.start([sys.executable, HERE / "queue_worker.py", self.cluster.kafka_bootstrap], ["confluent-kafka"])
+    def start_worker(self, name):
+        """Starts a process with one worker. Its name is one of KAFKA_CLIENTS or JAVA_MODES, optionally with `#NUMBER`."""
+        client = name.split("#")[0]
+        if client in JAVA_MODES:
+            return self.start_java(name)
+        commands = {
+            "librdkafka": [sys.executable, HERE / "queue_worker.py"],
+            "librdkafka-implicit": [sys.executable, HERE / "queue_worker.py"],
+            "franz-go": [os.environ["FRANZ_GO_WORKER"]],
+            "old-franz-go": [os.environ["OLD_FRANZ_GO_WORKER"]],
+        }
+        return self.start([*commands[client], self.cluster.kafka_bootstrap], [name])
 
-    def start_franz_go(self):
-        return self.start([os.environ["FRANZ_GO_MEMBER"], "queue", self.cluster.kafka_bootstrap], ["franz-go"])
+    def restart_halted_workers(self):
+        """Starts the workers again that a job has halted, as a supervisor would."""
+        for workers in list(self.processes):
+            if workers.process.poll() == HALT_STATUS:
+                self.processes.remove(workers)
+                workers.close()
+                self.start_worker(*workers.names)
 
     def start_grpc(self, node=1):
         return self.start(grpc_command(HERE / "queue_worker.py", grpc_nodes(self.cluster, node)), ["grpc"])
@@ -146,7 +194,7 @@ class Queue:
         for workers in self.processes:
             workers.process.stdin.close()
         for workers in self.processes:
-            self.check(workers.close() == 0 or self.workers_may_exit, f"{workers.names} failed to close")
+            self.check(workers.close() == 0, f"{workers.names} failed to close")
         self.processes.clear()
         self.wait("the workers have left", lambda: not self.describe()["members"])
 
@@ -200,9 +248,10 @@ class Queue:
         return sum(int(offset["queue"]["given_up"]) for offset in self.describe()["offsets"])
 
     def wait(self, what, condition, seconds=60, step=lambda: time.sleep(0.1)):
-        """Repeats `step` until the condition holds. Fails at once if a worker fails."""
+        """Repeats `step` until the condition holds. Restarts halted workers, and fails at once if one fails otherwise."""
         deadline = time.monotonic() + seconds
         while not condition():
+            self.restart_halted_workers()
             self.check_workers()
             self.check(time.monotonic() < deadline, f"timed out waiting until {what}")
             step()
@@ -219,20 +268,42 @@ class Queue:
         """Waits until workers have received all records, unchanged, and the cluster has stored that they are done."""
 
         def is_stored():
-            offsets = self.describe()["offsets"]
-            return sum(int(offset.get("committed") or 0) for offset in offsets) == len(self.records)
+            # The group does not exist until its first worker joins.
+            with contextlib.suppress(RuntimeError):
+                offsets = self.describe()["offsets"]
+                return sum(int(offset.get("committed") or 0) for offset in offsets) == len(self.records)
 
         self.flush()
-        self.wait("all records are delivered", lambda: len(self.histories()) == len(self.records), seconds)
         self.wait("all records are done", is_stored, seconds, step=lambda: time.sleep(0.3))
+        # The workers' output may arrive later than their acknowledgments.
+        what = f"workers have reported all records, of which {self.given_up()} are given up"
+        self.wait(what, lambda: len(self.histories()) == len(self.records), seconds=10)
         for delivery in list(self.deliveries):
             record = self.records[self.number(delivery)]
             self.check(delivery.record == record, f"{delivery} differs from {record}")
 
+    def check_given_up(self, poison):
+        """Checks that the finished queue has given up exactly the records with these numbers, each after workers had failed
+        on it as often as the limit allows, and that a worker has processed and accepted every other record."""
+        histories = self.histories()
+        sources = [dict(re.findall(r"__dlq\.errors\.(partition|offset)=(\d+)", letter)) for letter in self.dead_letters()]
+        dead = sorted(int(source["offset"]) * self.partitions + int(source["partition"]) for source in sources)
+        for number in set(dead) ^ set(poison):
+            self.check(False, f"record {number} was {'' if number in dead else 'not '}given up: {summary(histories[number])}")
+        self.check(dead == sorted(poison), f"there are dead letters of these records: {dead}")
+        self.check(self.given_up() == len(poison), f"the queue should count {len(poison)} records as given up")
+
+        for number in range(len(self.records)):
+            history = histories[number]
+            if number in poison:
+                self.check(len(history) >= DELIVERY_LIMIT, f"record {number} was given up too early: {summary(history)}")
+            else:
+                self.check(any(it.outcome == "accept" for it in history), f"record {number} was skipped: {summary(history)}")
+
     def check_workers(self):
         self.check(not self.events_of("error"), "a worker has failed")
         for workers in self.processes:
-            self.check(self.workers_may_exit or workers.exit_time is None, f"{workers.names} exited")
+            self.check(workers.process.poll() in (None, HALT_STATUS), f"{workers.names} exited")
 
     def check(self, condition, problem):
         """Fails with the state of the queue unless the condition holds."""

@@ -155,8 +155,8 @@ def test_the_tools_read_and_show_a_queue_and_change_it_only_once_it_is_empty(too
     check_console_consumer(tools, queue)
     queue.close_workers()
 
-    queue.start_confluent_kafka()
-    queue.start_franz_go()
+    queue.start_worker("librdkafka")
+    queue.start_worker("franz-go")
     queue.wait_until_joined()
     check_running_queue(tools, queue)
     check_running_queue_is_protected(tools)

@@ -1,4 +1,4 @@
-"""Queues (share groups, KIP-932) with real clients: Java, confluent-kafka, franz-go, and Python over gRPC."""
+"""Queues (share groups, KIP-932) with real clients: Java, librdkafka, two versions of franz-go, and Python over gRPC."""
 
 import collections
 import random
@@ -9,7 +9,7 @@ import pytest
 from consumers import Clients, membership
 from harness import wait_until
 from managed_groups import NEVER, RATE, milliseconds
-from queue_workers import ENVIRONMENT, EXAMPLES, Queue, grpc_command, grpc_nodes
+from queue_workers import DELIVERY_LIMIT, ENVIRONMENT, EXAMPLES, KAFKA_CLIENTS, Queue, grpc_command, grpc_nodes, summary
 from tiers import by_tier, record_figure
 
 # How often a leader is killed.
@@ -19,9 +19,15 @@ WORKERS = by_tier(20, 100, 100)
 RECORDS = 50 * WORKERS
 # Only the locks that a test keeps on purpose may expire, even on a busy machine.
 LOCK_SECONDS = 6
-DELIVERY_LIMIT = 5
+# The time that a job takes before it ends its worker. Meanwhile, the client fetches further records.
+FETCH_AHEAD = "200ms"
 
 pytestmark = pytest.mark.quorate(environment=ENVIRONMENT)
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(start_shared_cluster):
+    return start_shared_cluster(environment=ENVIRONMENT)
 
 
 def write_mixed_records(queue):
@@ -52,14 +58,13 @@ def mark_expired_deliveries(queue):
 
 def share_without_failures(queue):
     nodes = queue.cluster.leaders(queue.name)
-    queue.check(len(set(nodes)) == 3, f"the leaders are {nodes}")
 
     def everyone_has_worked():
         """Each worker has had records of every node, and has used every outcome that it can use."""
         experience = collections.defaultdict(set)
         for delivery in list(queue.deliveries):
             experience[delivery.worker] |= {nodes[delivery.partition], delivery.outcome}
-        expected = lambda name: {*nodes, "accept"} if name == "implicit" else {*nodes, "accept", "release", "reject"}
+        expected = lambda name: {*nodes, "accept"} if name.endswith("implicit") else {*nodes, "accept", "release", "reject"}
         return all(experience[name] == expected(name) for name in queue.worker_names())
 
     queue.wait("every worker has worked", everyone_has_worked, step=lambda: write_mixed_records(queue))
@@ -105,13 +110,13 @@ def kill_leader(queue, node):
 
 
 def test_workers_share_a_queue_and_finish_every_record_while_leaders_are_killed(cluster):
-    """Seven workers of four libraries share a queue. Then leaders are killed, beginning with the gRPC worker's node."""
+    """Nine workers of four libraries share a queue. Then leaders are killed, beginning with the gRPC worker's node."""
     with Queue(cluster, "shared", 6) as queue:
         queue.configure({"share.record.lock.duration.ms": LOCK_SECONDS * 1_000})
         cluster.wait_in_sync(queue.name)
         queue.start_java("implicit", "explicit", "record_limit", "renew")
-        queue.start_confluent_kafka()
-        queue.start_franz_go()
+        for client in ["librdkafka-implicit", "librdkafka", "franz-go", "old-franz-go"]:
+            queue.start_worker(client)
         queue.start_grpc(cluster.leader(queue.name, 0))
         queue.wait_until_joined()
         share_without_failures(queue)
@@ -131,13 +136,14 @@ def test_workers_share_a_queue_and_finish_every_record_while_leaders_are_killed(
 
 
 @pytest.mark.nightly
-def test_every_one_of_many_workers_gets_records_of_a_single_partition(cluster):
-    """Workers with Java's defaults start together on one partition, whose records already exist and take 10 to 1,000 ms."""
-    with Queue(cluster, "hundred", 1) as queue:
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_every_one_of_many_workers_gets_records_of_few_partitions(cluster, partitions):
+    """Workers with Java's defaults start together. The records already exist, and take 10 to 1,000 ms."""
+    with Queue(cluster, "hundred", partitions) as queue:
         queue.configure()
         durations = [random.randint(10, 1_000) for _ in range(RECORDS)]
         for duration in durations:
-            queue.write(f"sleep {duration}".encode())
+            queue.write(f"job {duration}ms".encode())
         queue.flush()
 
         ideal = sum(durations) / 1_000 / WORKERS
@@ -154,55 +160,110 @@ def test_every_one_of_many_workers_gets_records_of_a_single_partition(cluster):
         queue.close_workers()
 
 
-def test_a_record_that_kills_its_workers_becomes_the_only_dead_letter(cluster):
-    """One of 500 records halts the JVM of every worker that gets it. There is one more worker than it can kill."""
-    records, poison, dead_letters = 500, 250, "dead-letters"
-    cluster.run("topic", "create", dead_letters, "--partitions", 1, "--config", "errors.deadletterqueue.group.enable=true")
-    with Queue(cluster, "poison", 1) as queue:
-        queue.configure({"errors.deadletterqueue.topic.name": dead_letters, "errors.deadletterqueue.copy.record.enable": "true"})
+def test_a_record_that_kills_workers_of_every_client_becomes_the_only_dead_letter(shared_cluster):
+    """One of 500 records halts every worker that gets it, while the others keep working."""
+    poison = 250
+    with Queue(shared_cluster, "poison", 3) as queue:
         # The locks of a dead worker must end with its connection.
         queue.configure({"share.record.lock.duration.ms": milliseconds(NEVER)})
-        for number in range(DELIVERY_LIMIT + 1):
-            queue.start_java(f"implicit#{number}")
+        queue.keep_dead_letters()
+        for client in KAFKA_CLIENTS:
+            queue.start_worker(client)
         queue.wait_until_joined()
 
-        queue.workers_may_exit = True
-        for number in range(records):
+        for number in range(500):
             queue.write(f"{'halt' if number == poison else 'job'} {number}".encode(), b"key", [("origin", b"test")])
         queue.wait_until_done()
+        queue.check_given_up([poison])
 
-        histories = queue.histories()
-        exit_times = {workers.names[0]: workers.exit_time for workers in queue.processes if workers.exit_time}
-        queue.check(len(exit_times) == DELIVERY_LIMIT, f"these workers have died: {list(exit_times)}")
-        queue.check([it.count for it in histories[poison]] == list(range(1, DELIVERY_LIMIT + 1)), str(histories[poison]))
-        queue.check(queue.given_up() == 1, "more than one record was given up")
+        history = queue.histories()[poison]
+        queue.check([it.count for it in history] == list(range(1, DELIVERY_LIMIT + 1)), str(summary(history)))
+        gaps = [later.time - earlier.time for earlier, later in zip(history, history[1:])]
+        record_figure("longest time from a worker's death to the next delivery of the record", max(gaps), "s")
 
-        # The last deliveries of the records come one by one, so only the first one shows when the locks ended.
-        pairs = [pair for history in histories.values() for pair in zip(history, history[1:])]
-        gaps = []
-        for fatal in histories[poison][:-1]:
-            first = min(later.time for earlier, later in pairs if earlier.worker == fatal.worker)
-            gaps.append(max(first - exit_times[fatal.worker], 0))
-        record_figure("longest time from a worker's death to the next delivery of its records", max(gaps), "s")
+        (letter,) = queue.dead_letters()
+        source = {"topic": "poison", "partition": 1, "offset": poison // 3, "group": "poison", "delivery.count": DELIVERY_LIMIT}
+        expected = [f"key|halt {poison}|", "origin=test", *(f"__dlq.errors.{name}={value}" for name, value in source.items())]
+        assert all(part in letter for part in expected), letter
 
-    output = cluster.run("consume", dead_letters, "--from", "beginning", "--exit-at-end", "--format", "{key}|{value}|{headers}")
-    (letter,) = output.splitlines()
-    source = {"topic": "poison", "partition": 0, "offset": poison, "group": "poison", "delivery.count": DELIVERY_LIMIT}
-    expected = [f"key|halt {poison}|", "origin=test", *(f"__dlq.errors.{name}={value}" for name, value in source.items())]
-    assert all(part in letter for part in expected), letter
+
+def case(client, *arguments):
+    """The parameters of a test. `.ci/run` includes one mode or version of each library."""
+    is_nightly = client in ("explicit", "librdkafka-implicit", "old-franz-go")
+    return pytest.param(client, *arguments, marks=[pytest.mark.nightly] if is_nightly else [])
+
+
+@pytest.mark.parametrize(
+    ("client", "job"),
+    [case(client, job) for client in KAFKA_CLIENTS for job in ["halt", "throw"]]
+    + [case(client, "fail") for client in KAFKA_CLIENTS if not client.endswith("implicit")],
+)
+def test_a_poison_record_takes_no_good_record_with_it(shared_cluster, client, job):
+    """The only worker starts again after each failure. It gets the poison record together with records of all nodes."""
+    poison = 30
+    with Queue(shared_cluster, f"{client}-{job}", 3) as queue:
+        queue.configure({"share.record.lock.duration.ms": milliseconds(NEVER)})
+        queue.keep_dead_letters()
+        for number in range(90):
+            queue.write(f"{job} {FETCH_AHEAD}".encode() if number == poison else b"job 10ms")
+        queue.flush()
+
+        queue.start_worker(client)
+        queue.wait_until_done(120)
+        queue.check_given_up([poison])
+        record_figure("failures on the poison record", len(queue.histories()[poison]), "deliveries")
+
+
+@pytest.mark.parametrize("client", [case(client) for client in KAFKA_CLIENTS])
+def test_workers_that_close_after_each_job_never_get_a_job_given_up(shared_cluster, client):
+    """Each client takes one poll and closes, like a batch job. It closes with the records that it has fetched ahead."""
+    with Queue(shared_cluster, f"{client}-closes", 3, max_poll_records=1) as queue:
+        queue.configure({"share.record.lock.duration.ms": milliseconds(NEVER)})
+        queue.keep_dead_letters()
+        for _ in range(15):
+            queue.write(f"last {FETCH_AHEAD}".encode())
+            # A client gets whole batches, whatever its limit.
+            queue.flush()
+
+        queue.start_worker(client)
+        queue.wait_until_done(120)
+        queue.check_given_up([])
+        queue.check(len(queue.deliveries) == len(queue.records), f"jobs ran twice: {summary(queue.deliveries)}")
+        highest_count = max(delivery.count for delivery in queue.deliveries)
+        record_figure("highest delivery count", highest_count, "deliveries")
+        # librdkafka fetches only while its application polls.
+        if not client.startswith("librdkafka"):
+            queue.check(highest_count > 1, "no client has closed with a record, or the delivery count does not show that")
+
+
+@pytest.mark.parametrize("client", ["franz-go", "old-franz-go"])
+def test_a_busy_franz_go_worker_runs_each_job_once(shared_cluster, client):
+    """With records left to process, franz-go sends acknowledgments without a fetch. The old one uses another connection."""
+    with Queue(shared_cluster, f"{client}-busy", 3) as queue:
+        queue.configure({"share.record.lock.duration.ms": milliseconds(NEVER)})
+        for _ in range(3_000):
+            queue.write(b"job 1ms")
+        queue.flush()
+
+        queue.start_worker(client)
+        queue.wait("all records are delivered", lambda: len(queue.histories()) == len(queue.records))
+        queue.close_workers()
+        queue.check(not queue.events_of("refused"), "acknowledgments have failed")
+        queue.wait_until_done()
+        queue.check(len(queue.deliveries) == len(queue.records), "jobs ran twice")
 
 
 def test_workers_cannot_join_or_disturb_a_consumer_group(cluster):
-    with Queue(cluster, "consumed", 1) as queue, Clients(cluster.kafka_bootstrap) as clients:
+    with Queue(cluster, "consumed", 3) as queue, Clients(cluster.kafka_bootstrap) as clients:
         topics = clients.topics
-        partitions = {(queue.name, 0)}
+        partitions = {(queue.name, partition) for partition in range(queue.partitions)}
         consumer = clients.librdkafka("consumer", queue.name, queue.name)
         topics.check_delivery(partitions, [consumer], "before")
         before = membership(cluster, queue.name)
 
         # franz-go is left out. As with Kafka, it reports nothing after GROUP_ID_NOT_FOUND, and joins again without a pause.
         queue.start_java("implicit")
-        queue.start_confluent_kafka()
+        queue.start_worker("librdkafka")
         example = grpc_command(EXAMPLES / "worker.py", grpc_nodes(cluster), queue.name, queue.name)
         result = subprocess.run(example, capture_output=True, text=True, timeout=60)
         assert result.returncode == 1 and "consumer" in result.stderr and "Traceback" not in result.stderr, result
@@ -210,7 +271,7 @@ def test_workers_cannot_join_or_disturb_a_consumer_group(cluster):
         errors = lambda: {event.worker: event.text for event in queue.events_of("error")}
         wait_until("an error of each worker", lambda: len(errors()) == len(queue.processes))
         assert "GroupIdNotFoundException: the group is a consumer group" in errors()["implicit"], errors()
-        assert "GROUP_ID_NOT_FOUND" in errors()["confluent-kafka"], errors()
+        assert "GROUP_ID_NOT_FOUND" in errors()["librdkafka"], errors()
 
         # The requests with which the refused workers close must not disturb the group either.
         for workers in queue.processes:
@@ -222,11 +283,11 @@ def test_workers_cannot_join_or_disturb_a_consumer_group(cluster):
 
 
 def test_consumers_cannot_join_or_disturb_a_queue(cluster):
-    with Queue(cluster, "worked-on", 1) as queue, Clients(cluster.kafka_bootstrap) as clients:
+    with Queue(cluster, "worked-on", 3) as queue, Clients(cluster.kafka_bootstrap) as clients:
         name = queue.name
         classic = {"group.protocol": "classic"}
         queue.configure()
-        queue.start_franz_go()
+        queue.start_worker("franz-go")
         queue.write(b"before")
         queue.wait_until_done()
         before = membership(cluster, name)

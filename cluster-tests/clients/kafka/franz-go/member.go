@@ -55,9 +55,6 @@ func main() {
 	case "group":
 		groupMember(os.Args[2])
 		return
-	case "queue":
-		queueWorker(os.Args[2], os.Args[3], os.Args[4], os.Args[5])
-		return
 	case "herd":
 		herd(os.Args[2], os.Args[3], os.Args[4:])
 		return
