@@ -286,6 +286,7 @@ fn profile(protocol: MemberProtocol) -> MemberProfile {
         pattern: Some("t.*".to_owned()),
         is_away: false,
         is_worker: false,
+        assignment_checksum: None,
     }
 }
 
@@ -363,6 +364,7 @@ fn queue_entries(partition: TopicPartition) -> [Vec<Command>; 2] {
         due: Some(Timestamp::from_millis(20_000)),
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
+        holds_until: Some(Offset::new(8)),
         dead: Some(DeadCause::Rejected),
     };
     let update = QueueUpdate {

@@ -10,7 +10,7 @@ use quorate_record::{AbortedTransaction, Batch};
 use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition, TransactionKey};
 
 pub use quorate_replication::{
-    FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition,
+    FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition, SizeLimit,
 };
 
 /// One batch to append to one partition.
@@ -30,6 +30,8 @@ pub struct ProduceCall {
     pub first_sequence: FirstSequence,
     /// If set, the batch is appended only if the log ends at this offset (R22).
     pub expected_end: Option<Offset>,
+    /// How large the batch may be.
+    pub size_limit: SizeLimit,
 }
 
 /// The minimum memory that a streamed produce request reserves on its leader, however small its batch is. With the

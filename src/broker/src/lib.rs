@@ -26,7 +26,7 @@ pub use broker::{Broker, BrokerConfig, FetchSet, LogChanges, PendingProduce, Wat
 pub use calls::{
     AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, FirstSequence,
     Holder, ListedOffset, LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition,
-    PartitionTransaction, ProduceCall, RemoteLogDescription,
+    PartitionTransaction, ProduceCall, RemoteLogDescription, SizeLimit,
 };
 pub use disk::scrubber::ScrubConfig;
 pub use error::BrokerError;

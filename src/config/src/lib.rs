@@ -36,6 +36,6 @@ pub use node::{COMMIT_BYTES, INTERNAL_CONNECTIONS, MIN_WINDOW_BYTES, OTHER_REQUE
 pub use other_settings::ACCEPTS_DEAD_LETTERS;
 pub use throttles::Throttle;
 pub use topic::defaults::{EffectiveSetting, REMOTE_STORAGE, SettingSource, TopicDefaults};
-pub use topic::{Retention, TOPIC_SETTINGS, TopicSettings, convert_units};
+pub use topic::{MAX_BATCH_BYTES, Retention, TOPIC_SETTINGS, TopicSettings, convert_units};
 pub use topic_setting::{InvalidSetting, TopicSetting, TopicValue, list_items};
 pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};

@@ -23,7 +23,7 @@ use crate::units::{parse_bytes, parse_duration};
 
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 /// The largest batch that nodes replicate, regardless of `max.message.bytes`.
-const MAX_BATCH_BYTES: u32 = 64 << 20;
+pub const MAX_BATCH_BYTES: u32 = 64 << 20;
 /// The smallest `segment.bytes`.
 const MIN_SEGMENT_BYTES: u64 = 1 << 10;
 /// The value with which a local retention limit equals the limit of the whole partition.

@@ -55,11 +55,11 @@ pub trait Forward: LoadSource {
         to: &Endpoint,
     ) -> Result<Vec<PartitionTransaction>, ForwardError>;
 
-    /// Writes a batch at the partition's leader with `acks=all`, with a node's permissions.
-    async fn produce(
+    /// Has the partition's leader [append dead letters](crate::Gateway::append_dead_letters), which takes up to `timeout`.
+    async fn append_dead_letters(
         &self,
         to: &Endpoint,
-        partition: &PartitionMetadata,
+        partition: TopicPartition,
         batch: &Batch,
         timeout: Duration,
     ) -> Result<(), ForwardError>;
@@ -79,6 +79,14 @@ pub trait Forward: LoadSource {
         node: NodeId,
         workers: &BTreeSet<MemberId>,
     ) -> Result<BTreeSet<MemberId>, ForwardError>;
+
+    /// Waits for a few seconds until a leader has records for a worker, and returns whether it has (Q17).
+    async fn wait_for_records(
+        &self,
+        to: &Endpoint,
+        group: &GroupId,
+        member: &MemberId,
+    ) -> Result<bool, ForwardError>;
 
     /// Asks the leader of the metadata quorum for its members' progress.
     async fn describe_quorum(

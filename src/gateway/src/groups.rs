@@ -4,14 +4,17 @@ pub(crate) mod patterns;
 pub(crate) mod queues;
 mod settings;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
-use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
+use quorate_group::{
+    Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat, Leave,
+    RebalancingMembers,
+};
 use quorate_macros::boxed;
-use quorate_metadata::Shard;
-use quorate_types::{ErrorCode, GroupId, RequestError};
+use quorate_metadata::{Group, Shard};
+use quorate_types::{ErrorCode, GroupEpoch, GroupId, RequestError};
 use tokio::time::timeout;
 
 use crate::caller::Groups;
@@ -53,6 +56,20 @@ impl<'a> Groups<'a> {
     #[boxed('a)]
     pub async fn rebalancing(self) -> BTreeSet<GroupId> {
         self.gateway.broker().groups().rebalancing().await
+    }
+
+    /// The members of those `groups` that are [rebalancing](Self::rebalancing). The caller must have been authorized to
+    /// describe them.
+    #[boxed('a)]
+    pub async fn rebalancing_members(
+        self,
+        groups: Vec<GroupId>,
+    ) -> BTreeMap<GroupId, RebalancingMembers> {
+        self.gateway
+            .broker()
+            .groups()
+            .rebalancing_members(groups)
+            .await
     }
 
     /// The timeouts that apply to groups.
@@ -155,16 +172,76 @@ impl<'a> Groups<'a> {
     ) -> Result<Answer, RequestError> {
         let group = heartbeat.group.clone();
         self.authorize(Operation::Read, group.as_str()).await?;
-        for topic in heartbeat.profile.iter().flat_map(|profile| &profile.topics) {
-            self.caller
-                .authorize(Operation::Read, Resource::topic(topic.as_str()))
-                .await?;
+        self.authorize_subscription(&heartbeat).await?;
+
+        // A worker must not count as joined before its queue has a position in each partition (Q15).
+        let new_topics = queues::starts::new_topics(&self.gateway.image(), &heartbeat);
+        if let Some(topics) = &new_topics {
+            self.store_starts(&group, topics, None).await?;
         }
 
-        match self.gateway.broker().groups().heartbeat(heartbeat).await {
-            Ok(answer) => Ok(answer),
-            Err(error) => Err(self.gateway.group_error(&group, shard, &error).await),
+        let answer = match self.gateway.broker().groups().heartbeat(heartbeat).await {
+            Ok(answer) => answer,
+            Err(error) => return Err(self.gateway.group_error(&group, shard, &error).await),
+        };
+        // The positions could still be deleted while the queue had no workers.
+        if let Some(topics) = &new_topics {
+            self.store_starts(&group, topics, None).await?;
         }
+        Ok(answer)
+    }
+
+    /// Checks that the caller may subscribe to the topics of a heartbeat (SEC-22).
+    ///
+    /// A Kafka client is refused each topic separately when it fetches, and keeps reading the others. As in Kafka, it
+    /// therefore needs only Describe, and only when it adds a topic. A gRPC call fails as a whole, so its member must not
+    /// take partitions that it cannot read.
+    async fn authorize_subscription(self, heartbeat: &Heartbeat) -> Result<(), RequestError> {
+        let Some(profile) = &heartbeat.profile else {
+            return Ok(());
+        };
+
+        let image = self.caller.metadata();
+        let members = image.consumer_members(&heartbeat.group);
+        let member = members.and_then(|members| members.members.get(&heartbeat.member));
+        let is_joining = heartbeat.epoch == GroupEpoch::ZERO && heartbeat.leave == Leave::No;
+        for topic in &profile.topics {
+            let resource = Resource::topic(topic.as_str());
+            if profile.protocol.is_grpc() {
+                self.caller.authorize(Operation::Read, resource).await?;
+            } else if is_joining
+                || member.is_none_or(|member| !member.profile.topics.contains(topic))
+            {
+                self.caller.authorize(Operation::Describe, resource).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the caller may describe all topics of a group whose partitions the coordinator assigns. Kafka checks the
+    /// assigned topics. Checking the subscribed ones does not reveal which of them exist (SEC-26).
+    ///
+    /// # Errors
+    /// `TOPIC_AUTHORIZATION_FAILED`.
+    pub fn check_subscriptions_visible(self, group: &Group) -> Result<(), RequestError> {
+        let members = group
+            .members
+            .consumer()
+            .into_iter()
+            .flat_map(|members| members.members.values());
+        let topics: BTreeSet<_> = members.flat_map(|member| &member.profile.topics).collect();
+        if topics.iter().all(|topic| {
+            self.caller
+                .may(Operation::Describe, Resource::topic(topic.as_str()))
+        }) {
+            return Ok(());
+        }
+
+        let message = "the group subscribes to a topic that this user may not describe";
+        Err(RequestError::new(
+            ErrorCode::TopicAuthorizationFailed,
+            message,
+        ))
     }
 
     /// Deletes an empty group and its offsets, then waits briefly for this node's image to show that. This node must

@@ -20,7 +20,7 @@ use crate::codec::code_by_name;
 use crate::command::group::{
     AlterGroup, AlterGroupSettings, ExpiryReport, OffsetCommit, RefusedItem,
 };
-use crate::command::queue::QueueUpdate;
+use crate::command::queue::{QueueUpdate, StartQueue};
 use crate::command::remote::{AlterRemoteLog, RestoreTopic, StoreChange};
 use crate::command::transaction::{TransactionChange, TransactionResult};
 use crate::features::{MAX_LEVEL, MIN_LEVEL};
@@ -405,6 +405,8 @@ pub enum Command {
         /// The commits, in order.
         commits: Vec<OffsetCommit>,
     },
+    /// Stores where a queue starts in topics in which it has no position yet (Q15).
+    StartQueue(StartQueue),
     /// Stores the progress of queues in partitions that the proposer leads (Q2). A refused update does not affect the
     /// others.
     UpdateQueues {
@@ -485,7 +487,7 @@ pub enum Command {
     },
     /// Elects a replica uncleanly at an operator's request, even if it started empty and has never caught up (OPS-8).
     ElectCopy {
-        /// A partition without a leader, whose topic allows unclean elections.
+        /// A partition without a leader.
         partition: TopicPartition,
         /// The new leader.
         node: NodeId,

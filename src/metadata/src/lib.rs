@@ -24,7 +24,9 @@ pub use command::group::{
     AlterGroup, AlterGroupSettings, ClassicChange, Committer, ExpiryReport, GroupClaim,
     MemberChange, OffsetCommit, OffsetToCommit, RefusedItem,
 };
-pub use command::queue::{OpenRecordChanges, QueueBase, QueueUpdate};
+pub use command::queue::{
+    OpenRecordChanges, PartitionStart, QueueBase, QueueUpdate, StartQueue, TopicStart,
+};
 pub use command::remote::{AlterRemoteLog, RemoteChange, RestoreTopic, StoreChange};
 pub use command::transaction::{
     EndTransaction, InitTransactions, TransactionChange, TransactionOffsets, TransactionResult,
@@ -56,7 +58,8 @@ pub use image::moves::{Move, MoveReason, ReplicaChange};
 pub use image::offset_stability::OffsetStability;
 pub use image::partition::{AbsentReplica, DataLoss, Registration, ReplicaAssignment};
 pub use image::queue::{
-    DeadCause, KeyHash, MAX_OPEN_RECORDS, OpenRecord, QueueCounts, QueueState, QueueUpdateId,
+    DeadCause, DeferredStart, KeyHash, MAX_OPEN_RECORDS, OpenRecord, QueueCounts, QueueState,
+    QueueUpdateId,
 };
 pub use image::shared_address::SharedAddress;
 pub use image::staged_offsets::StagedOffsets;

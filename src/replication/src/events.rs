@@ -196,6 +196,26 @@ pub struct Produce {
     pub first_sequence: FirstSequence,
     /// Makes the request conditional: the batch is appended only if the log ends at this offset (R22).
     pub expected_end: Option<Offset>,
+    pub size_limit: SizeLimit,
+}
+
+/// How large a produced batch may be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SizeLimit {
+    /// Up to the topic's `max.message.bytes`.
+    Topic,
+    /// Up to the largest batch that nodes replicate. This is for dead letters, whose records another topic has accepted (Q10).
+    Replication,
+}
+
+impl SizeLimit {
+    /// The limit in bytes, in a topic with these settings.
+    pub fn bytes(self, settings: &quorate_config::TopicSettings) -> u32 {
+        match self {
+            Self::Topic => settings.max_message_bytes,
+            Self::Replication => quorate_config::MAX_BATCH_BYTES,
+        }
+    }
 }
 
 /// The sequence numbers with which a producer may begin if the partition does not know it (R11).

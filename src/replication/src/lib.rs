@@ -39,7 +39,7 @@ pub use copying::NodeCounters;
 pub use events::{
     Action, ConfirmedImage, Context, Event, FirstSequence, NoStreams, Peer, Produce, ProduceError,
     Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit, ReadTicket, RequestId,
-    Status, StreamId, Streams, Timing,
+    SizeLimit, Status, StreamId, Streams, Timing,
 };
 pub use hosting::log_options::log_options;
 pub use hosting::{Hosting, HostingAction, OpenFailure};

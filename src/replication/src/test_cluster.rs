@@ -583,6 +583,7 @@ impl Cluster {
             current_epoch: None,
             first_sequence: self.first_sequence,
             expected_end: self.expected_end,
+            size_limit: crate::SizeLimit::Topic,
         };
         self.step(node(to), Event::Produce(produce));
         self.run();

@@ -9,20 +9,19 @@ mod windows;
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use futures::future::{try_join, try_join_all};
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use quorate_auth::{Mode, Tenant};
 use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
 use quorate_gateway::{Gateway, Logins};
 use quorate_macros::boxed;
 use quorate_net::{
     Accepted, BYTES_BEFORE_LOGIN, Connection, ConnectionLimits, Handshakes, MESSAGE_BYTES, Peer,
-    accept, serve_http2, tune_server,
+    accept, serve_http1, serve_http2, tune_server,
 };
 use quorate_proto::internal::controller_server::ControllerServer;
 use quorate_proto::internal::queues_server::QueuesServer;
@@ -40,6 +39,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -60,7 +60,7 @@ use crate::services::GrpcServices;
 use crate::services::control::ControllerService;
 
 /// A connection is closed after this long without a byte from the client. HTTP/2 clients answer pings, so a
-/// live one sends something every few seconds.
+/// live one sends something every few seconds. HTTP/1.1 connections have a longer timeout between requests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a new connection may take to send its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -201,18 +201,23 @@ fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
     caller.on_connection(peer).claim().ok().flatten()
 }
 
-/// Chooses an HTTP/2 window size for each new connection, and passes the connection to the server that is configured
-/// with that size. `servers` has one entry for each of [`WINDOWS`].
+/// Passes each new connection to its server. For HTTP/2, it chooses a window size, and `http2_servers` has one entry for
+/// each of [`WINDOWS`].
 async fn dispatch_connections(
     incoming: impl Stream<Item = io::Result<Connection>>,
-    gateway: Gateway,
-    budget: WindowBudget,
-    servers: Vec<mpsc::Sender<Connection>>,
+    gateway: &Gateway,
+    budget: &WindowBudget,
+    http1_server: &impl Fn(Connection),
+    http2_servers: &[mpsc::Sender<Connection>],
 ) {
-    let mut incoming = pin!(incoming);
-    while let Some(Ok(mut connection)) = incoming.next().await {
+    let dispatch = |mut connection: Connection| async move {
         let peer = connection.connect_info();
-        let tenant = log_in_by_certificate(&gateway, &peer);
+        let tenant = log_in_by_certificate(gateway, &peer);
+        match connection.detect_http1().await {
+            Ok(true) => return http1_server(connection),
+            Ok(false) => {}
+            Err(_closed) => return,
+        }
 
         let mode = gateway.security_mode();
         let (tier, permit) = match mode {
@@ -223,10 +228,14 @@ async fn dispatch_connections(
             connection.hold_window(permit);
         }
 
-        if servers[tier].send(connection).await.is_err() {
-            return;
-        }
-    }
+        // This fails if the server is shutting down, which closes the connection.
+        let _result = http2_servers[tier].send(connection).await;
+    };
+
+    // The port's connection limit bounds the concurrency.
+    let _result = incoming
+        .try_for_each_concurrent(None, |connection| dispatch(connection).map(Ok))
+        .await;
 }
 
 /// The services on the port for clients.
@@ -282,6 +291,7 @@ pub async fn serve_clients(
         let connections = ReceiverStream::new(receiver).map(Ok::<Connection, io::Error>);
         let server = tune_server(Server::builder(), window)
             .initial_stream_window_size(stream_window(window))
+            // Only in this mode does a shutdown close a connection whose HTTP/2 preface is incomplete.
             .accept_http1(true)
             .max_concurrent_streams(port.streams_per_connection)
             .add_routes(Routes::from(router.clone()))
@@ -291,9 +301,16 @@ pub async fn serve_clients(
     }
 
     let budget = WindowBudget::new(settings.request_bytes);
+    let router: Router = router.with_state(());
+    let http1_tasks = TaskTracker::new();
+    let http1_server = |connection: Connection| {
+        http1_tasks.spawn(serve_http1(connection, router.clone(), cancel.clone()));
+    };
     let dispatching = async {
-        let dispatch = dispatch_connections(incoming, gateway, budget, senders);
+        let dispatch = dispatch_connections(incoming, &gateway, &budget, &http1_server, &senders);
         cancel.run_until_cancelled(dispatch).await;
+        http1_tasks.close();
+        http1_tasks.wait().await;
         Ok(())
     };
 
@@ -333,7 +350,9 @@ pub async fn serve_nodes(
     let node_routes = Routes::new(services.raft.into_server())
         .add_service(ControllerServer::new(services.controller))
         .add_service(
-            QueuesServer::new(services.grpc.clone()).max_encoding_message_size(MESSAGE_BYTES),
+            QueuesServer::new(services.grpc.clone())
+                .max_decoding_message_size(MESSAGE_BYTES)
+                .max_encoding_message_size(MESSAGE_BYTES),
         )
         .prepare()
         .into_axum_router()

@@ -29,8 +29,11 @@ pub(super) fn is_done(state: Option<&QueueState>, offset: usize, record: &Logged
     let offset = Offset::new(offset as u64);
     state.is_some_and(|state| {
         let mut earlier = state.open.range(..offset);
-        let is_held_back =
-            earlier.any(|(_, open)| open.has_successors && open.key == record.key_hash());
+        let is_held_back = earlier.any(|(_, open)| {
+            open.has_successors
+                && open.key == record.key_hash()
+                && open.holds_until.is_none_or(|end| offset < end)
+        });
         offset < state.next
             && record.epoch <= state.update.leader_epoch
             && !state.open.contains_key(&offset)

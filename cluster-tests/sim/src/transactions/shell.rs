@@ -158,6 +158,7 @@ impl World {
                     current_epoch: None,
                     first_sequence: FirstSequence::Zero,
                     expected_end: None,
+                    size_limit: quorate_replication::SizeLimit::Topic,
                 };
                 self.step_replica(node, to, Event::Produce(produce));
             }

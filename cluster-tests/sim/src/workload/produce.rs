@@ -290,6 +290,7 @@ impl World {
             current_epoch: request.epoch,
             first_sequence,
             expected_end: request.expected_end,
+            size_limit: quorate_replication::SizeLimit::Topic,
         };
         self.deliver_condition(to, id);
         self.step_replica(node, to, Event::Produce(produce));

@@ -122,6 +122,10 @@ async fn key_order_is_switched_on_and_off(cluster: &Cluster) {
 
     queue.configure(&[("share.key.order", "false")]).await;
     queue.produce_with(200..300, key_of, &[]).await;
+    workers.settle(295).await;
+    queue
+        .wait_for_status("the same held records", |status| status.held_back == 4)
+        .await;
     workers.set_policy(keep(u64::MAX));
     workers.settle(300).await;
     assert_eq!(queue.finished().await, 0);

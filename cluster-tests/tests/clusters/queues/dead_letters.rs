@@ -15,6 +15,7 @@ use crate::queues::setup::{
 };
 
 const COPY_RECORDS: (&str, &str) = ("errors.deadletterqueue.copy.record.enable", "true");
+const OMITTED: &str = "__dlq.errors.record.omitted";
 
 /// Creates a dead-letter topic for `queue`.
 async fn dead_letter_topic(cluster: &Cluster, queue: &Queue, partitions: u32) -> Queue {
@@ -77,6 +78,7 @@ async fn poison_record(cluster: &Cluster) {
     assert_eq!(headers["__dlq.errors.offset"], POISON.to_string());
     assert_eq!(headers["__dlq.errors.delivery.count"], "5");
     assert_eq!(letter.value, None, "the content is not copied by default");
+    assert!(headers[OMITTED].contains("copy.record.enable"));
 }
 
 async fn topic_is_deleted_and_recreated(cluster: &Cluster) {
@@ -122,11 +124,36 @@ async fn topic_is_deleted_and_recreated(cluster: &Cluster) {
     assert_eq!(numbers, [5, 6, 7, 8, 9]);
 }
 
+/// The partitions have different leaders, so some of the letters are written at another node.
+async fn letters_exceed_the_size_limit(cluster: &Cluster) {
+    let queue = Queue::create(cluster, "large", 3).await;
+    let dead = Queue::new(cluster, "large-dead");
+    let settings = [ALLOWS_DEAD_LETTERS, ("max.message.bytes", "1000")];
+    dead.create_topic(1, 3, &settings).await;
+    queue
+        .configure(&[(DEAD_LETTER_TOPIC, &dead.name), COPY_RECORDS])
+        .await;
+
+    let key: String = (0..5_000).map(|_| rand::random_range('!'..='~')).collect();
+    queue.produce_with(0..3, |_| Some(key.clone()), &[]).await;
+    let _workers = Workers::start(&queue, 1, 3, |_, _| (WorkAction::Reject, Duration::ZERO)).await;
+
+    for (_, letter) in read_letters(&dead, 3).await {
+        assert!(
+            letter.key.as_deref() == Some(key.as_bytes()),
+            "the key is missing"
+        );
+        assert!(number_of(&letter) < 3);
+        assert!(!headers(&letter).contains_key(OMITTED));
+    }
+}
+
 /// The cases share a cluster, because starting one takes most of the time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_dead_records_become_dead_letters_and_none_is_lost() {
     let cluster = calm_cluster().await;
     tokio::join!(
+        letters_exceed_the_size_limit(&cluster),
         poison_record(&cluster),
         topic_is_deleted_and_recreated(&cluster)
     );

@@ -155,7 +155,7 @@ async fn gaps_and_large_batches_stop_nothing() {
 }
 
 /// Waits until `node` sees that the first partition has only this replica in sync, and as its leader.
-async fn wait_for_sole_replica(cluster: &Cluster, topic: &str, node: NodeId) {
+pub async fn wait_for_sole_replica(cluster: &Cluster, topic: &str, node: NodeId) {
     let address = cluster.address_of(node);
     eventually("a single replica in sync", || async {
         let description = describe_raw(&address, topic).await;

@@ -9,4 +9,6 @@ mod key_order;
 mod log_contents;
 mod poison;
 mod setup;
+mod starts;
+mod tiered;
 mod wrong_input;

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::Broker;
-use crate::calls::{AccountedBy, ProduceCall};
+use crate::calls::{AccountedBy, ProduceCall, SizeLimit};
 use crate::clock::Clock;
 use crate::metrics::count_error;
 use crate::replicas::mailbox::Mail;
@@ -145,6 +145,7 @@ impl Broker {
                 .prepare(
                     &call.partition,
                     call.batch,
+                    call.size_limit,
                     memory,
                     deadline,
                     &mut invalid_records,
@@ -200,6 +201,7 @@ impl Broker {
         &self,
         partition: &TopicPartition,
         batch: Batch,
+        size_limit: SizeLimit,
         memory: SharedPermit,
         deadline: Duration,
         invalid_records: &mut Vec<InvalidRecord>,
@@ -210,7 +212,7 @@ impl Broker {
             return Ok((batch, memory));
         };
 
-        let limit = topic.settings.max_message_bytes;
+        let limit = size_limit.bytes(&topic.settings);
         self.check_for_topic(&batch, summary, &topic.settings, invalid_records)
             .await?;
         let codec = topic

@@ -37,6 +37,17 @@ impl Broker {
         Some(self.inner.hosted.get(id)?.state())
     }
 
+    /// The [common end](ReadView::common_end) of a hosted log and that of the leader of `epoch`. `view` is its state.
+    pub fn common_end(
+        &self,
+        id: &TopicPartition,
+        view: &ReadView,
+        epoch: LeaderEpoch,
+    ) -> Option<Offset> {
+        let hosted = self.inner.hosted.get(id)?;
+        Some(view.common_end(&hosted.history.read(), epoch))
+    }
+
     /// Resolves when the broker has been told to stop.
     pub async fn stopped(&self) {
         self.inner.cancel.cancelled().await;
@@ -69,17 +80,9 @@ impl WatchedLog {
         self.hosted.state()
     }
 
-    /// The end of the records with this leader epoch or an older one, in the log of a leader.
-    pub fn end_of_epoch(&self, epoch: LeaderEpoch) -> Offset {
-        let view = self.view();
-        // The published history may lack the leader's own epoch.
-        let limit = match view.leading {
-            Some((leader_epoch, epoch_start)) if epoch < leader_epoch => epoch_start,
-            _ => view.log_end,
-        };
-        let history = self.hosted.history.read();
-        let end = history.epochs.end_offset_for_client(epoch, view.log_end);
-        end.map_or(limit, |(_, end)| end.min(limit))
+    /// The [common end](ReadView::common_end) of this log and that of the leader of `epoch`.
+    pub fn common_end(&self, epoch: LeaderEpoch) -> Offset {
+        self.view().common_end(&self.hosted.history.read(), epoch)
     }
 }
 

@@ -426,6 +426,7 @@ impl ReplicaLoop {
             current_epoch: call.current_epoch,
             first_sequence: call.first_sequence,
             expected_end: call.expected_end,
+            size_limit: call.size_limit,
         };
         self.feed(partition, Event::Produce(produce));
     }

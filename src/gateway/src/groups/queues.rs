@@ -1,4 +1,4 @@
-//! Runs the queues (share groups, KIP-932) in the partitions that this node leads. The rules are Q1 to Q14 in the README
+//! Runs the queues (share groups, KIP-932) in the partitions that this node leads. The rules are Q1 to Q17 in the README
 //! of the `group` crate, whose [`SharePartition`](quorate_group::SharePartition) makes the decisions about records.
 //!
 //! - The [`Dispatcher`](dispatcher::Dispatcher) has the state of all queues behind one lock, and never waits for anything.
@@ -16,8 +16,10 @@ pub(crate) mod describe;
 pub(crate) mod dispatcher;
 mod driver;
 mod jobs;
+mod other_leaders;
 mod partition;
 pub(crate) mod queue;
 mod rounds;
 mod shared;
+pub(super) mod starts;
 pub(crate) mod worker;

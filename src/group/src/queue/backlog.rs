@@ -1,8 +1,9 @@
 //! The records of a queue that the leader has read and that are not done yet, and which of them may be delivered.
 //!
-//! An open record that is not locked is in exactly one of four sets: ready, delayed, blocked or dead.
+//! An open record that is not locked is in exactly one of five sets: ready, delayed, blocked, unreadable or dead.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use imbl::OrdMap;
 use quorate_metadata::{KeyHash, MAX_OPEN_RECORDS, OpenRecord};
@@ -10,7 +11,18 @@ use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
 use crate::queue::reads::{BacklogLimits, QueueRead, QueueRecord};
 
-/// The unfinished records with one key (Q7).
+/// Identifies a [`KeyBacklog`] by its key and the offset at which it ends. A key has several only if key order was turned
+/// off and on again while it was unfinished (Q7).
+type KeyRun = (KeyHash, Offset);
+
+/// The end of a run that still takes new records.
+const ENDLESS: Offset = Offset::new(u64::MAX);
+
+fn run_of(record: &OpenRecord) -> Option<KeyRun> {
+    Some((record.key?, record.holds_until.unwrap_or(ENDLESS)))
+}
+
+/// The unfinished records with one key that are delivered in order (Q7).
 #[derive(Debug)]
 struct KeyBacklog {
     /// The first one, which is open.
@@ -45,7 +57,7 @@ pub(super) struct Backlog {
     /// The first offset that has not been read.
     next: Offset,
     open: OrdMap<Offset, OpenRecord>,
-    keys: BTreeMap<KeyHash, KeyBacklog>,
+    keys: BTreeMap<KeyRun, KeyBacklog>,
     held_count: usize,
     /// The next offset that the rescan needs, until it has reached `next` (Q8).
     rescan_offset: Option<Offset>,
@@ -56,6 +68,8 @@ pub(super) struct Backlog {
     delayed: BTreeSet<(Timestamp, Offset)>,
     /// Waiting for the rescan, or for the image to show that the previous record of their key is done.
     blocked: BTreeSet<Offset>,
+    /// Set aside until a read covers them (Q4).
+    unreadable: BTreeSet<Offset>,
     /// Waiting to be written to the dead-letter topic (Q10).
     dead: BTreeSet<Offset>,
     /// The keys of records that have been finished since the last update was made, and of those in that update while
@@ -76,13 +90,17 @@ impl Backlog {
             if is_injected(Bug::ForgetBackoff) {
                 backlog.open[&offset].due = None;
             }
-            if let Some(key) = record.key {
+            // The log has lost the record at which the run ended.
+            if record.holds_until > Some(next) {
+                backlog.open[&offset].holds_until = None;
+            }
+            if let Some(run) = run_of(&backlog.open[&offset]) {
                 let mut key_backlog = KeyBacklog::new(offset);
                 if record.has_successors && !is_injected(Bug::NoRescan) {
                     key_backlog.rescan_above = Some(offset);
                     backlog.rescan_offset.get_or_insert(offset.next());
                 }
-                backlog.keys.insert(key, key_backlog);
+                backlog.keys.insert(run, key_backlog);
             }
             backlog.schedule(offset);
         }
@@ -138,12 +156,12 @@ impl Backlog {
     /// Puts an open record that is not locked into its set.
     pub(super) fn schedule(&mut self, offset: Offset) {
         let record = self.open[&offset];
-        let is_blocked = |key| {
+        let is_blocked = |run @ (key, _): KeyRun| {
             self.unstored_keys.contains(&key)
                 || self.storing_keys.contains(&key)
-                || self.keys[&key].lacks_successor()
+                || self.keys[&run].lacks_successor()
         };
-        if record.key.is_some_and(is_blocked) {
+        if run_of(&record).is_some_and(is_blocked) {
             self.blocked.insert(offset);
         } else if record.dead.is_some() {
             self.dead.insert(offset);
@@ -167,15 +185,40 @@ impl Backlog {
         self.ready.remove(&offset);
         self.ready_suspects.remove(&offset);
         self.blocked.remove(&offset);
+        self.unreadable.remove(&offset);
         self.dead.remove(&offset);
         if let Some(due) = self.open[&offset].due {
             self.delayed.remove(&(due, offset));
         }
     }
 
+    pub(super) fn unreadable(&self) -> &BTreeSet<Offset> {
+        &self.unreadable
+    }
+
+    /// Sets the ready records in a range aside.
+    pub(super) fn set_aside(&mut self, range: Range<Offset>) {
+        let suspects = self.ready_suspects.range(range.clone());
+        let offsets: Vec<_> = self.ready.range(range).chain(suspects).copied().collect();
+        for offset in offsets {
+            self.unschedule(offset);
+            self.unreadable.insert(offset);
+        }
+    }
+
+    /// Makes the records in a range ready that were set aside.
+    pub(super) fn take_back(&mut self, range: Range<Offset>) {
+        while let Some(&offset) = self.unreadable.range(range.start..).next()
+            && offset < range.end
+        {
+            self.unreadable.remove(&offset);
+            self.make_ready(offset);
+        }
+    }
+
     /// Updates the open record of a key after its successors or its stored state have changed.
-    fn refresh(&mut self, key: KeyHash) {
-        let Some(key_backlog) = self.keys.get(&key) else {
+    fn refresh(&mut self, run: KeyRun) {
+        let Some(key_backlog) = self.keys.get(&run) else {
             return;
         };
         let head = key_backlog.head;
@@ -243,43 +286,60 @@ impl Backlog {
     }
 
     fn add(&mut self, record: &QueueRecord, has_key_order: bool) {
-        // An open key holds back its records even if the setting has been turned off, because its stored flag says so.
-        if let Some(key) = record.key
-            && let Some(key_backlog) = self.keys.get(&key)
-        {
-            // Otherwise the rescan will get here.
-            if key_backlog.rescan_above.is_none() {
-                self.hold_back(key, record);
-            }
-            return;
+        let run = record.key.map(|key| (key, ENDLESS));
+        let Some(run) = run else {
+            return self.open_record(record.offset, None, record.deliver_at);
+        };
+        if !has_key_order {
+            self.end_run(run, record.offset);
+            return self.open_record(record.offset, None, record.deliver_at);
         }
 
-        let key = if has_key_order { record.key } else { None };
-        if let Some(key) = key {
-            self.keys.insert(key, KeyBacklog::new(record.offset));
+        match self.keys.get(&run) {
+            Some(key_backlog) if key_backlog.rescan_above.is_none() => self.hold_back(run, record),
+            // The rescan will get here.
+            Some(_) => {}
+            None => {
+                self.keys.insert(run, KeyBacklog::new(record.offset));
+                self.open_record(record.offset, Some(run), record.deliver_at);
+            }
         }
-        self.open_record(record.offset, key, record.deliver_at);
     }
 
-    fn open_record(&mut self, offset: Offset, key: Option<KeyHash>, due: Option<Timestamp>) {
+    /// Ends a run, if it exists, so that the next leader does not take the records from `end` on for held back.
+    fn end_run(&mut self, run @ (key, _): KeyRun, end: Offset) {
+        if let Some(key_backlog) = self.keys.remove(&run) {
+            self.open[&key_backlog.head].holds_until = Some(end);
+            self.keys.insert((key, end), key_backlog);
+        }
+    }
+
+    fn open_record(&mut self, offset: Offset, run: Option<KeyRun>, due: Option<Timestamp>) {
         let record = OpenRecord {
             due,
-            key,
-            has_successors: key.is_some_and(|key| self.keys[&key].has_successors()),
+            key: run.map(|(key, _)| key),
+            has_successors: run.is_some_and(|run| self.keys[&run].has_successors()),
+            holds_until: run.map(|(_, end)| end).filter(|end| *end != ENDLESS),
             ..OpenRecord::default()
         };
         self.open.insert(offset, record);
         self.schedule(offset);
     }
 
-    fn hold_back(&mut self, key: KeyHash, record: &QueueRecord) {
-        if let Some(key_backlog) = self.keys.get_mut(&key) {
+    fn hold_back(&mut self, run: KeyRun, record: &QueueRecord) {
+        if let Some(key_backlog) = self.keys.get_mut(&run) {
             key_backlog
                 .held
                 .push_back((record.offset, record.deliver_at));
             self.held_count += 1;
-            self.refresh(key);
+            self.refresh(run);
         }
+    }
+
+    /// The runs of a key that end above `offset`, in ascending order.
+    fn runs_above(&self, key: KeyHash, offset: Offset) -> impl Iterator<Item = KeyRun> {
+        let runs = self.keys.range((key, offset.next())..=(key, ENDLESS));
+        runs.map(|(run, _)| *run)
     }
 
     /// Finds the records that an earlier leader had held back (Q8).
@@ -294,11 +354,13 @@ impl Backlog {
         let end = read.range.end.min(self.next);
         let records = read.records_from(start).iter();
         for record in records.take_while(|record| record.offset < end) {
-            if let Some(key) = record.key
-                && let Some(above) = self.keys.get(&key).and_then(|key| key.rescan_above)
+            if let Some(run) = record
+                .key
+                .and_then(|key| self.runs_above(key, record.offset).next())
+                && let Some(above) = self.keys[&run].rescan_above
                 && record.offset > above
             {
-                self.hold_back(key, record);
+                self.hold_back(run, record);
             }
         }
         self.rescan_offset = Some(end);
@@ -315,9 +377,9 @@ impl Backlog {
         }
 
         let keys = self.keys.iter_mut();
-        let completed = keys.filter_map(|(key, backlog)| backlog.rescan_above.take().map(|_| *key));
-        for key in completed.collect::<Vec<_>>() {
-            self.refresh(key);
+        let completed = keys.filter_map(|(run, backlog)| backlog.rescan_above.take().map(|_| *run));
+        for run in completed.collect::<Vec<_>>() {
+            self.refresh(run);
         }
     }
 
@@ -331,8 +393,8 @@ impl Backlog {
         let mut missing = covered.filter(|(offset, _)| !read.has_record(**offset));
         // A dead record gets its dead letter even if its content is gone.
         let can_finish = |record: &OpenRecord| {
-            let lacks_successor = |key| self.keys[&key].lacks_successor();
-            record.dead.is_none() && !record.key.is_some_and(lacks_successor)
+            let lacks_successor = |run| self.keys[&run].lacks_successor();
+            record.dead.is_none() && !run_of(record).is_some_and(lacks_successor)
         };
         missing
             .find(|(_, record)| can_finish(record))
@@ -350,10 +412,10 @@ impl Backlog {
     pub(super) fn finish(&mut self, offset: Offset) {
         self.unschedule(offset);
         self.suspect_count -= u64::from(self.open[&offset].is_suspect);
-        let Some(key) = self.open.remove(&offset).and_then(|record| record.key) else {
+        let Some(run @ (key, _)) = self.open.remove(&offset).as_ref().and_then(run_of) else {
             return;
         };
-        let key_backlog = self.keys.get_mut(&key).expect("an open key has a backlog");
+        let key_backlog = self.keys.get_mut(&run).expect("an open key has a backlog");
         let successor = key_backlog.held.pop_front();
         if key_backlog.held.len() < key_backlog.held.capacity() / 4 {
             key_backlog.held.shrink_to_fit();
@@ -371,9 +433,9 @@ impl Backlog {
             Some((offset, due)) => {
                 key_backlog.head = offset;
                 self.held_count -= 1;
-                self.open_record(offset, Some(key), due);
+                self.open_record(offset, Some(run), due);
             }
-            None => drop(self.keys.remove(&key)),
+            None => drop(self.keys.remove(&run)),
         }
     }
 
@@ -383,7 +445,9 @@ impl Backlog {
 
     pub(super) fn on_update_stored(&mut self) {
         for key in std::mem::take(&mut self.storing_keys) {
-            self.refresh(key);
+            for run in self.runs_above(key, Offset::ZERO).collect::<Vec<_>>() {
+                self.refresh(run);
+            }
         }
     }
 }

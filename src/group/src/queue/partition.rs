@@ -63,7 +63,7 @@ pub struct LeaderLog<'a> {
     /// From the log start to the latest readable offset. Unless the image has a queue state, the caller must wait until
     /// that offset is known (R10).
     pub bounds: Range<Offset>,
-    /// The end of the records with this leader epoch or an older one.
+    /// The offset from which the log may differ from that of the leader of an epoch.
     pub end_of_epoch: &'a dyn Fn(LeaderEpoch) -> Offset,
 }
 
@@ -169,7 +169,7 @@ pub struct SharePartition {
 }
 
 impl SharePartition {
-    /// Loads the group's committed offset (Q3). Without one, the queue starts at `reset`.
+    /// Loads the group's committed offset (Q3). Without one, or if its start is deferred (Q15), the queue starts at `reset`.
     pub fn load(
         group: GroupId,
         committed: Option<&CommittedOffset>,
@@ -186,7 +186,10 @@ impl SharePartition {
                 .next
                 .min((log.end_of_epoch)(state.update.leader_epoch)),
             None => {
-                let position = committed.map_or(reset, |committed| committed.offset);
+                let position = match committed {
+                    Some(committed) if committed.deferred.is_none() => committed.offset,
+                    _ => reset,
+                };
                 // A consumer's offset, too, may be from records that were lost (KIP-320).
                 let epoch = committed.and_then(|committed| committed.leader_epoch);
                 let end = epoch.map_or(log.bounds.end, log.end_of_epoch);
@@ -255,6 +258,7 @@ impl SharePartition {
     /// offsets below the log start as a read without records.
     pub fn on_read(&mut self, read: &QueueRead<'_>) {
         self.backlog.rescan(read);
+        self.backlog.take_back(read.range.clone());
 
         let mut from = read.range.start;
         while let Some(offset) = self.backlog.next_missing(read, from) {
@@ -265,6 +269,18 @@ impl SharePartition {
             }
             from = offset.next();
         }
+    }
+
+    /// Stops delivering the ready records in a range until [a read](Self::on_read) has covered them (Q4). For acquired
+    /// ones, call [`Self::return_unsent`] first.
+    pub fn set_aside(&mut self, range: Range<Offset>) {
+        self.backlog.set_aside(range);
+    }
+
+    /// The first record at or above `from` that is set aside, or else the first of all.
+    pub fn next_set_aside(&self, from: Offset) -> Option<Offset> {
+        let offsets = self.backlog.unreadable();
+        offsets.range(from..).next().or(offsets.first()).copied()
     }
 
     /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5). They are never suspects.
@@ -703,6 +719,9 @@ impl SharePartition {
                 ),
                 None if backlog.is_blocked(*offset) && backlog.rescan_offset().is_some() => {
                     "waits while the new leader looks for the next record with its key".to_owned()
+                }
+                None if backlog.unreadable().contains(offset) => {
+                    "cannot be read at the moment".to_owned()
                 }
                 None => waiting_reason(record, cx.latest_time()),
             };

@@ -115,4 +115,6 @@ pub enum QueueProblemKind {
     GivenUp,
     /// Dead letters cannot be written (Q10).
     DeadLettersBlocked,
+    /// Reads of unfinished records keep failing (Q4).
+    Unreadable,
 }

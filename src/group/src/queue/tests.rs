@@ -144,6 +144,7 @@ impl TestQueue {
             by: None,
             arrived: None,
             queue: Some(state.into()),
+            deferred: None,
             expired: None,
         };
         assert!(self.queue.on_image(Some(&committed)));
@@ -374,6 +375,62 @@ fn a_stuck_key_holds_back_only_its_own_records() {
 }
 
 #[test]
+fn without_key_order_new_records_pass_a_stuck_key_even_at_the_next_leader() {
+    let settings = QueueSettings {
+        has_key_order: true,
+        ..QueueSettings::default()
+    };
+    let mut test = TestQueue::new(settings, [7; 6]);
+    let log = std::mem::take(&mut test.log);
+    let mut fetch_up_to = |end: usize, has_key_order| {
+        test.log = log[..end].to_vec();
+        test.settings.has_key_order = has_key_order;
+        test.fetch(1, 10)
+    };
+    assert_eq!(fetch_up_to(2, true), [0]);
+    assert_eq!(fetch_up_to(4, false), [2, 3]);
+    assert_eq!(fetch_up_to(6, true), [4]);
+    test.acknowledge(1, 2..4, AcknowledgeType::Accept).unwrap();
+
+    let update = test.store().unwrap();
+    let open = update.open.changed.iter();
+    let state = QueueState {
+        version: RaftIndex::new(test.updates),
+        update: update.id,
+        next: update.next,
+        open: open.map(|(range, record)| (range.start, *record)).collect(),
+        counts: update.counts,
+    };
+    let committed = CommittedOffset {
+        queue: Some(state.into()),
+        ..CommittedOffset::at(Offset::ZERO.into(), Timestamp::default())
+    };
+    let leader_log = LeaderLog {
+        partition: update.partition,
+        leader_epoch: LeaderEpoch::new(1),
+        bounds: offsets(0..6),
+        end_of_epoch: &|_| Offset::new(6),
+    };
+    test.queue = SharePartition::load(
+        update.group,
+        Some(&committed),
+        committed.offset,
+        &leader_log,
+    );
+    test.with(|queue, _, read| queue.on_read(read));
+
+    for expected in [[0, 4], [1, 5]] {
+        assert_eq!(test.fetch(1, 10), expected);
+        for offset in expected {
+            test.acknowledge(1, offset..offset + 1, AcknowledgeType::Accept)
+                .unwrap();
+        }
+        test.store();
+    }
+    assert!(test.fetch(1, 10).is_empty());
+}
+
+#[test]
 fn a_record_that_is_deleted_while_a_worker_has_it_keeps_its_lock() {
     let mut test = TestQueue::new(QueueSettings::default(), 0..2);
     assert_eq!(test.fetch(1, 2), [0, 1]);
@@ -401,6 +458,7 @@ fn a_queue_does_not_skip_records_that_have_replaced_those_which_a_consumer_had_r
         by: None,
         arrived: None,
         queue: None,
+        deferred: None,
         expired: None,
     };
     let log = LeaderLog {

@@ -1,4 +1,4 @@
-//! Findings about queues that are stalled, give up records, or cannot write their dead letters (Q10, Q11).
+//! Findings about queues that are stalled, give up records, or cannot read records or write dead letters (Q4, Q10, Q11).
 
 use std::collections::BTreeMap;
 
@@ -52,6 +52,13 @@ fn finding(problem: &QueueProblem, topic: &TopicName, others: usize) -> Finding 
                  records in the future, create a topic with `--config errors.deadletterqueue.group.enable=true`, and \
                  run `quorate group alter {group} --config errors.deadletterqueue.topic.name=TOPIC`."
             ),
+        ),
+        QueueProblemKind::Unreadable => (
+            "cannot read some of its records",
+            "They remain unfinished and lose no attempts.",
+            "Look for a problem of the object store or of the leader's disk, and fix that. The queue retries \
+             automatically."
+                .to_owned(),
         ),
         QueueProblemKind::DeadLettersBlocked => (
             "cannot write its dead letters",

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
-use quorate_broker::{FirstSequence, ProduceCall};
+use quorate_broker::{FirstSequence, ProduceCall, SizeLimit};
 use quorate_gateway::{Caller, KeptClient, PartitionBatch, StartedProduce, TopicKey, batch_error};
 use quorate_record::{Batch, BatchHeader, InvalidRecord, ProducerTag};
 use quorate_replication::Produced;
@@ -353,6 +353,7 @@ async fn prepare(
         current_epoch: None,
         first_sequence: FirstSequence::Zero,
         expected_end: None,
+        size_limit: SizeLimit::Topic,
     };
     Ok(Box::new(PartitionBatch { partition, call }))
 }

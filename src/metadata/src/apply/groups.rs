@@ -115,7 +115,7 @@ impl PendingImage<'_> {
 
     /// Stores a group that a client has just used. `claim` names the client's tenant, which is the account that is
     /// charged for its resources. If the group was charged to the super users, it passes to that tenant.
-    fn store_used_group(
+    pub(super) fn store_used_group(
         &mut self,
         id: &GroupId,
         mut group: Group,
@@ -169,7 +169,7 @@ impl PendingImage<'_> {
 
     /// Creates a group whose epochs begin above those of all deleted groups. If a member rejoins under its old ID, its
     /// delayed commits to a deleted group with the same name are therefore refused.
-    fn new_group(&self) -> Group {
+    pub(super) fn new_group(&self) -> Group {
         Group {
             born: self.at.index,
             epoch: self.image.highest_deleted_epoch,
@@ -436,6 +436,7 @@ impl PendingImage<'_> {
             by: ordering_key,
             arrived,
             queue: None,
+            deferred: None,
             expired: offsets.get(&partition).and_then(|current| current.expired),
         };
         offsets.insert(partition, committed)?;
@@ -475,17 +476,7 @@ impl PendingImage<'_> {
     /// A group is skipped if its tenant lacks the storage for all of these offsets. Refusing to add the partitions
     /// instead would let a consumer block the topic's owner.
     pub(crate) fn commit_first_offsets(&mut self, topic: TopicId, partitions: Range<u32>) {
-        let initial_offset = CommittedOffset {
-            offset: Offset::ZERO.into(),
-            leader_epoch: None,
-            metadata: String::new(),
-            time: self.time,
-            by: None,
-            arrived: None,
-            queue: None,
-            expired: None,
-        };
-
+        let initial_offset = CommittedOffset::at(Offset::ZERO.into(), self.time);
         let first_partition = TopicPartition::new(topic, PartitionId::ZERO);
         let reads_topic = |offsets: &Offsets| {
             let next = offsets.range(first_partition..).next();
@@ -657,6 +648,7 @@ fn set_group_type(group: &mut Group, alter: &AlterGroup) -> Result<(), ErrorCode
         return Err(ErrorCode::InvalidRequest);
     }
     group.is_queue = alter.is_queue;
+    group.has_had_members = true;
     Ok(())
 }
 

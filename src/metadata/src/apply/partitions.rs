@@ -218,7 +218,10 @@ impl PendingImage<'_> {
         let loss = DataLoss { epoch, from, to };
         match new.losses.last_mut().filter(|last| last.epoch == epoch) {
             Some(last) => *last = last.merge(&loss),
-            None => new.losses.push(loss),
+            None => {
+                new.losses.push(loss);
+                self.truncate_queues(id, loss);
+            }
         }
         let surplus = new.losses.len().saturating_sub(MAX_LOSSES);
         new.losses.drain(..surplus);

@@ -1,14 +1,17 @@
 //! Stores the progress of queues (Q2). Each update of a command is validated separately.
 
+mod starts;
+
 use std::sync::Arc;
 
-use quorate_types::{Bug, ErrorCode, is_injected};
+use quorate_types::{Bug, ErrorCode, TopicPartition, is_injected};
 
 use crate::apply::PendingImage;
 use crate::command::Outcome;
 use crate::command::group::RefusedItem;
 use crate::command::queue::{QueueBase, QueueUpdate};
 use crate::image::group::CommittedOffset;
+use crate::image::partition::DataLoss;
 use crate::image::queue::QueueState;
 
 impl PendingImage<'_> {
@@ -58,19 +61,43 @@ impl PendingImage<'_> {
             open,
             counts: update.counts,
         };
+        let start = state.start().into();
         let committed = CommittedOffset {
-            offset: state.start().into(),
-            leader_epoch: None,
-            metadata: String::new(),
-            time: self.time,
             // A delayed commit must still lose against the one that this replaces (M25).
             by: old.and_then(|old| old.by),
             arrived: old.and_then(|old| old.arrived),
             queue: Some(Arc::new(state)),
             expired: old.and_then(|old| old.expired),
+            ..CommittedOffset::at(start, self.time)
         };
         offsets.insert(update.partition, committed)?;
         self.image.store_offsets(&update.group, offsets);
         Ok(())
+    }
+
+    /// Moves the queues back that were beyond the start of a loss, because new records get those offsets (Q3).
+    pub(crate) fn truncate_queues(&mut self, id: TopicPartition, loss: DataLoss) {
+        let groups = self.image.groups.clone();
+        for (group, _) in groups.iter().filter(|(_, group)| group.is_queue) {
+            let offsets = self.image.offsets.get(group);
+            let Some(old) = offsets.and_then(|offsets| offsets.get(&id)) else {
+                continue;
+            };
+            let epoch = old.queue.as_ref().map(|state| state.update.leader_epoch);
+            let mut new = old.clone();
+            new.truncate(loss.from);
+            if epoch >= Some(loss.epoch) || new == *old {
+                continue;
+            }
+
+            // A leader that has already loaded the old state must load this one.
+            if let Some(state) = &mut new.queue {
+                Arc::make_mut(state).version = self.at.index;
+            }
+            let mut offsets = self.image.edit_offsets(group);
+            if offsets.insert(id, new).is_ok() {
+                self.image.store_offsets(group, offsets);
+            }
+        }
     }
 }

@@ -108,6 +108,7 @@ impl PendingImage<'_> {
         let kind = EventKind::TopicCreated(create.partitions);
         self.emit(subject, kind, self.request_reason.clone());
         self.create_partitions(create.topic_id, 0, &assignment, &settings);
+        self.start_awaiting_queues(create);
         Outcome::Created {
             topic_id: create.topic_id,
         }
@@ -401,6 +402,7 @@ impl PendingImage<'_> {
             self.image.history.remove_partition(&id);
         }
 
+        self.await_deleted_topic(&topic);
         self.remove_topic_from_groups(topic_id);
 
         let subject = EventSubject::Topic(topic_id, topic.name);

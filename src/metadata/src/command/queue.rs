@@ -1,15 +1,73 @@
-//! The item of the command with which partition leaders store the progress of queues (Q2).
+//! The commands that start queues (Q15), and with which partition leaders store their progress (Q2).
 
 use std::ops::Range;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use quorate_types::{GroupId, Offset, RaftIndex, TopicPartition};
+use quorate_types::{GroupId, Offset, PartitionId, RaftIndex, TopicId, TopicName, TopicPartition};
 use serde::{Deserialize, Serialize};
 
+use crate::command::group::GroupClaim;
 use crate::image::committed_position::CommittedPosition;
 use crate::image::group::CommittedOffset;
-use crate::image::queue::{MAX_OPEN_RECORDS, OpenRecord, QueueCounts, QueueUpdateId, is_default};
+use crate::image::queue::{
+    DeferredStart, MAX_OPEN_RECORDS, OpenRecord, QueueCounts, QueueUpdateId, is_default,
+};
+
+/// Stores where a queue starts in the topics of a worker that is about to join. Existing positions do not change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StartQueue {
+    /// The group, which is created if it does not exist. It must not have consumers.
+    pub group: GroupId,
+    /// The tenant that is charged for the group.
+    pub claim: GroupClaim,
+    /// The topics, which need not exist.
+    pub topics: Vec<TopicStart>,
+}
+
+/// Where a queue starts in one topic.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TopicStart {
+    /// The topic's name.
+    pub name: TopicName,
+    /// The topic's ID and number of partitions in the proposer's image. All other partitions start at their beginning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seen: Option<(TopicId, u32)>,
+    /// The starts in those of the seen partitions that had no position.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub partitions: Vec<PartitionStart>,
+}
+
+impl TopicStart {
+    /// The start in a topic that does not exist yet.
+    pub fn unseen(name: TopicName) -> Self {
+        Self {
+            name,
+            seen: None,
+            partitions: Vec::new(),
+        }
+    }
+
+    /// The approximate size in the metadata log, in bytes.
+    pub fn size(&self) -> usize {
+        96 + self.name.as_str().len() + 160 * self.partitions.len()
+    }
+}
+
+/// Where a queue starts in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PartitionStart {
+    /// The partition's number.
+    pub partition: PartitionId,
+    /// The position.
+    pub position: CommittedPosition,
+    /// What the leader must still look up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deferred: Option<DeferredStart>,
+}
 
 /// The committed offset that an update replaces (compare-and-set).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,7 +178,7 @@ pub struct QueueUpdate {
 impl QueueUpdate {
     /// The approximate size of the update in the metadata log, in bytes.
     pub fn size(&self) -> usize {
-        let changes = 48 * self.open.removed.len() + 176 * self.open.changed.len();
+        let changes = 48 * self.open.removed.len() + 208 * self.open.changed.len();
         256 + self.group.as_str().len() + changes
     }
 }

@@ -9,7 +9,7 @@ mod expired;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use quorate_auth::Tenant;
 use quorate_types::{
     Assignor, Bug, CommitSeq, CoordinatorEpoch, ErrorCode, GroupEpoch, GroupId, GroupShard,
@@ -23,7 +23,7 @@ use crate::codec::offset_metadata;
 use crate::image::classic_members::{ClassicMembers, StoredClassicMembers};
 use crate::image::cluster_uptime::ClusterUptime;
 use crate::image::committed_position::CommittedPosition;
-use crate::image::queue::QueueState;
+use crate::image::queue::{DeferredStart, QueueState};
 use crate::image::topic::Topic;
 use crate::limits::ledger::is_privileged;
 
@@ -155,6 +155,9 @@ pub struct MemberProfile {
     /// Whether this is a worker of a queue, which is assigned no partitions (Q1).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_worker: bool,
+    /// For a Kafka worker, a checksum of the partitions that it is assigned. It raises the member epoch when they change (Q1).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub assignment_checksum: Option<u32>,
 }
 
 impl MemberProfile {
@@ -260,6 +263,12 @@ pub struct Group {
     /// Whether the members are workers of a queue, which own no partitions. A group that becomes empty keeps its type
     /// until other members join (Q1).
     pub is_queue: bool,
+    /// Whether members have joined with server-side assignment. This tells their empty group from one that only stores
+    /// offsets (G11).
+    pub(crate) has_had_members: bool,
+    /// The topics of a queue that do not exist. It starts at their beginning when they are created, even if it has no
+    /// workers then (Q15).
+    pub(crate) awaited_topics: OrdSet<TopicName>,
     /// The members.
     pub members: GroupMembers,
 }
@@ -367,12 +376,51 @@ pub struct CommittedOffset {
     /// Which records from `offset` on are done, if a queue has stored this (Q2). An ordinary commit removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Arc<QueueState>>,
+    /// What the leader must still look up before a queue can start here (Q15).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deferred: Option<Box<DeferredStart>>,
     /// The records that were deleted before the group had processed them (M26).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<ExpiredRecords>,
 }
 
 impl CommittedOffset {
+    /// A position that no client has committed.
+    pub fn at(offset: CommittedPosition, time: Timestamp) -> Self {
+        Self {
+            offset,
+            leader_epoch: None,
+            metadata: String::new(),
+            time,
+            by: None,
+            arrived: None,
+            queue: None,
+            deferred: None,
+            expired: None,
+        }
+    }
+
+    /// Forgets all progress from `end` on, because new records will get those offsets.
+    pub(crate) fn truncate(&mut self, end: Offset) {
+        if let Some(queue) = &mut self.queue
+            && queue.next > end
+        {
+            let queue = Arc::make_mut(queue);
+            queue.next = end;
+            queue.open = queue.open.split(&end).0;
+            queue.counts.held = 0;
+        }
+
+        if let Some(expired) = &mut self.expired {
+            expired.until = expired.until.min(end);
+        }
+
+        if matches!(self.offset, CommittedPosition::Offset(offset) if offset > end) {
+            self.offset = end.into();
+            self.leader_epoch = None;
+        }
+    }
+
     /// The number of offsets above this one that a queue has finished, and that therefore do not count as lag.
     pub fn done_ahead(&self) -> u64 {
         self.queue.as_ref().map_or(0, |state| {
@@ -410,6 +458,13 @@ pub struct ExpiredRecords {
 pub type Offsets = OrdMap<TopicPartition, CommittedOffset>;
 
 impl Group {
+    /// The members of a group that has Kafka's type `consumer`. It keeps that type when they have all left (G11).
+    pub fn consumers(&self) -> Option<&ConsumerMembers> {
+        let consumers = self.members.consumer()?;
+        let is_used = self.has_had_members || !consumers.members.is_empty();
+        (is_used && !self.is_queue).then_some(consumers)
+    }
+
     /// The version that a change to the group must carry.
     pub fn version(&self) -> GroupVersion {
         GroupVersion {
@@ -428,6 +483,14 @@ impl Group {
             .flat_map(|consumer| consumer.members.values());
         members.any(|member| {
             member.subscribed_at < topic.created && member.profile.topics.contains(&topic.name)
+        })
+    }
+
+    /// Whether a member subscribes to the topic.
+    pub fn has_subscriber(&self, topic: &TopicName) -> bool {
+        self.members.consumer().is_some_and(|consumer| {
+            let mut members = consumer.members.values();
+            members.any(|member| member.profile.topics.contains(topic))
         })
     }
 
@@ -491,6 +554,10 @@ pub(crate) struct StoredGroup {
     tenant: Tenant,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_queue: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_had_members: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    awaited_topics: Vec<TopicName>,
     members: Vec<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     classic: Option<StoredClassicMembers>,
@@ -539,6 +606,8 @@ impl StoredGroup {
             used_at: group.used_at,
             tenant: group.tenant.clone(),
             is_queue: group.is_queue,
+            has_had_members: group.has_had_members,
+            awaited_topics: group.awaited_topics.iter().cloned().collect(),
             members: members
                 .map(|(id, member)| StoredMember::new(id, member))
                 .collect(),
@@ -578,6 +647,8 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
             used_at: stored.used_at,
             tenant: stored.tenant,
             is_queue: stored.is_queue,
+            has_had_members: stored.has_had_members,
+            awaited_topics: stored.awaited_topics.into_iter().collect(),
             members: match stored.classic {
                 Some(classic) => GroupMembers::Classic(classic.into()),
                 None => GroupMembers::Consumer(members),

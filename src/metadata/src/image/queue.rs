@@ -45,9 +45,13 @@ pub struct OpenRecord {
     /// The record's key, if later records with that key must wait for it (Q7).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<KeyHash>,
-    /// Whether later records with that key may be held back. None of them below [`QueueState::next`] is then done.
+    /// Whether later records with that key may be held back. None of them below [`QueueState::next`] and
+    /// `holds_until` is then done.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_successors: bool,
+    /// The first record with that key that was read without key order. Only those below it are held back.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holds_until: Option<Offset>,
     /// Set if the record has been given up, and waits to be written to the dead-letter topic (Q10).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead: Option<DeadCause>,
@@ -115,6 +119,21 @@ impl QueueState {
     pub fn start(&self) -> Offset {
         self.open.get_min().map_or(self.next, |(offset, _)| *offset)
     }
+}
+
+/// The start of a queue in a partition whose leader could not look it up when the first worker joined (Q15). The queue
+/// starts at the lowest of the offsets that this and its committed position name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeferredStart {
+    /// The queue gets all records with a later leader epoch.
+    pub last_epoch: LeaderEpoch,
+    /// The end of the records that were in the object store then. It stands in for the end of `last_epoch` once that has
+    /// left the local log.
+    pub uploaded_end: Offset,
+    /// The queue also starts no later than at the first record with this timestamp or a later one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<Timestamp>,
 }
 
 mod as_pairs {

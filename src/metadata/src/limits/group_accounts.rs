@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use imbl::{OrdMap, OrdSet};
+use imbl::{OrdMap, OrdSet, ordset};
 use quorate_auth::Tenant;
 use quorate_types::{GroupId, RaftIndex};
 
@@ -14,7 +14,8 @@ use crate::command::group::GroupClaim;
 use crate::image::group::{CommittedOffset, Group, GroupMembers, Offsets};
 use crate::limits::ledger::{Ledger, is_privileged};
 use crate::limits::stored_size::{
-    MAX_GROUP_BYTES, classic_bytes, committed_offset_bytes, group_bytes, member_bytes,
+    MAX_GROUP_BYTES, awaited_topic_bytes, classic_bytes, committed_offset_bytes, group_bytes,
+    member_bytes,
 };
 
 /// The bytes that should be available to a new group: enough to consume a topic with 10,000 partitions.
@@ -26,6 +27,7 @@ pub(crate) struct Account {
     pub(crate) tenant: Tenant,
     pub(crate) group_bytes: u64,
     member_bytes: u64,
+    awaited_topic_bytes: u64,
     pub(crate) offset_bytes: u64,
     /// The open records of a queue. Their size is part of `offset_bytes`.
     pub(crate) open_records: u64,
@@ -47,7 +49,7 @@ struct IdleGroup {
 
 impl Account {
     pub(crate) fn bytes(&self) -> u64 {
-        self.group_bytes + self.member_bytes + self.offset_bytes
+        self.group_bytes + self.member_bytes + self.awaited_topic_bytes + self.offset_bytes
     }
 
     fn idle(&self, id: &GroupId) -> Option<IdleGroup> {
@@ -111,10 +113,23 @@ impl GroupAccounts {
             }
         };
 
+        let old_topics = old
+            .map(|old| old.awaited_topics.clone())
+            .unwrap_or_default();
+        let changes = old_topics.diff(&new.awaited_topics);
+        let topic_bytes = changes.fold(
+            old_account.awaited_topic_bytes,
+            |bytes, change| match change {
+                ordset::DiffItem::Add(name) => bytes + awaited_topic_bytes(name),
+                ordset::DiffItem::Remove(name) => bytes - awaited_topic_bytes(name),
+            },
+        );
+
         Account {
             tenant: new.tenant.clone(),
             group_bytes: group_bytes(id, &new.tenant),
             member_bytes,
+            awaited_topic_bytes: topic_bytes,
             offset_bytes: old_account.offset_bytes,
             open_records: old_account.open_records,
             overtaken_offsets: old_account.overtaken_offsets,

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_auth::{AclIdentity, Tenant};
-use quorate_types::{GroupId, InstanceId, MemberId};
+use quorate_types::{GroupId, InstanceId, MemberId, TopicName};
 
 use crate::image::classic_members::ClassicMembers;
 use crate::image::group::{CommittedOffset, Member};
@@ -26,7 +26,7 @@ pub(crate) const MAX_TOPIC_BYTES: u64 = 512 << 20;
 pub(crate) const MAX_PRODUCER_BYTES: u64 = 192 << 20;
 /// The limit for the offsets of all open transactions.
 pub(crate) const MAX_STAGED_BYTES: u64 = 64 << 20;
-/// The number of open records of all queues at which leaders stop reading new ones. They take a third of
+/// The number of open records of all queues at which leaders stop reading new ones. They take two fifths of
 /// [`MAX_GROUP_BYTES`].
 pub(crate) const MAX_TOTAL_OPEN_RECORDS: u64 = 1_000_000;
 /// The maximum number of aborted transactions that are kept in the metadata.
@@ -52,8 +52,9 @@ const MEMBER_BYTES: u64 = 384;
 const OWNED_PARTITION_BYTES: u64 = 112;
 const OFFSET_BYTES: u64 = 224;
 const QUEUE_STATE_BYTES: u64 = 272;
+const DEFERRED_START_BYTES: u64 = 112;
 const EXPIRED_RECORDS_BYTES: u64 = 104;
-pub(crate) const OPEN_RECORD_BYTES: u64 = 176;
+pub(crate) const OPEN_RECORD_BYTES: u64 = 208;
 pub(crate) const STAGED_COMMIT_BYTES: u64 = 384;
 /// An entry of a producer's `offset_routes`, which records where it last sent offsets for one shard of the groups.
 pub(crate) const OFFSET_ROUTE_BYTES: u64 = 64;
@@ -103,11 +104,18 @@ pub fn offset_bytes(metadata: &str) -> u64 {
 /// An upper bound on the size of a committed offset in a snapshot, including the state of a queue.
 pub(crate) fn committed_offset_bytes(offset: &CommittedOffset) -> u64 {
     let queue_bytes = offset.queue.as_ref().map_or(0, |_| QUEUE_STATE_BYTES);
+    let deferred_bytes = offset.deferred.as_ref().map_or(0, |_| DEFERRED_START_BYTES);
     let expired_bytes = offset.expired.map_or(0, |_| EXPIRED_RECORDS_BYTES);
     offset_bytes(&offset.metadata)
         + queue_bytes
+        + deferred_bytes
         + expired_bytes
         + offset.open_records() * OPEN_RECORD_BYTES
+}
+
+/// The size of a topic for which a queue waits, including the name of the field that lists them.
+pub(crate) fn awaited_topic_bytes(name: &TopicName) -> u64 {
+    20 + string_bytes(name.as_str())
 }
 
 /// The size of a group without its members and offsets. The ID is added twice, because the offsets also store it.

@@ -220,7 +220,7 @@ impl ReplicaLeader {
         }
 
         let header = produce.batch.header();
-        let limit = self.view.settings.max_message_bytes;
+        let limit = produce.size_limit.bytes(&self.view.settings);
         if header.size > limit as usize {
             return Err(ProduceError::TooLarge {
                 size: header.size,

@@ -278,6 +278,30 @@ impl ReadView {
         Some(loss.from.min(self.local_start))
     }
 
+    /// The offset from which this leader's log may differ from that of the leader of `epoch` (Q3).
+    pub fn common_end(&self, history: &ReadHistory, epoch: LeaderEpoch) -> Offset {
+        // The published history may lack the leader's own epoch.
+        let limit = match self.leading {
+            Some((leader_epoch, epoch_start)) if epoch < leader_epoch => epoch_start,
+            _ => self.log_end,
+        };
+        if let Some(end) = self.end_of_remote_epoch(history, epoch) {
+            return end.min(limit);
+        }
+        let Some((last_common, end)) = history.epochs.end_offset_for_client(epoch, self.log_end)
+        else {
+            return limit;
+        };
+
+        // A later unclean election may have brought back records whose offsets the leader of `epoch` had used again.
+        let is_followed_by_loss = self.unclean.is_some_and(|(unclean, _)| unclean > epoch);
+        let undone_losses = history
+            .losses
+            .iter()
+            .filter(|loss| is_followed_by_loss && last_common < loss.epoch && loss.epoch <= epoch);
+        undone_losses.fold(end.min(limit), |end, loss| end.min(loss.from))
+    }
+
     /// The leader epoch, if this replica leads a partition with a remote log.
     pub fn remote_leader_epoch(&self) -> Option<LeaderEpoch> {
         self.remote_end.and(self.leading).map(|(epoch, _)| epoch)
@@ -525,6 +549,34 @@ mod tests {
         let diverging = Readable::Diverging(LeaderEpoch::new(6), Offset::new(100));
         assert_eq!(readable(105), Ok(diverging));
         assert_eq!(readable(120), Ok(diverging));
+    }
+
+    #[test]
+    fn the_common_end_with_an_earlier_leader_lies_below_every_reused_offset() {
+        let epoch = LeaderEpoch::new;
+        let view = ReadView {
+            leading: Some((epoch(9), Offset::new(150))),
+            log_end: Offset::new(150),
+            unclean: Some((epoch(8), None)),
+            ..ReadView::default()
+        };
+        let mut past = history(&[loss(7, 50, None), loss(8, 100, None)]);
+
+        // The records of epoch 6 have left the disk.
+        let tiered = ReadView {
+            local_start: Offset::new(150),
+            remote_end: Some(Offset::new(150)),
+            ..view
+        };
+        assert_eq!(tiered.common_end(&past, epoch(6)).get(), 50);
+
+        // The election of epoch 8 has brought back the records that epoch 7 had replaced.
+        past.epochs
+            .note_records(epoch(6), Offset::ZERO, Offset::new(100));
+        past.epochs
+            .note_records(epoch(8), Offset::new(100), Offset::new(150));
+        let ends = [6, 7, 8].map(|number| view.common_end(&past, epoch(number)).get());
+        assert_eq!(ends, [100, 50, 150]);
     }
 
     #[test]

@@ -184,6 +184,7 @@ fn queue_problem(problem: QueueProblem) -> v1::QueueProblem {
         QueueProblemKind::Stalled => v1::QueueProblemKind::Stalled,
         QueueProblemKind::GivenUp => v1::QueueProblemKind::GivenUp,
         QueueProblemKind::DeadLettersBlocked => v1::QueueProblemKind::DeadLettersBlocked,
+        QueueProblemKind::Unreadable => v1::QueueProblemKind::Unreadable,
     };
     v1::QueueProblem {
         group: problem.group.to_string(),
@@ -202,6 +203,7 @@ fn queue_problem_from_proto(problem: v1::QueueProblem) -> Option<QueueProblem> {
         v1::QueueProblemKind::Stalled => QueueProblemKind::Stalled,
         v1::QueueProblemKind::GivenUp => QueueProblemKind::GivenUp,
         v1::QueueProblemKind::DeadLettersBlocked => QueueProblemKind::DeadLettersBlocked,
+        v1::QueueProblemKind::Unreadable => QueueProblemKind::Unreadable,
     };
     let topic_id = TopicId::from_slice(&problem.topic_id)?;
     let partition = PartitionId::from_signed(problem.partition).ok()?;

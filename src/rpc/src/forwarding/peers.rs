@@ -47,9 +47,10 @@ pub(crate) const DESCRIBE_LOG: &str = "/quorate.v1.Cluster/DescribeLog";
 const DESCRIBE: &str = "/quorate.v1.Cluster/Describe";
 const DESCRIBE_NODE: &str = "/quorate.v1.Cluster/DescribeNode";
 const LIST_TRANSACTIONS: &str = "/quorate.v1.Transactions/List";
-const PRODUCE: &str = "/quorate.v1.Producer/Produce";
+const APPEND_DEAD_LETTERS: &str = "/quorate.internal.v1.Queues/AppendDeadLetters";
 const DESCRIBE_QUEUE: &str = "/quorate.internal.v1.Queues/Describe";
 const RESERVE_WORKERS: &str = "/quorate.internal.v1.Queues/ReserveWorkers";
+const WAIT_FOR_RECORDS: &str = "/quorate.internal.v1.Queues/WaitForRecords";
 const READ_HISTORY: &str = "/quorate.v1.Cluster/ReadHistory";
 
 /// The error message for a request whose target node was fenced before it responded.
@@ -406,24 +407,27 @@ impl Forward for Peers {
             .collect())
     }
 
-    async fn produce(
+    async fn append_dead_letters(
         &self,
         to: &Endpoint,
-        partition: &PartitionMetadata,
+        partition: TopicPartition,
         batch: &Batch,
         timeout: Duration,
     ) -> Result<(), ForwardError> {
-        let message = v1::ProduceRequest {
-            topic: partition.topic.name.to_string(),
-            topic_id: Some(partition.id.topic_id.as_bytes().to_vec().into()),
-            partition: Some(partition.id.partition.to_signed()),
-            payload: Some(v1::produce_request::Payload::Batch(batch.bytes().clone())),
-            timeout_ms: milliseconds(timeout),
-            ..v1::ProduceRequest::default()
+        let message = internal::AppendDeadLettersRequest {
+            topic_id: partition.topic_id.as_bytes().to_vec().into(),
+            partition: partition.partition.to_signed(),
+            batch: batch.bytes().clone(),
         };
         let login = &Login::node();
-        let call = self.call(to, PRODUCE, message, timeout + NETWORK_TIMEOUT, login);
-        call.await.map(|_: v1::ProduceResponse| ())
+        let call = self.call(
+            to,
+            APPEND_DEAD_LETTERS,
+            message,
+            timeout + NETWORK_TIMEOUT,
+            login,
+        );
+        call.await.map(|_: internal::AppendDeadLettersResponse| ())
     }
 
     async fn describe_queue(
@@ -468,6 +472,24 @@ impl Forward for Peers {
             .await?;
         let busy = response.busy_member_ids.iter().map(|id| MemberId::new(id));
         busy.collect::<Result<_, _>>().map_err(malformed)
+    }
+
+    async fn wait_for_records(
+        &self,
+        to: &Endpoint,
+        group: &GroupId,
+        member: &MemberId,
+    ) -> Result<bool, ForwardError> {
+        let message = internal::WaitForRecordsRequest {
+            group: group.to_string(),
+            member_id: member.to_string(),
+        };
+        // The other node waits for less than one network timeout.
+        let timeout = 2 * NETWORK_TIMEOUT;
+        let response: internal::WaitForRecordsResponse = self
+            .call(to, WAIT_FOR_RECORDS, message, timeout, &Login::node())
+            .await?;
+        Ok(response.has_records)
     }
 
     async fn describe_quorum(

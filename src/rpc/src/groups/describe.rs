@@ -285,14 +285,15 @@ async fn group_lag(
                     (Some(commit), Some(log)) => Some(commit.offset.next_in(log)),
                     _ => None,
                 };
+                let status = statuses.get(id);
+                let oldest = status.and_then(|status| status.oldest.as_ref());
                 let offset = match commit.map(|commit| commit.offset) {
                     Some(CommittedPosition::Offset(offset)) => Some(offset),
-                    _ => next,
+                    _ => oldest.map(|(offset, _)| *offset).or(next),
                 };
                 let owner = owners.get(id);
                 // The two lookups may see different states of the log, so cap the lag end at the reported high watermark.
                 let lag_end = lag_end.min(range.as_ref().map(|log| log.end));
-                let status = statuses.get(id);
                 let lag = match (status, commit) {
                     (Some(status), _) => Some(status.unfinished()),
                     (None, Some(commit)) => {

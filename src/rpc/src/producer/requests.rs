@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use prost::Message;
 use quorate_auth::Operation;
-use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
+use quorate_broker::{AccountedBy, FirstSequence, ProduceCall, SizeLimit};
 use quorate_gateway::{Caller, PartitionMetadata, Retry, Route, TopicKey, batch_error};
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
@@ -141,6 +141,7 @@ impl GrpcServices {
             current_epoch,
             first_sequence: FirstSequence::Zero,
             expected_end,
+            size_limit: SizeLimit::Topic,
         })
     }
 

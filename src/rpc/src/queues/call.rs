@@ -8,8 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use prost::Message;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
 use quorate_group::SessionEnd;
+use quorate_net::Peer;
 use quorate_proto::internal::QueuedRecord;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request, Type};
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
@@ -26,7 +28,6 @@ use tracing::warn;
 
 use super::in_flight::{InFlightRecords, MAX_IDS, Outbox, Outgoing};
 use super::membership::Membership;
-use super::session::START_TIMEOUT;
 use super::sessions::{LeaderSessions, SessionId};
 use crate::consumer::consume::response_limit;
 use crate::convert::records::decode_batch;
@@ -35,6 +36,8 @@ use crate::groups::heartbeat::missing_topics;
 use crate::messages::Messages;
 use crate::services::GrpcServices;
 
+/// How long `joined` waits for the worker's first sessions.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The size of a fetch.
 const FETCH_BYTES: usize = 512 << 10;
 /// The size of a delivery's ID and length in a response.
@@ -47,6 +50,8 @@ const MAX_UNANSWERED_IDS: usize = 2 * MAX_IDS;
 const CANCEL_WAIT: Duration = Duration::from_millis(100);
 /// The pause after records had to go back for lack of memory.
 const MEMORY_WAIT: Duration = Duration::from_millis(100);
+/// How often a call checks whether its client answers pings again.
+const UNRESPONSIVE_WAIT: Duration = Duration::from_secs(1);
 
 /// Why a call ends without an error of its own.
 enum WorkEnd {
@@ -64,6 +69,8 @@ struct UnansweredOutcomes {
 
 struct WorkCall {
     caller: Caller,
+    peer: Peer,
+    group: String,
     member_id: String,
     topics: Vec<String>,
     max_records: usize,
@@ -86,6 +93,7 @@ pub(super) async fn run(
     services: GrpcServices,
     mut requests: Messages<v1::WorkRequest>,
     caller: Caller,
+    peer: Peer,
     responses: mpsc::Sender<Outgoing>,
     error_sender: oneshot::Sender<Status>,
 ) {
@@ -99,7 +107,7 @@ pub(super) async fn run(
     };
 
     let opening = stopping
-        .run_until_cancelled(open(&services, &mut requests, &caller))
+        .run_until_cancelled(open(&services, &mut requests, &caller, peer))
         .await;
     let (mut call, membership, first_heartbeat) = match opening.unwrap_or_else(|| Err(shutdown())) {
         Ok(opened) => opened,
@@ -114,9 +122,13 @@ pub(super) async fn run(
         error = membership.keep(first_heartbeat) => Err(error),
         () = stopping.cancelled() => Ok(WorkEnd::NodeStopping),
     };
-    let end = match result {
-        Ok(WorkEnd::ClientClosed | WorkEnd::NodeStopping) => SessionEnd::Closed,
-        Ok(WorkEnd::ClientLost) | Err(_) => SessionEnd::Lost,
+    // No record is to blame if this node ends the call, unless it cannot read the client's messages (Q16).
+    let is_revoked = !caller.may(Operation::Read, Resource::group(&call.group));
+    let end = match &result {
+        _ if is_revoked => SessionEnd::Closed,
+        Ok(WorkEnd::ClientLost) => SessionEnd::Lost,
+        Err(error) if error.code == ErrorCode::InvalidRequest => SessionEnd::Lost,
+        Ok(WorkEnd::ClientClosed | WorkEnd::NodeStopping) | Err(_) => SessionEnd::Closed,
     };
     let error = match result {
         Ok(WorkEnd::ClientClosed | WorkEnd::ClientLost) => None,
@@ -148,6 +160,7 @@ async fn open(
     services: &GrpcServices,
     requests: &mut Messages<v1::WorkRequest>,
     caller: &Caller,
+    peer: Peer,
 ) -> Result<(WorkCall, Membership, v1::HeartbeatResponse), ErrorInfo> {
     let first = timeout(services.config().client_read_timeout, requests.try_next()).await;
     let Ok(Ok(Some(v1::WorkRequest {
@@ -158,7 +171,7 @@ async fn open(
     };
     let group = quorate_wire::group_id_from_proto(&join.group)?;
     let membership = Membership::new(services, caller, &group, &join);
-    let call = WorkCall::new(services, caller, membership.member_id(), join)?;
+    let call = WorkCall::new(services, caller, peer, membership.member_id(), join)?;
     let first_heartbeat = membership.join().await?;
     Ok((call, membership, first_heartbeat))
 }
@@ -218,6 +231,7 @@ impl WorkCall {
     fn new(
         services: &GrpcServices,
         caller: &Caller,
+        peer: Peer,
         member_id: &str,
         join: Join,
     ) -> Result<Self, ErrorInfo> {
@@ -236,14 +250,14 @@ impl WorkCall {
         }
 
         let open = request::Open {
-            group: join.group,
+            group: join.group.clone(),
             member_id: member_id.to_owned(),
             topics: join.topics.clone(),
-            start: join.start,
-            waits_for_start: true,
         };
         Ok(Self {
             caller: caller.clone(),
+            peer,
+            group: join.group,
             member_id: member_id.to_owned(),
             topics: join.topics,
             max_records: (join.max_records as usize).max(1),
@@ -271,7 +285,7 @@ impl WorkCall {
         // This node's image may not have the topics yet.
         self.caller.newest_metadata().await;
         self.sessions.follow_leaders(|_| false);
-        self.joins_by = Some(Instant::now() + START_TIMEOUT);
+        self.joins_by = Some(Instant::now() + OPEN_TIMEOUT);
 
         let mut closed = pin!(responses.closed());
         loop {
@@ -322,7 +336,8 @@ impl WorkCall {
 
     /// The number of records that the worker may be sent now.
     fn room(&self) -> usize {
-        let takes_records = !self.is_draining && !self.has_client_closed;
+        let takes_records =
+            !self.is_draining && !self.has_client_closed && !self.peer.is_unresponsive();
         if takes_records && !self.in_flight.is_behind(Instant::now()) {
             self.max_records - self.in_flight.len()
         } else {
@@ -346,6 +361,9 @@ impl WorkCall {
         }
 
         self.paused_until.take_if(|until| *until <= now);
+        if self.peer.is_unresponsive() {
+            self.paused_until = Some(now + UNRESPONSIVE_WAIT);
+        }
         // While the client does not read, more records would only wait on this node.
         let has_unread_records = self
             .outbox
@@ -389,8 +407,11 @@ impl WorkCall {
                 Type::Renew => self.in_flight.renew(id),
                 _ => self.in_flight.remove(id),
             };
-            match held.and_then(|held| Some((held.session?, held.record))) {
-                Some((session, record)) => {
+            match held.and_then(|held| Some((held.session?, held.record, held.lock_duration))) {
+                Some((session, record, lock_duration)) => {
+                    if kind == Type::Renew {
+                        self.peer.protect_for(lock_duration);
+                    }
                     let (ids, records) = by_session.entry(session).or_default();
                     ids.push(id);
                     records.push(record);
@@ -454,9 +475,16 @@ impl WorkCall {
             Ok(Response::Opened(_)) => {}
             Ok(Response::Fetched(fetched)) => self.on_fetched(session, fetched),
             Ok(Response::Acknowledged(answer)) => self.on_acknowledged(answer),
+            // A busy worker keeps its locks at the other leaders, and the session is opened again later.
+            Err(error)
+                if error.code == ErrorCode::ShareSessionLimitReached
+                    && self.in_flight.is_empty() =>
+            {
+                return Err(error);
+            }
             Err(error)
                 if error.code.is_retriable()
-                    && error.code != ErrorCode::ShareSessionLimitReached =>
+                    || error.code == ErrorCode::ShareSessionLimitReached =>
             {
                 // The locks have ended with the session.
                 self.in_flight.on_session_lost(session);
@@ -582,6 +610,7 @@ impl WorkCall {
             self.acknowledge(session, Type::Release, None, too_large);
         }
         for (deliveries, _) in responses {
+            self.peer.protect_for(lock_duration);
             let lock_duration_ms = fetched.lock_duration_ms;
             self.outbox.0.push_back(Outgoing {
                 message: NodeMessage::Deliveries(work_response::Deliveries {

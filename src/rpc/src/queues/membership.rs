@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_config::QueueStart;
 use quorate_gateway::Caller;
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupId};
@@ -23,6 +24,8 @@ pub(super) struct Membership {
     caller: Caller,
     /// The request with which the worker joins.
     join: v1::HeartbeatRequest,
+    /// Overrides `share.auto.offset.reset`.
+    start: Option<QueueStart>,
     /// The member that this one replaces.
     previous_id: Option<String>,
 }
@@ -53,6 +56,10 @@ impl Membership {
         Self {
             services: services.clone(),
             caller: caller.clone(),
+            start: join.start.map(|_| match join.start() {
+                v1::Position::Earliest => QueueStart::Earliest,
+                v1::Position::Latest => QueueStart::Latest,
+            }),
             previous_id: join.previous_member_id.clone(),
             join: v1::HeartbeatRequest {
                 group: group.to_string(),
@@ -71,6 +78,13 @@ impl Membership {
         &self,
         request: v1::HeartbeatRequest,
     ) -> Result<v1::HeartbeatResponse, ErrorInfo> {
+        // The coordinator would start the queue too, but it does not know the worker's `start`.
+        if let Some(profile) = &request.profile {
+            let group = quorate_wire::group_id_from_proto(&request.group)?;
+            let topics = quorate_wire::subscription_from_proto(&profile.topics)?;
+            let groups = self.caller.groups();
+            groups.start_queue(&group, &topics, self.start).await?;
+        }
         self.services.group_heartbeat(request, &self.caller).await
     }
 
@@ -118,7 +132,10 @@ impl Membership {
                 {
                     last.member_epoch = 0;
                 }
-                Err(error) if error.code.is_retriable() => {}
+                // A worker that cannot rejoin a full group still has its locks (Q16).
+                Err(error)
+                    if error.code.is_retriable()
+                        || error.code == ErrorCode::GroupMaxSizeReached => {}
                 Err(error) => return error,
             }
         }

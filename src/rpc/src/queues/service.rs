@@ -1,14 +1,16 @@
 //! The internal `Queues` service, which other nodes call.
 
 use futures::StreamExt;
-use quorate_gateway::QueueInspector;
+use quorate_gateway::{QueueInspector, batch_error};
 use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
 use quorate_proto::internal::{
-    DescribeQueueRequest, DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse,
-    WorkerSessionRequest, WorkerSessionResponse,
+    AppendDeadLettersRequest, AppendDeadLettersResponse, DescribeQueueRequest,
+    DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest,
+    WaitForRecordsResponse, WorkerSessionRequest, WorkerSessionResponse,
 };
+use quorate_record::Batch;
 use quorate_types::{MemberId, NodeId};
 use quorate_wire::FORWARDED_LOGIN;
 use tonic::{Request, Response, Status, Streaming};
@@ -55,6 +57,33 @@ impl Queues for GrpcServices {
         let busy = self.gateway().reserve_workers(&group, node, workers);
         let busy_member_ids = busy.iter().map(MemberId::to_string).collect();
         Ok(Response::new(ReserveWorkersResponse { busy_member_ids }))
+    }
+
+    async fn append_dead_letters(
+        &self,
+        request: Request<AppendDeadLettersRequest>,
+    ) -> Result<Response<AppendDeadLettersResponse>, Status> {
+        let request = request.into_inner();
+        let partition =
+            session::parse_partition(&request.topic_id, request.partition).map_err(into_status)?;
+        let batch = Batch::parse_produced(request.batch);
+        let batch = batch.map_err(|error| into_status(batch_error(&error)))?;
+
+        let result = self.gateway().append_dead_letters(partition, batch).await;
+        result.map_err(into_status)?;
+        Ok(Response::new(AppendDeadLettersResponse {}))
+    }
+
+    async fn wait_for_records(
+        &self,
+        request: Request<WaitForRecordsRequest>,
+    ) -> Result<Response<WaitForRecordsResponse>, Status> {
+        let request = request.into_inner();
+        let group = quorate_wire::group_id_from_proto(&request.group).map_err(into_status)?;
+        let member = quorate_wire::member_id_from_proto(&request.member_id).map_err(into_status)?;
+
+        let has_records = self.gateway().wait_for_records(&group, &member).await;
+        Ok(Response::new(WaitForRecordsResponse { has_records }))
     }
 
     async fn describe(

@@ -11,29 +11,38 @@ use futures::{FutureExt, Stream, StreamExt};
 use quorate_auth::QuotaKind;
 use quorate_gateway::{Acknowledgments, Caller, Deliveries, QueueFetch, Worker};
 use quorate_group::AcknowledgeType;
-use quorate_metadata::CommittedPosition;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request};
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
 use quorate_proto::internal::{QueuedRecord, WorkerSessionRequest, WorkerSessionResponse};
 use quorate_proto::v1;
-use quorate_types::{Offset, PartitionId, RequestError, TopicPartition};
+use quorate_types::{ErrorCode, Offset, PartitionId, RequestError, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use crate::convert::status::{invalid_request, stream_error, to_status};
 use crate::forwarding::peers::milliseconds;
 use crate::messages::Messages;
 use crate::stream_responses::serve_on_task;
 
-/// How long a new session waits for the queue's start to be stored.
-pub(super) const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a fetch waits for records.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// The pause of a worker that is so far over its quota that its fetches are refused.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
+/// The pause of a worker whose fetches are refused, because of its quota or for lack of memory.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The worker's node reads every response at once, so a short buffer is enough.
 const UNREAD_RESPONSES: usize = 16;
+
+/// Ends a session in an orderly way unless it is emptied. The worker's node reports a lost worker, so any other end is a
+/// failure of a node or of the network between them, for which no record is to blame (Q16).
+struct CloseGuard<'a>(Option<&'a Worker>);
+
+impl Drop for CloseGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(worker) = self.0 {
+            worker.announce_close();
+        }
+    }
+}
 
 pub(super) fn serve(
     caller: Caller,
@@ -59,6 +68,7 @@ async fn run(
         return Err(invalid_request("the first message must be `open`"));
     };
     let worker = open_worker(caller, open).await?;
+    let mut close_guard = CloseGuard(Some(&worker));
     let send = async |message| {
         let message = Some(message);
         let _closed = responses.send(WorkerSessionResponse { message }).await;
@@ -114,8 +124,8 @@ async fn run(
                 if close.is_fetching {
                     worker.return_unsent(last_fetched);
                 }
-                if !close.is_worker_lost {
-                    worker.announce_close();
+                if close.is_worker_lost {
+                    close_guard.0.take();
                 }
                 return Ok(());
             }
@@ -131,20 +141,9 @@ async fn open_worker(caller: &Caller, open: request::Open) -> Result<Worker, Err
     let group = quorate_wire::group_id_from_proto(&open.group)?;
     let member = quorate_wire::member_id_from_proto(&open.member_id)?;
     let topics = quorate_wire::subscription_from_proto(&open.topics)?;
-    let start = open.start.map(|_| match open.start() {
-        v1::Position::Earliest => CommittedPosition::Earliest,
-        v1::Position::Latest => CommittedPosition::Latest,
-    });
 
-    let worker = caller.groups().open_worker(group, member, start).await?;
+    let worker = caller.groups().open_worker(group, member).await?;
     worker.subscribe(topics);
-    if open.waits_for_start {
-        // This node's image may not have the topics yet, and would then have nothing to wait for.
-        caller.newest_metadata().await;
-        worker
-            .wait_until_started(caller, Instant::now() + START_TIMEOUT)
-            .await?;
-    }
     Ok(worker)
 }
 
@@ -159,7 +158,7 @@ async fn fetch_records(
         .await
         .is_err()
     {
-        sleep(THROTTLED_PAUSE).await;
+        sleep(REFUSED_PAUSE).await;
         return Ok(Deliveries::default());
     }
 
@@ -171,8 +170,16 @@ async fn fetch_records(
         } else {
             Duration::ZERO
         },
+        asks_one_leader: false,
     };
-    worker.fetch(caller, fetch).await
+    match worker.fetch(caller, fetch).await {
+        // The error would end the session, and with it the locks (Q16).
+        Err(error) if error.code == ErrorCode::ShareSessionLimitReached && worker.has_locks() => {
+            sleep(REFUSED_PAUSE).await;
+            Ok(Deliveries::default())
+        }
+        result => result,
+    }
 }
 
 fn records_of(deliveries: &Deliveries) -> Vec<(TopicPartition, Offset)> {
@@ -210,11 +217,16 @@ fn fetched_to_proto(worker: &Worker, deliveries: &Deliveries) -> response::Fetch
     }
 }
 
+pub(super) fn parse_partition(topic_id: &[u8], number: i32) -> Result<TopicPartition, ErrorInfo> {
+    let topic = quorate_wire::topic_id_from_proto(topic_id).map_err(invalid_request)?;
+    let partition = PartitionId::from_signed(number).map_err(invalid_request)?;
+    Ok(TopicPartition::new(topic, partition))
+}
+
 fn parse_record(record: &QueuedRecord) -> Result<(TopicPartition, Offset), ErrorInfo> {
-    let topic = quorate_wire::topic_id_from_proto(&record.topic_id).map_err(invalid_request)?;
-    let partition = PartitionId::from_signed(record.partition).map_err(invalid_request)?;
+    let partition = parse_partition(&record.topic_id, record.partition)?;
     let offset = Offset::from_signed(record.offset).map_err(invalid_request)?;
-    Ok((TopicPartition::new(topic, partition), offset))
+    Ok((partition, offset))
 }
 
 fn parse_acknowledgments(

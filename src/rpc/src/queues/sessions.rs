@@ -130,8 +130,6 @@ impl LeaderSessions {
         for broker in leaders.into_iter().filter_map(|node| image.broker(node)) {
             self.open_session(broker.node, &broker.internal);
         }
-        // Only the first sessions delay anything by waiting for the start.
-        self.open.waits_for_start = false;
     }
 
     fn open_session(&mut self, node: NodeId, address: &Endpoint) {

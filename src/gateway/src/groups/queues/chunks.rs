@@ -18,6 +18,7 @@ use quorate_record::{AbortedBatches, Batch, BatchError, Compression, Record};
 use quorate_types::{
     DELIVER_AT_HEADER, Isolation, LeaderEpoch, Offset, Timestamp, TimestampType, TopicPartition,
 };
+use tokio::time::timeout;
 
 /// The size of a node's cache.
 const CACHE_BYTES: usize = 64 << 20;
@@ -234,7 +235,7 @@ impl ChunkCache {
 pub(crate) struct ChunkReader {
     broker: Broker,
     cache: Mutex<ChunkCache>,
-    decodes: WorkQueue,
+    pub(super) decodes: WorkQueue,
 }
 
 impl ChunkReader {
@@ -269,16 +270,20 @@ impl ChunkReader {
         source: Source,
         offset: Offset,
         tenant: Tenant,
+        max_wait: Option<Duration>,
     ) -> Result<Arc<Chunk>, FetchError> {
         if let Some(chunk) = self.cached(source, offset) {
             return Ok(chunk);
         }
-        let chunk = self.read(source, offset, MIN_READ_BYTES, tenant).await?;
+        let chunk = self
+            .read(source, offset, MIN_READ_BYTES, tenant, max_wait)
+            .await?;
         self.add_to_cache(&chunk);
         Ok(chunk)
     }
 
-    /// Reads a chunk that starts at `offset`, and covers at least that.
+    /// Reads a chunk that starts at `offset`, and covers at least that. `max_wait` limits the wait for the batches, but not
+    /// their decoding.
     ///
     /// # Errors
     /// [`FetchError::OffsetNotAvailable`] if the offset cannot be read yet (R10), or is still being loaded from the object
@@ -289,6 +294,7 @@ impl ChunkReader {
         offset: Offset,
         max_bytes: usize,
         tenant: Tenant,
+        max_wait: Option<Duration>,
     ) -> Result<Arc<Chunk>, FetchError> {
         let position = FetchPosition {
             offset,
@@ -306,7 +312,13 @@ impl ChunkReader {
         let fetch = self
             .broker
             .fetch(source.partition, position, limits, Holder::Response, tenant);
-        let (fetched, _memory) = match fetch.await {
+        let result = match max_wait {
+            Some(wait) => timeout(wait, fetch)
+                .await
+                .unwrap_or(Err(FetchError::OffsetNotAvailable)),
+            None => fetch.await,
+        };
+        let (fetched, _memory) = match result {
             Err(FetchError::OutOfRange { log_start, .. }) if offset < log_start => {
                 return Ok(Arc::new(Chunk::without_records(source, offset..log_start)));
             }

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use quorate_auth::{Login, Operation, Resource};
-use quorate_broker::{AccountedBy, FirstSequence, ProduceCall};
-use quorate_config::ACCEPTS_DEAD_LETTERS;
+use quorate_broker::{AccountedBy, FirstSequence, ProduceCall, SizeLimit};
+use quorate_config::{ACCEPTS_DEAD_LETTERS, MAX_BATCH_BYTES};
+use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, OpenRecord, Topic};
 use quorate_record::{
     Batch, BatchBuilder, Compression, HEADER_LEN, Headers, ProducerTag, Record, RecordHeader,
@@ -27,6 +28,10 @@ use crate::groups::queues::shared::dead_reason;
 use crate::transactions::node_producers::NodeProducer;
 
 const HEADER_PREFIX: &str = "__dlq.errors.";
+/// The header of a letter that lacks the key, value and headers of its record. Its value says why.
+const OMITTED_HEADER: &str = "__dlq.errors.record.omitted";
+/// A transaction stops looking for further readable records after this time.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long each step of a transaction is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -79,6 +84,16 @@ struct DeadLetters {
     batches: Vec<Batch>,
 }
 
+impl DeadLetters {
+    /// Adds the letters in `builder` as a batch, if there are any, and empties it.
+    fn close_batch(&mut self, builder: &mut BatchBuilder) {
+        if !builder.is_empty() {
+            let full = std::mem::replace(builder, BatchBuilder::new(Compression::None));
+            self.batches.push(full.build());
+        }
+    }
+}
+
 fn letter_partition(job: &DeadLetterJob, topic: &Topic) -> PartitionId {
     PartitionId::new(job.load.partition.partition.get() % topic.partitions)
 }
@@ -103,6 +118,28 @@ fn context_headers(
         value: Some(value.into()),
     });
     headers.collect()
+}
+
+/// Adds the content of its record to a letter.
+fn with_copy(letter: &Record, original: &Record) -> Record {
+    // A record that was written back from a dead letter may still have that letter's headers.
+    let own_headers = original.headers.without_prefix(HEADER_PREFIX);
+    Record {
+        key: original.key.clone(),
+        value: original.value.clone(),
+        headers: own_headers.followed_by(&letter.headers),
+        ..letter.clone()
+    }
+}
+
+/// Adds the header that says why a letter lacks the content of its record.
+fn without_copy(mut letter: Record, reason: &str) -> Record {
+    let header = RecordHeader {
+        key: OMITTED_HEADER.to_owned(),
+        value: Some(format!("the key, value and headers were not copied, because {reason}").into()),
+    };
+    letter.headers = letter.headers.followed_by(&Headers::from_iter([header]));
+    letter
 }
 
 /// Repeats a request for [`STEP_TIMEOUT`] while its error is retriable.
@@ -206,63 +243,100 @@ impl DeadLetterWriter<'_> {
         let mut letters = DeadLetters::default();
         let mut builder = BatchBuilder::new(Compression::None);
         let mut bytes = 0;
+        let mut read_error = None;
+        let read_deadline = Instant::now() + READ_TIMEOUT;
         for (offset, open) in &job.records {
-            if bytes >= TRANSACTION_BYTES {
+            if bytes >= TRANSACTION_BYTES
+                || (read_error.is_some() && Instant::now() >= read_deadline)
+            {
                 break;
             }
-            let chunk = self
-                .gateway
-                .queues()
-                .chunks
-                .get(job.source, *offset, job.tenant.clone())
-                .await;
-            let chunk = chunk.map_err(|error| error.to_string())?;
-            let original = chunk.record(*offset).map(|stored| &stored.record);
+
+            let is_own_topic = source_topic.id == topic.id;
+            let mut original = None;
+            if job.copies_records || is_own_topic {
+                let chunks = &self.gateway.queues().chunks;
+                match chunks
+                    .get(job.source, *offset, job.tenant.clone(), None)
+                    .await
+                {
+                    Ok(chunk) => {
+                        original = chunk.record(*offset).map(|stored| stored.record.clone())
+                    }
+                    // The record waits for a later transaction, and does not hold up the others.
+                    Err(error) => {
+                        read_error = Some(format!(
+                            "the record at offset {offset} cannot be read: {error}"
+                        ));
+                        continue;
+                    }
+                }
+            }
             letters.offsets.push(*offset);
 
             // A queue that reads its own dead-letter topic would otherwise write the same letter forever.
-            let group = original.and_then(|record| record.headers.last_value(&group_header));
-            if source_topic.id == topic.id
-                && group.is_some_and(|group| group == job.load.group.as_str())
-            {
+            let group = original
+                .as_ref()
+                .and_then(|record| record.headers.last_value(&group_header));
+            if is_own_topic && group.is_some_and(|group| group == job.load.group.as_str()) {
                 continue;
             }
 
-            let mut letter = Record {
+            let letter = Record {
                 offset: *offset,
                 timestamp,
                 key: None,
                 value: None,
                 headers: context_headers(job, &source_topic.name, *offset, open),
             };
-            if let Some(original) = original
-                && job.copies_records
-            {
-                // A record that was written back from a dead letter may still have that letter's headers.
-                let own_headers = original.headers.without_prefix(HEADER_PREFIX);
-                let copy = Record {
-                    key: original.key.clone(),
-                    value: original.value.clone(),
-                    headers: own_headers.followed_by(&letter.headers),
-                    ..letter.clone()
-                };
-                if fits(HEADER_LEN, &copy) {
-                    letter = copy;
+            let letter = match original.map(|original| with_copy(&letter, &original)) {
+                _ if !job.copies_records => {
+                    without_copy(letter, "errors.deadletterqueue.copy.record.enable is false")
                 }
-            }
+                None => without_copy(letter, "the record is no longer in its topic"),
+                Some(copy) if fits(HEADER_LEN, &copy) => copy,
+                Some(copy) => {
+                    bytes += copy.content_len();
+                    if let Some(batch) = self.large_letter(copy, topic).await? {
+                        letters.close_batch(&mut builder);
+                        letters.batches.push(batch);
+                        continue;
+                    }
+                    without_copy(letter, "the letter would be too large for any topic")
+                }
+            };
 
-            if !builder.is_empty() && !fits(builder.size_estimate(), &letter) {
-                let full = std::mem::replace(&mut builder, BatchBuilder::new(Compression::None));
-                letters.batches.push(full.build());
+            if !fits(builder.size_estimate(), &letter) {
+                letters.close_batch(&mut builder);
             }
             builder.push_record(&letter);
             bytes += letter.content_len();
         }
 
-        if !builder.is_empty() {
-            letters.batches.push(builder.build());
+        letters.close_batch(&mut builder);
+        match read_error {
+            Some(error) if letters.offsets.is_empty() => Err(error),
+            _ => Ok(letters),
         }
-        Ok(letters)
+    }
+
+    /// Compresses a letter that exceeds the topic's `max.message.bytes`. It may still exceed that afterward. Returns `None`
+    /// if nodes could not replicate it, or consumers could not decompress it.
+    async fn large_letter(&self, letter: Record, topic: &Topic) -> Result<Option<Batch>, String> {
+        if letter.content_len() + RECORD_OVERHEAD > Batch::MAX_DECOMPRESSED {
+            return Ok(None);
+        }
+
+        // Every client can read gzip.
+        let codec = topic.settings.compression.unwrap_or(Compression::Gzip);
+        let build = move || {
+            let mut builder = BatchBuilder::new(codec);
+            builder.push_record(&letter);
+            builder.build()
+        };
+        let batch = self.gateway.queues().chunks.decodes.run(build).await;
+        let batch = batch.map_err(|error| error.to_string())?;
+        Ok((batch.size() <= MAX_BATCH_BYTES as usize).then_some(batch))
     }
 
     async fn commit(
@@ -275,12 +349,12 @@ impl DeadLetterWriter<'_> {
     ) -> Result<(), String> {
         let writer = producer.writer();
         let partition = letter_partition(job, topic);
+        let id = TopicPartition::new(topic.id, partition);
         let mut sequence = Sequence::ZERO;
         for batch in letters.batches {
             let batch = batch.in_transaction(ProducerTag::of(key, sequence));
             sequence = sequence.plus(batch.header().offset_count());
-            let write =
-                retrying(|| self.write_batch(&writer, topic, partition, batch.clone())).await;
+            let write = retrying(|| write_batch(&writer, id, batch.clone())).await;
             write.map_err(|message| {
                 format!("writing to {}-{partition} failed: {message}", topic.name)
             })?;
@@ -301,41 +375,54 @@ impl DeadLetterWriter<'_> {
         metrics::counter!("quorate_queue_dead_letters_total").increment(count);
         Ok(())
     }
+}
 
-    async fn write_batch(
+impl Gateway {
+    /// Appends a batch of dead letters for another node. This node must lead the partition.
+    ///
+    /// # Errors
+    /// Those of a produce request.
+    #[boxed]
+    pub async fn append_dead_letters(
         &self,
-        writer: &Caller,
-        topic: &Topic,
-        partition: PartitionId,
+        id: TopicPartition,
         batch: Batch,
     ) -> Result<(), RequestError> {
-        let topics = writer.topics();
-        let partition =
-            topics.find_cached_partition(topics.find_cached(TopicKey::Id(topic.id))?, partition)?;
-        if let Route::Remote(leader) = writer.logs().leader(&partition)? {
-            let write = self
-                .gateway
-                .forward()
-                .produce(&leader, &partition, &batch, STEP_TIMEOUT);
-            return write
-                .await
-                .map_err(|error| error.into_leader_error(Retry::Safe));
-        }
-
-        let call = ProduceCall {
-            partition: partition.id,
-            batch,
-            acks: Acks::All,
-            timeout: STEP_TIMEOUT,
-            current_epoch: None,
-            first_sequence: FirstSequence::Zero,
-            expected_end: None,
-        };
-        let started = writer
-            .logs()
-            .produce(partition, call, AccountedBy::Broker)
-            .await?;
-        let (result, _log_start) = started.wait().await;
-        result.map(drop)
+        let may_forward = false;
+        write_batch(&self.caller(Login::node(), may_forward), id, batch).await
     }
+}
+
+async fn write_batch(
+    writer: &Caller,
+    id: TopicPartition,
+    batch: Batch,
+) -> Result<(), RequestError> {
+    let topics = writer.topics();
+    let topic = topics.find_cached(TopicKey::Id(id.topic_id))?;
+    let partition = topics.find_cached_partition(topic, id.partition)?;
+    if let Route::Remote(leader) = writer.logs().leader(&partition)? {
+        let forward = writer.gateway.forward();
+        let result = forward
+            .append_dead_letters(&leader, id, &batch, STEP_TIMEOUT)
+            .await;
+        return result.map_err(|error| error.into_leader_error(Retry::Safe));
+    }
+
+    let call = ProduceCall {
+        partition: id,
+        batch,
+        acks: Acks::All,
+        timeout: STEP_TIMEOUT,
+        current_epoch: None,
+        first_sequence: FirstSequence::Zero,
+        expected_end: None,
+        size_limit: SizeLimit::Replication,
+    };
+    let started = writer
+        .logs()
+        .produce(partition, call, AccountedBy::Broker)
+        .await?;
+    let (result, _log_start) = started.wait().await;
+    result.map(drop)
 }

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use quorate_auth::{Operation, Resource};
 use quorate_group::{QueueProblem, QueueProblemKind, QueueStatus};
 use quorate_macros::boxed;
+use quorate_metadata::CommittedOffset;
 use quorate_types::words::counted;
 use quorate_types::{GroupId, TopicPartition};
 use tokio::time::timeout;
@@ -14,6 +15,7 @@ use tokio::time::timeout;
 use crate::caller::Groups;
 use crate::gateway::Gateway;
 use crate::groups::queues::shared::dead_reason;
+use crate::groups::queues::starts::known_position;
 
 const MAX_STATUSES: usize = 100_000;
 const MAX_PROBLEMS: usize = 100;
@@ -60,7 +62,15 @@ impl<'a> QueueInspector<'a> {
                 };
                 let status = loaded.remove(id).unwrap_or_else(|| {
                     let log = view.log_start..view.lag_end(isolation);
-                    QueueStatus::of_stored(committed, log, now)
+                    let common_end = |epoch| {
+                        let end = self.gateway.broker().common_end(id, &view, epoch);
+                        end.unwrap_or(view.log_end)
+                    };
+                    let committed = CommittedOffset {
+                        offset: known_position(committed, &view, common_end),
+                        ..committed.clone()
+                    };
+                    QueueStatus::of_stored(&committed, log, now)
                 });
                 statuses.push((group.clone(), *id, status));
             }
@@ -92,7 +102,7 @@ impl<'a> QueueInspector<'a> {
                             QueueProblemKind::DeadLettersBlocked,
                             error.to_owned(),
                         );
-                    } else if partition.is_stalled(shared)
+                    } else if partition.is_stalled(shared, &queue.config)
                         && let Some((offset, reason)) =
                             queue.status(shared, id).and_then(|status| status.oldest)
                     {
@@ -100,6 +110,10 @@ impl<'a> QueueInspector<'a> {
                         add(group, *id, QueueProblemKind::Stalled, detail);
                     }
                 }
+            }
+
+            for ((group, id), detail) in shared.lasting_read_failures() {
+                add(group, *id, QueueProblemKind::Unreadable, detail.to_owned());
             }
 
             for ((group, id), dropped) in shared.recently_dropped() {

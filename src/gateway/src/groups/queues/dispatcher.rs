@@ -9,6 +9,7 @@ use imbl::ordmap::DiffItem;
 use parking_lot::Mutex;
 use quorate_broker::Broker;
 use quorate_metadata::{MetadataImage, QueueUpdate};
+use quorate_net::SharedLimit;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{GroupId, NodeId, Timestamp, TopicPartition};
 use tokio::sync::Notify;
@@ -16,9 +17,11 @@ use tokio::time::Instant;
 
 use crate::groups::queues::chunks::ChunkReader;
 use crate::groups::queues::jobs::{JobResult, LoadId};
+use crate::groups::queues::other_leaders::MAX_WAITING_REQUESTS;
 use crate::groups::queues::partition::QueuePartition;
 use crate::groups::queues::queue::Queue;
 use crate::groups::queues::shared::{QueueConfig, SharedState};
+use crate::groups::queues::starts::StartTurns;
 
 /// The polling interval while the node lacks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,6 +36,9 @@ pub(crate) struct Queues {
     dispatcher: Mutex<Dispatcher>,
     pub(super) chunks: Arc<ChunkReader>,
     pub(super) wake_driver: Notify,
+    /// The requests that wait for records at other leaders (Q17).
+    pub(super) waiting_requests: SharedLimit,
+    pub(super) start_turns: StartTurns,
 }
 
 pub(super) struct Dispatcher {
@@ -66,6 +72,8 @@ impl Queues {
             dispatcher: Mutex::new(dispatcher),
             chunks,
             wake_driver: Notify::new(),
+            waiting_requests: SharedLimit::new(MAX_WAITING_REQUESTS),
+            start_turns: StartTurns::default(),
         }
     }
 
@@ -282,7 +290,7 @@ impl Dispatcher {
             JobResult::Start(job, result) => {
                 self.with_queue(&job.group, |queue, shared| {
                     queue.change(shared, job.source.partition, |partition, shared, _| {
-                        partition.on_start_found(shared.now, result);
+                        partition.on_start_found(shared, &job, result);
                     });
                 });
             }

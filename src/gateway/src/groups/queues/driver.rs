@@ -16,7 +16,7 @@ use tokio::time::{sleep, sleep_until};
 use crate::gateway::Gateway;
 use crate::groups::queues::dead_letters::DeadLetterWriter;
 use crate::groups::queues::dispatcher::{Dispatcher, DriverState};
-use crate::groups::queues::jobs::{Job, JobResult, LoadId, StartJob};
+use crate::groups::queues::jobs::{Job, JobResult, LoadId, ReadKind, StartJob};
 use crate::groups::queues::rounds::run_round;
 
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -225,9 +225,15 @@ impl QueueDriver {
         match job {
             Job::Read(job) => {
                 let chunks = &self.gateway.queues().chunks;
-                let result = chunks
-                    .read(job.source, job.offset, job.max_bytes, job.tenant.clone())
-                    .await;
+                let tenant = job.tenant.clone();
+                let result = match job.kind {
+                    ReadKind::SetAside => chunks.get(job.source, job.offset, tenant, None).await,
+                    _ => {
+                        chunks
+                            .read(job.source, job.offset, job.max_bytes, tenant, None)
+                            .await
+                    }
+                };
                 JobResult::Read(job, result)
             }
             Job::FindStart(job) => {

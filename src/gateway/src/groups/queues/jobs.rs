@@ -18,17 +18,27 @@ pub(super) struct LoadId {
     pub(super) number: u64,
 }
 
+/// What a read is for. A partition has at most one read of each kind, and their failures do not delay each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ReadKind {
+    /// The records that the queue has not seen yet.
+    New,
+    /// The records that an earlier leader has held back (Q8).
+    Rescan,
+    /// A record that was set aside because it could not be read (Q4).
+    SetAside,
+}
+
 pub(super) struct ReadJob {
     pub(super) load: LoadId,
     pub(super) source: Source,
     pub(super) offset: Offset,
     pub(super) max_bytes: usize,
-    /// Whether the read looks for held-back records (Q8), rather than for new ones.
-    pub(super) is_rescan: bool,
+    pub(super) kind: ReadKind,
     pub(super) tenant: Tenant,
 }
 
-/// Looks up where a queue with `share.auto.offset.reset=by_duration` starts.
+/// Looks up a queue's start by time, if that could not be done when its first worker joined (Q15).
 pub(super) struct StartJob {
     pub(super) group: GroupId,
     pub(super) source: Source,

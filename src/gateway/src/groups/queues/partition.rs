@@ -13,15 +13,16 @@ use quorate_group::{
     Demand, LeaderLog, MAX_RESERVATIONS, QueueContext, QueueRead, QueueStatus, SessionEnd,
     SharePartition, WorkerSession,
 };
-use quorate_metadata::{CommittedPosition, QueueUpdate, QueueUpdateId};
+use quorate_metadata::{CommittedOffset, CommittedPosition, QueueUpdate, QueueUpdateId};
 use quorate_net::SharedPermit;
 use quorate_replication::ReadView;
 use quorate_types::{Isolation, LeaderEpoch, Offset, Timestamp, TopicPartition};
 use tokio::sync::oneshot;
 
 use crate::groups::queues::chunks::{Chunk, Source};
-use crate::groups::queues::jobs::{DeadLetterJob, Job, LoadId, ReadJob, StartJob};
+use crate::groups::queues::jobs::{DeadLetterJob, Job, LoadId, ReadJob, ReadKind, StartJob};
 use crate::groups::queues::shared::{QueueConfig, SharedState};
+use crate::groups::queues::starts::{known_position, time_before};
 
 /// The pause before a failed read or load is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -44,6 +45,15 @@ enum DeadLetterState {
     Committing(QueueUpdateId),
 }
 
+/// The progress of a partition's reads of one [`ReadKind`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadState {
+    Idle,
+    Reading,
+    /// The last read has failed, and the next one waits until this time.
+    Paused(Duration),
+}
+
 /// The state of a queue for one leader epoch, until something else changes the stored state.
 struct LoadedQueue {
     id: LoadId,
@@ -57,10 +67,10 @@ struct LoadedQueue {
     is_update_listed: bool,
     /// The last update that was proposed and has not failed.
     proposed: Option<QueueUpdateId>,
-    is_reading: bool,
-    is_rescanning: bool,
-    /// Set while reads pause after a failure.
-    read_retry_at: Option<Duration>,
+    /// Indexed by [`ReadKind`].
+    reads: [ReadState; 3],
+    /// Where to look for the next record that is set aside, so that one that stays unreadable does not starve the others.
+    set_aside_cursor: Offset,
     dead_letters: DeadLetterState,
     /// One unit for each open or held-back record.
     unfinished: SharedPermit,
@@ -72,8 +82,8 @@ pub(super) struct QueuePartition {
     id: TopicPartition,
     /// The number of sessions that fetch from the partition.
     pub(super) sessions: usize,
-    /// Where the queue starts if it has no position. `None` leaves that to the group's setting.
-    pub(super) start: Option<CommittedPosition>,
+    /// The result of a [`StartJob`], until the queue is loaded with it.
+    found_start: Option<Offset>,
     is_finding_start: bool,
     /// This state's memory. Its tenant is also charged for the records that the leader reads.
     memory: SharedPermit,
@@ -106,7 +116,7 @@ impl LoadedQueue {
     }
 
     /// The limits of Q11, given what other partitions use.
-    fn limits(&self, shared: &SharedState) -> BacklogLimits {
+    fn limits(&self, shared: &SharedState, config: &QueueConfig) -> BacklogLimits {
         let (open, held) = self.share.backlog_size();
         let in_memory = shared
             .unfinished_records
@@ -117,7 +127,12 @@ impl LoadedQueue {
         let most = BacklogLimits::default();
         BacklogLimits {
             max_open: (open + in_memory.min(in_image)).clamp(GUARANTEED_RECORDS, most.max_open),
-            max_held: (held + in_memory).clamp(GUARANTEED_RECORDS, most.max_held),
+            // Without key order, no further record is held back, so those that already are must not stop the reads.
+            max_held: if config.settings.has_key_order {
+                (held + in_memory).clamp(GUARANTEED_RECORDS, most.max_held)
+            } else {
+                usize::MAX
+            },
         }
     }
 
@@ -133,26 +148,30 @@ impl LoadedQueue {
         config: &QueueConfig,
         offset: Offset,
         max_bytes: usize,
-        is_rescan: bool,
+        kind: ReadKind,
     ) {
-        let is_busy = if is_rescan {
-            &mut self.is_rescanning
-        } else {
-            &mut self.is_reading
-        };
-        if *is_busy || self.read_retry_at.is_some() {
+        if self.reads[kind as usize] != ReadState::Idle {
             return;
         }
 
-        *is_busy = true;
+        self.reads[kind as usize] = ReadState::Reading;
         shared.jobs.push(Job::Read(ReadJob {
             load: self.id.clone(),
             source: self.source(config),
             offset,
             max_bytes,
-            is_rescan,
+            kind,
             tenant: self.unfinished.tenant().clone(),
         }));
+    }
+
+    /// When the first of the paused reads may continue.
+    fn read_retry_at(&self) -> Option<Duration> {
+        let times = self.reads.iter().filter_map(|state| match state {
+            ReadState::Paused(until) => Some(*until),
+            _ => None,
+        });
+        times.min()
     }
 
     /// Reads from the cache until `wanted` records are ready, and starts a read if the cache ends before that.
@@ -164,7 +183,7 @@ impl LoadedQueue {
         reading: &Reading,
     ) {
         let cx = self.context(shared, config);
-        let limits = self.limits(shared);
+        let limits = self.limits(shared, config);
         let source = self.source(config);
         while self.share.ready_count() < wanted
             && let Some(next) = self.unread_offset(&cx, limits)
@@ -181,8 +200,7 @@ impl LoadedQueue {
                 |chunk: &Arc<Chunk>| chunk.source == source && chunk.range.contains(&next);
             let fresh = reading.fresh.clone().filter(is_next);
             let Some(chunk) = fresh.or_else(|| shared.chunks.cached(source, next)) else {
-                let is_rescan = false;
-                return self.start_read(shared, config, next, reading.max_bytes, is_rescan);
+                return self.start_read(shared, config, next, reading.max_bytes, ReadKind::New);
             };
             self.share
                 .read_new_records(&cx, &chunk.as_read(), wanted, limits);
@@ -262,7 +280,7 @@ impl QueuePartition {
         Self {
             id,
             sessions: 0,
-            start: None,
+            found_start: None,
             is_finding_start: false,
             memory,
             log: None,
@@ -323,7 +341,11 @@ impl QueuePartition {
                 .pop_front()
                 .map(|(_, answer)| answer.send(()));
         }
-        loaded.read_retry_at.take_if(|at| *at <= shared.now);
+        for state in &mut loaded.reads {
+            if matches!(state, ReadState::Paused(until) if *until <= shared.now) {
+                *state = ReadState::Idle;
+            }
+        }
         loaded.share.tick(&loaded.context(shared, config));
         loaded
             .share
@@ -347,7 +369,8 @@ impl QueuePartition {
             return;
         }
         let start = match committed {
-            Some(committed) => Some(committed.offset),
+            Some(committed) if has_state => Some(committed.offset),
+            Some(committed) => self.stored_start(shared, config, committed, &view),
             None => self.start_position(shared, config, leader_epoch),
         };
         let (Some(start), Some(log)) = (start, &self.log) else {
@@ -363,7 +386,7 @@ impl QueuePartition {
             partition: self.id,
             leader_epoch,
             bounds: view.log_start..end.max(view.log_start),
-            end_of_epoch: &|epoch| log.end_of_epoch(epoch),
+            end_of_epoch: &|epoch| log.common_end(epoch),
         };
         let unfinished = shared
             .unfinished_records
@@ -381,13 +404,32 @@ impl QueuePartition {
             answers: VecDeque::new(),
             is_update_listed: false,
             proposed: None,
-            is_reading: false,
-            is_rescanning: false,
-            read_retry_at: None,
+            reads: [ReadState::Idle; 3],
+            set_aside_cursor: Offset::ZERO,
             dead_letters: DeadLetterState::Idle,
             unfinished,
             progress: (0, shared.now),
         }));
+    }
+
+    /// Where a queue starts that has a position but no state. `None` while that is being looked up.
+    fn stored_start(
+        &mut self,
+        shared: &mut SharedState,
+        config: &QueueConfig,
+        committed: &CommittedOffset,
+        view: &ReadView,
+    ) -> Option<CommittedPosition> {
+        let log = self.log.as_ref()?;
+        let position = known_position(committed, view, |epoch| log.common_end(epoch));
+        let since = committed.deferred.as_ref().and_then(|start| start.since);
+        match (position, since) {
+            (CommittedPosition::Offset(offset), Some(time)) => {
+                let first_recent = self.find_start(shared, config, view.leader_epoch, time)?;
+                Some(offset.min(first_recent).into())
+            }
+            _ => Some(position),
+        }
     }
 
     /// Where a queue without a position starts. `None` while that is being looked up.
@@ -397,49 +439,62 @@ impl QueuePartition {
         config: &QueueConfig,
         leader_epoch: LeaderEpoch,
     ) -> Option<CommittedPosition> {
-        let group = shared.image.group(&config.id)?;
-        if group.subscribed_before_creation(shared.image.topic(self.id.topic_id)?) {
+        // A worker joins only with a position in each partition (Q15), so this partition is newer than the worker.
+        let topic = shared.image.topic(self.id.topic_id)?;
+        if shared.image.group(&config.id)?.has_subscriber(&topic.name) {
             return Some(CommittedPosition::Earliest);
         }
 
-        match (self.start, config.group_settings.queue_start) {
-            (Some(start), _) => Some(start),
-            (None, QueueStart::Earliest) => Some(CommittedPosition::Earliest),
-            (None, QueueStart::Latest) => Some(CommittedPosition::Latest),
-            (None, QueueStart::ByDuration(age)) => {
+        match config.group_settings.queue_start {
+            QueueStart::Earliest => Some(CommittedPosition::Earliest),
+            QueueStart::Latest => Some(CommittedPosition::Latest),
+            QueueStart::ByDuration(age) => {
                 // A clock that is ahead would make the queue skip records for good.
                 let Some(now) = shared.cluster_time.agreed() else {
                     self.load_retry_at = Some(shared.now + RETRY_DELAY);
                     return None;
                 };
-                if !std::mem::replace(&mut self.is_finding_start, true) {
-                    let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-                    let millis = now.millis().saturating_sub(age);
-                    shared.jobs.push(Job::FindStart(StartJob {
-                        group: config.id.clone(),
-                        source: source(config, self.id, leader_epoch),
-                        time: Timestamp::from_millis(millis.max(0)),
-                        tenant: self.memory.tenant().clone(),
-                    }));
-                }
-                None
+                let offset = self.find_start(shared, config, leader_epoch, time_before(now, age));
+                offset.map(Into::into)
             }
         }
     }
 
-    pub(super) fn on_start_found(&mut self, now: Duration, result: Result<Offset, FetchError>) {
-        self.is_finding_start = false;
-        match result {
-            Ok(offset) => self.start = Some(offset.into()),
-            Err(_) => self.load_retry_at = Some(now + RETRY_DELAY),
+    /// The first record at or after `time`, or else the end of the log. `None` while that is being looked up.
+    fn find_start(
+        &mut self,
+        shared: &mut SharedState,
+        config: &QueueConfig,
+        leader_epoch: LeaderEpoch,
+        time: Timestamp,
+    ) -> Option<Offset> {
+        if self.found_start.is_none() && !std::mem::replace(&mut self.is_finding_start, true) {
+            shared.jobs.push(Job::FindStart(StartJob {
+                group: config.id.clone(),
+                source: source(config, self.id, leader_epoch),
+                time,
+                tenant: self.memory.tenant().clone(),
+            }));
         }
+        self.found_start.take()
     }
 
-    /// Whether the image has the queue's start in this partition.
-    pub(super) fn has_started(&self) -> bool {
-        self.loaded
-            .as_ref()
-            .is_some_and(|loaded| loaded.share.has_started())
+    pub(super) fn on_start_found(
+        &mut self,
+        shared: &mut SharedState,
+        job: &StartJob,
+        result: Result<Offset, FetchError>,
+    ) {
+        self.is_finding_start = false;
+        match result {
+            Ok(offset) => self.found_start = Some(offset),
+            Err(_) => self.load_retry_at = Some(shared.now + RETRY_DELAY),
+        }
+
+        let result = result
+            .map(drop)
+            .map_err(|error| format!("the queue cannot look up its start: {error}"));
+        shared.on_read((job.group.clone(), self.id), ReadKind::New, result);
     }
 
     /// Whether a worker might get a record now, or cause a read that finds one.
@@ -451,10 +506,13 @@ impl QueuePartition {
             return false;
         }
 
-        let can_read = !loaded.is_reading && loaded.read_retry_at.is_none();
+        let can_read = loaded.reads[ReadKind::New as usize] == ReadState::Idle;
         let cx = loaded.context(shared, config);
         loaded.share.ready_count() > 0
-            || (can_read && loaded.unread_offset(&cx, loaded.limits(shared)).is_some())
+            || (can_read
+                && loaded
+                    .unread_offset(&cx, loaded.limits(shared, config))
+                    .is_some())
     }
 
     /// Reads as many records as the waiting workers need, and locks records for one of them (Q4, Q5).
@@ -521,6 +579,14 @@ impl QueuePartition {
         }
     }
 
+    /// Sets the ready records in a range aside, because a worker's read has failed at `offset` (Q4).
+    pub(super) fn set_aside(&mut self, range: Range<Offset>, offset: Offset) {
+        if let Some(loaded) = &mut self.loaded {
+            loaded.share.set_aside(range);
+            loaded.set_aside_cursor = offset;
+        }
+    }
+
     /// Finishes the open records that a chunk shows to be gone, and continues the rescan (Q4, Q8).
     pub(super) fn on_chunk(&mut self, config: &QueueConfig, chunk: &Chunk) {
         if let Some(loaded) = &mut self.loaded
@@ -540,28 +606,35 @@ impl QueuePartition {
         let Some(loaded) = self.loaded_as(&job.load) else {
             return;
         };
-        if job.is_rescan {
-            loaded.is_rescanning = false;
-        } else {
-            loaded.is_reading = false;
+        loaded.reads[job.kind as usize] = match result {
+            Ok(_) => ReadState::Idle,
+            Err(_) => ReadState::Paused(shared.now + RETRY_DELAY),
+        };
+        if job.kind == ReadKind::SetAside {
+            loaded.set_aside_cursor = job.offset.next();
         }
 
-        match result {
-            Ok(chunk) if job.is_rescan => self.on_chunk(config, chunk),
-            Ok(chunk) => shared.chunks.add_to_cache(chunk),
-            Err(error) => {
-                loaded.read_retry_at = Some(shared.now + RETRY_DELAY);
-                if let FetchError::Storage(_) = error {
-                    let message = || {
-                        format!(
-                            "the queue cannot continue at offset {}: {error}",
-                            job.offset
-                        )
-                    };
-                    shared.warn(&config.id, self.id, message);
+        let result = match result {
+            Ok(chunk) => {
+                match job.kind {
+                    ReadKind::New => shared.chunks.add_to_cache(chunk),
+                    ReadKind::Rescan | ReadKind::SetAside => self.on_chunk(config, chunk),
                 }
+                Ok(())
             }
-        }
+            Err(error) => {
+                let consequence = match job.kind {
+                    ReadKind::New => "all later records wait",
+                    ReadKind::Rescan => "the keys that have held-back records wait",
+                    ReadKind::SetAside => "that record is set aside",
+                };
+                Err(format!(
+                    "offset {} cannot be read, so {consequence}: {error}",
+                    job.offset
+                ))
+            }
+        };
+        shared.on_read((config.id.clone(), self.id), job.kind, result);
     }
 
     /// Applies acknowledgments. Returns `None` if the queue is not loaded, in which case no session has a lock.
@@ -698,8 +771,10 @@ impl QueuePartition {
             if let Some(offset) = loaded.share.rescan_offset()
                 && offset < cx.readable_end
             {
-                let is_rescan = true;
-                loaded.start_read(shared, config, offset, RESCAN_BYTES, is_rescan);
+                loaded.start_read(shared, config, offset, RESCAN_BYTES, ReadKind::Rescan);
+            }
+            if let Some(offset) = loaded.share.next_set_aside(loaded.set_aside_cursor) {
+                loaded.start_read(shared, config, offset, 0, ReadKind::SetAside);
             }
             if !loaded.is_update_listed && loaded.has_update_to_propose() {
                 loaded.is_update_listed = true;
@@ -720,11 +795,13 @@ impl QueuePartition {
             let waits_for_room = loaded
                 .unread_offset(&cx, BacklogLimits::default())
                 .is_some()
-                && loaded.unread_offset(&cx, loaded.limits(shared)).is_none();
+                && loaded
+                    .unread_offset(&cx, loaded.limits(shared, config))
+                    .is_none();
             let room_check_at = waits_for_room.then_some(shared.now + LONG_RETRY_DELAY);
             let deadlines = [
                 loaded.share.next_deadline(&cx),
-                loaded.read_retry_at,
+                loaded.read_retry_at(),
                 dead_letter_retry_at,
                 room_check_at,
             ];
@@ -757,6 +834,18 @@ impl QueuePartition {
             return Some(retry_at);
         }
 
+        // Records in the object store come last, so that its outage does not hold up the other letters.
+        let is_remote = |offset| loaded.view.is_remote(offset);
+        let local = loaded
+            .share
+            .dead_records()
+            .filter(|(offset, _)| !is_remote(*offset));
+        let remote = loaded
+            .share
+            .dead_records()
+            .take_while(|(offset, _)| is_remote(*offset));
+        let records = local.chain(remote).take(MAX_DEAD_LETTERS).collect();
+
         loaded.dead_letters = DeadLetterState::Writing;
         shared.jobs.push(Job::WriteDeadLetters(DeadLetterJob {
             load: loaded.id.clone(),
@@ -764,7 +853,7 @@ impl QueuePartition {
             topic: topic.clone(),
             copies_records: config.group_settings.copies_dead_records,
             user: config.dead_letter_user.clone(),
-            records: loaded.share.dead_records().take(MAX_DEAD_LETTERS).collect(),
+            records,
             tenant: self.memory.tenant().clone(),
         }));
         None
@@ -815,11 +904,14 @@ impl QueuePartition {
     }
 
     /// Whether new records wait behind a full backlog in which nothing has been finished for a minute (Q11).
-    pub(super) fn is_stalled(&self, shared: &SharedState) -> bool {
+    pub(super) fn is_stalled(&self, shared: &SharedState, config: &QueueConfig) -> bool {
         self.loaded.as_ref().is_some_and(|loaded| {
             shared.now >= loaded.progress.1 + STALL_TIME
                 && loaded.share.has_started()
-                && loaded.share.next_offset(loaded.limits(shared)).is_none()
+                && loaded
+                    .share
+                    .next_offset(loaded.limits(shared, config))
+                    .is_none()
         })
     }
 

@@ -15,16 +15,15 @@ use quorate_group::{
     AcknowledgeError, AcknowledgeType, Acquisition, Demand, QueueStatus, Reservations, SessionEnd,
     SharePartition, WorkerSession,
 };
-use quorate_metadata::CommittedPosition;
 use quorate_types::{ErrorCode, MemberId, NodeId, Offset, RequestError, TopicPartition};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::groups::queues::chunks::{Chunk, ChunkReader, Source};
 use crate::groups::queues::partition::{QueuePartition, Reading};
 use crate::groups::queues::shared::{QueueConfig, SharedState};
 
-/// The most records that a session gets in its first fetch. The limit doubles with each fetch that returns records.
-/// Otherwise the first few of many starting workers would take all locks.
+/// The most records that a session gets in its first fetch if there are other workers. The limit doubles with each fetch
+/// that returns records. Otherwise the first few of many starting workers would take all locks.
 const FIRST_FETCH_RECORDS: usize = 16;
 /// The approximate memory of a [`QueuePartition`] without its records.
 const PARTITION_BYTES: usize = 1_500;
@@ -82,6 +81,8 @@ pub(super) struct Queue {
     members: BTreeMap<MemberId, WorkerSession>,
     /// The partitions in which suspects wait for a worker (Q14).
     with_suspects: BTreeSet<TopicPartition>,
+    /// Notified when [`Self::has_work_for`] may have become true for any session.
+    new_work: watch::Sender<()>,
     reservations: Reservations,
     /// The queue's entry in [`SharedState::reservation_timers`].
     reservation_timer: Option<Duration>,
@@ -118,6 +119,7 @@ impl Queue {
             waiting: VecDeque::new(),
             members: BTreeMap::new(),
             with_suspects: BTreeSet::new(),
+            new_work: watch::Sender::new(()),
             reservations: Reservations::new(me),
             reservation_timer: None,
         }
@@ -177,7 +179,9 @@ impl Queue {
         };
         partition.schedule(shared, &self.config);
         if partition.sessions > 0 && partition.has_work(shared, &self.config) {
-            self.active.insert(id);
+            if self.active.insert(id) {
+                self.new_work.send_replace(());
+            }
         } else {
             self.active.remove(&id);
         }
@@ -185,7 +189,9 @@ impl Queue {
             .share()
             .is_some_and(SharePartition::has_ready_suspects);
         if partition.sessions > 0 && has_suspects {
-            self.with_suspects.insert(id);
+            if self.with_suspects.insert(id) {
+                self.new_work.send_replace(());
+            }
         } else {
             self.with_suspects.remove(&id);
         }
@@ -230,6 +236,34 @@ impl Queue {
         let partition = self.partitions.get(&id);
         shared.has_lease
             && partition.is_some_and(|partition| partition.has_work(shared, &self.config))
+    }
+
+    /// Whether a fetch of this session might return records now.
+    pub(super) fn has_work_for(&self, session: WorkerSession) -> bool {
+        self.sessions.get(&session).is_some_and(|state| {
+            !state.partitions.is_disjoint(&self.active)
+                || !state.partitions.is_disjoint(&self.with_suspects)
+        })
+    }
+
+    pub(super) fn watch_work(&self) -> watch::Receiver<()> {
+        self.new_work.subscribe()
+    }
+
+    pub(super) fn session_of(&self, member: &MemberId) -> Option<WorkerSession> {
+        self.members.get(member).copied()
+    }
+
+    /// Whether a session has records from this node.
+    pub(super) fn has_locks(&mut self, session: WorkerSession) -> bool {
+        let Some(state) = self.sessions.get_mut(&session) else {
+            return false;
+        };
+        state.served_from.retain(|id| {
+            let share = self.partitions.get(id).and_then(QueuePartition::share);
+            share.is_some_and(|share| share.has_locks(session))
+        });
+        !state.served_from.is_empty()
     }
 
     fn reading(&self, fresh: Option<Arc<Chunk>>) -> Reading {
@@ -303,7 +337,6 @@ impl Queue {
         shared: &mut SharedState,
         session: WorkerSession,
         partitions: &BTreeSet<TopicPartition>,
-        start: Option<CommittedPosition>,
         tenant: &Tenant,
     ) -> Result<(), RequestError> {
         let Some(state) = self.sessions.get_mut(&session) else {
@@ -316,6 +349,7 @@ impl Queue {
             self.change(shared, id, |partition, _, _| partition.sessions -= 1);
         }
 
+        self.new_work.send_replace(());
         for id in added {
             if let Entry::Vacant(entry) = self.partitions.entry(id) {
                 let permit = shared
@@ -332,26 +366,9 @@ impl Queue {
             if let Some(state) = self.sessions.get_mut(&session) {
                 state.partitions.insert(id);
             }
-            self.change(shared, id, |partition, _, _| {
-                partition.sessions += 1;
-                partition.start = partition.start.or(start);
-            });
+            self.change(shared, id, |partition, _, _| partition.sessions += 1);
         }
         Ok(())
-    }
-
-    /// Whether the image has the queue's start in all of a session's partitions.
-    pub(super) fn has_started(&self, session: WorkerSession) -> bool {
-        let mut ids = self
-            .sessions
-            .get(&session)
-            .into_iter()
-            .flat_map(|state| &state.partitions);
-        ids.all(|id| {
-            self.partitions
-                .get(id)
-                .is_some_and(QueuePartition::has_started)
-        })
     }
 
     /// Notes that a session is about to end in an orderly way (Q6).
@@ -387,10 +404,19 @@ impl Queue {
         session: WorkerSession,
         max_records: usize,
     ) {
+        // A worker that has only just joined has no session yet.
+        let group = shared.image.group(&self.config.id);
+        let members = group.map_or(0, |group| group.members.len());
+        let is_only_worker = members.max(self.sessions.len()) == 1;
+
         let Some(state) = self.sessions.get_mut(&session) else {
             return;
         };
-        state.wanted = max_records.min(state.max_fetch_records);
+        state.wanted = if is_only_worker {
+            max_records
+        } else {
+            max_records.min(state.max_fetch_records)
+        };
         let first = state.cursor;
         self.waiting.push_back(session);
         self.serve_suspects(shared);

@@ -14,7 +14,7 @@ use quorate_types::{ClusterTime, GroupId, MemberId, NodeId, Offset, Timestamp, T
 use tracing::warn;
 
 use crate::groups::queues::chunks::ChunkReader;
-use crate::groups::queues::jobs::Job;
+use crate::groups::queues::jobs::{Job, ReadKind};
 
 /// The maximum number of open and held-back records in a node's memory (Q11).
 const MAX_UNFINISHED_RECORDS: usize = 8_000_000;
@@ -24,6 +24,12 @@ const SESSION_MEMORY_BYTES: usize = 128 << 20;
 const GIVEN_UP_MEMORY: Duration = Duration::from_secs(20 * 60);
 /// The maximum number of partitions for which dropped records are remembered.
 const MAX_GIVEN_UP_ENTRIES: usize = 1_000;
+/// Reads are a problem once they have failed for this long.
+const READ_FAILURE_TIME: Duration = Duration::from_secs(3);
+/// How long failed reads are remembered. They are only repeated while a worker fetches.
+const READ_FAILURE_MEMORY: Duration = Duration::from_secs(60);
+/// The maximum number of failed reads that are remembered.
+const MAX_READ_FAILURES: usize = 1_000;
 /// The minimum interval between two warnings about the queues of a node.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,6 +40,14 @@ pub(super) struct DroppedRecords {
     pub(super) count: u64,
     pub(super) last: (Offset, DeadCause),
     pub(super) at: Duration,
+}
+
+/// Reads of one kind that have failed without a success in between.
+struct ReadFailure {
+    first_at: Duration,
+    last_at: Duration,
+    /// The last failure, as a clause for people to read.
+    detail: String,
 }
 
 /// A queue's part of the image.
@@ -83,6 +97,7 @@ pub(super) struct SharedState {
     /// The queues whose reserved workers must be sent to their other leaders (Q14).
     pub(super) reservation_rounds: Vec<(GroupId, BTreeSet<MemberId>)>,
     dropped: BTreeMap<QueueKey, DroppedRecords>,
+    read_failures: BTreeMap<(QueueKey, ReadKind), ReadFailure>,
     last_number: u64,
     warned_at: Option<Duration>,
 }
@@ -107,6 +122,7 @@ impl SharedState {
             reservation_timers: BTreeSet::new(),
             reservation_rounds: Vec::new(),
             dropped: BTreeMap::new(),
+            read_failures: BTreeMap::new(),
             last_number: 0,
             warned_at: None,
         }
@@ -195,6 +211,58 @@ impl SharedState {
         self.warn(&config.id, id, || {
             format!("records from offset {first} on were deleted before a worker had accepted them")
         });
+    }
+
+    /// Notes the result of a read. The error is a clause for people to read.
+    pub(super) fn on_read(&mut self, key: QueueKey, kind: ReadKind, result: Result<(), String>) {
+        let key = (key, kind);
+        let earlier = self.read_failures.remove(&key);
+        let Err(detail) = result else {
+            return;
+        };
+
+        let now = self.now;
+        let first_at = match earlier {
+            Some(earlier) if now < earlier.last_at + READ_FAILURE_MEMORY => earlier.first_at,
+            _ => now,
+        };
+        if now >= first_at + READ_FAILURE_TIME {
+            let ((group, id), _) = &key;
+            self.warn(group, *id, || detail.clone());
+        }
+
+        if self.read_failures.len() == MAX_READ_FAILURES {
+            self.forget_old_read_failures();
+        }
+        if self.read_failures.len() < MAX_READ_FAILURES {
+            let failure = ReadFailure {
+                first_at,
+                last_at: now,
+                detail,
+            };
+            self.read_failures.insert(key, failure);
+        }
+    }
+
+    fn forget_old_read_failures(&mut self) {
+        self.read_failures.retain(|((group, id), _), failure| {
+            let leader = self
+                .image
+                .partition(id)
+                .and_then(|partition| partition.leader);
+            leader == Some(self.me)
+                && self.image.group(group).is_some()
+                && self.now < failure.last_at + READ_FAILURE_MEMORY
+        });
+    }
+
+    /// The partitions in which reads keep failing, each with its last failure.
+    pub(super) fn lasting_read_failures(&mut self) -> impl Iterator<Item = (&QueueKey, &str)> {
+        self.forget_old_read_failures();
+        let failures = self.read_failures.iter();
+        failures
+            .filter(|(_, failure)| failure.last_at >= failure.first_at + READ_FAILURE_TIME)
+            .map(|((key, _), failure)| (key, failure.detail.as_str()))
     }
 
     /// The partitions in which records have recently been dropped.

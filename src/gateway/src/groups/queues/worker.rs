@@ -2,6 +2,9 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,16 +12,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_auth::{Operation, QuotaKind, Resource};
-use quorate_broker::{FetchBudget, FetchError, Holder};
+use quorate_broker::{FetchBudget, Holder};
 use quorate_group::{AcknowledgeType, WorkerSession};
 use quorate_macros::boxed;
-use quorate_metadata::{CommittedPosition, MetadataImage};
+use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
 use quorate_types::{
     ErrorCode, GroupId, MemberId, Offset, PartitionId, RequestError, TopicName, TopicPartition,
 };
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::caller::{Caller, Groups};
 use crate::calls::TopicKey;
@@ -26,6 +29,7 @@ use crate::gateway::Gateway;
 use crate::groups::queues::batch_writer::BatchWriter;
 use crate::groups::queues::chunks::Chunk;
 use crate::groups::queues::driver::QueueDriver;
+use crate::groups::queues::other_leaders::OtherLeaders;
 use crate::groups::queues::queue::{Acknowledgments, Grant, PendingAnswers, Queue, out_of_memory};
 use crate::groups::queues::shared::SharedState;
 
@@ -38,7 +42,7 @@ const MAX_FETCH_BYTES: usize = 4 << 20;
 const RECORD_OVERHEAD: usize = 16;
 /// How long an acknowledgment waits for the image.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait of a fetch that has errors to report again, and the pause after a failed read.
+/// The longest wait of a fetch that has errors to report again, and the pause after a failed response.
 const ERROR_WAIT: Duration = Duration::from_millis(100);
 /// A session may name this many partitions more than the cluster has, such as those of a topic that was just deleted.
 const MAX_UNKNOWN_PARTITIONS: usize = 20_000;
@@ -46,7 +50,11 @@ const MAX_UNKNOWN_PARTITIONS: usize = 20_000;
 const MAX_ERRORS: usize = 1_000;
 /// If assembling a response takes this long, its locks are checked and started again.
 const SLOW_RESPONSE: Duration = Duration::from_millis(10);
-const START_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a fetch waits for the work that this node seems to have before it asks other leaders. Otherwise a worker would
+/// leave during a read, or go back and forth between two leaders whose records it cannot get.
+const LOCAL_WORK_WAIT: Duration = Duration::from_millis(50);
+/// How long a fetch waits for a record from the object store. The record is then set aside until it has arrived.
+const STORE_WAIT: Duration = Duration::from_millis(200);
 
 /// How much a worker fetches, and how long it waits for records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +65,8 @@ pub struct QueueFetch {
     pub max_bytes: usize,
     /// How long to wait if there are no records.
     pub max_wait: Duration,
+    /// Whether the worker asks one leader at a time. Its wait then ends when another one has records for it (Q17).
+    pub asks_one_leader: bool,
 }
 
 /// The records of one partition that are now locked for a worker.
@@ -91,12 +101,9 @@ struct WorkerSubscription {
     topics: BTreeSet<TopicName>,
     /// The partitions that it has named.
     partitions: BTreeSet<TopicPartition>,
-    start: Option<CommittedPosition>,
     /// The dispatcher's layout version at the last lookup. `None` if the subscription has changed since.
     layout_version: Option<u64>,
     errors: Vec<(TopicPartition, ErrorCode)>,
-    /// Whether other nodes lead partitions of the topics.
-    has_other_leaders: bool,
     memory: SharedPermit,
 }
 
@@ -107,6 +114,7 @@ pub struct Worker {
     session: WorkerSession,
     wake: Arc<Notify>,
     subscription: Mutex<WorkerSubscription>,
+    other_leaders: tokio::sync::Mutex<OtherLeaders>,
 }
 
 /// Gives back the records of a fetch that ends without sending them.
@@ -126,8 +134,8 @@ impl Drop for Worker {
 }
 
 impl Groups<'_> {
-    /// Opens a worker's session, which fetches from no partition yet. `start` overrides `share.auto.offset.reset`. The
-    /// session gets records only while the group is a queue, but the member is not checked (Q1).
+    /// Opens a worker's session, which fetches from no partition yet. The session gets records only while the group
+    /// is a queue, but the member is not checked (Q1).
     ///
     /// # Errors
     /// Those of [`Self::authorize`]; `SHARE_SESSION_LIMIT_REACHED`.
@@ -135,12 +143,12 @@ impl Groups<'_> {
         self,
         group: GroupId,
         member: MemberId,
-        start: Option<CommittedPosition>,
     ) -> Result<Worker, RequestError> {
         self.authorize(Operation::Read, group.as_str()).await?;
 
         let tenant = self.caller.tenant();
         let wake = Arc::new(Notify::new());
+        let other_leaders = OtherLeaders::new(member.clone());
         let opened = self.gateway.queues().with(|dispatcher| {
             let shared = &mut dispatcher.shared;
             let memory = shared.session_memory.try_acquire(&tenant, SESSION_BYTES)?;
@@ -158,13 +166,12 @@ impl Groups<'_> {
             group,
             session,
             wake,
+            other_leaders: other_leaders.into(),
             subscription: Mutex::new(WorkerSubscription {
                 topics: BTreeSet::new(),
                 partitions: BTreeSet::new(),
-                start,
                 layout_version: None,
                 errors: Vec::new(),
-                has_other_leaders: false,
                 memory,
             }),
         })
@@ -200,7 +207,7 @@ impl Worker {
     /// Changes the partitions that the worker has named. Its locks in other partitions remain.
     ///
     /// # Errors
-    /// `SHARE_SESSION_LIMIT_REACHED`, after which the session must be dropped.
+    /// `SHARE_SESSION_LIMIT_REACHED`, after which the partitions must be removed or the session dropped.
     pub fn change_partitions(
         &self,
         change: impl FnOnce(&mut BTreeSet<TopicPartition>) -> bool,
@@ -221,9 +228,9 @@ impl Worker {
         Ok(())
     }
 
-    /// Whether other nodes lead partitions of the worker's topics, as of the last fetch.
-    pub fn has_other_leaders(&self) -> bool {
-        self.subscription.lock().has_other_leaders
+    /// Whether any record is locked for the worker.
+    pub fn has_locks(&self) -> bool {
+        self.with_queue(|queue, _| queue.has_locks(self.session))
     }
 
     /// Looks up and authorizes the worker's partitions, unless nothing has changed. Returns the layout version for which
@@ -268,11 +275,9 @@ impl Worker {
 
         let mut errors = Vec::new();
         let mut topic_checks = BTreeMap::new();
-        let mut partitions_of_topics = 0;
         for id in &named {
             if let Entry::Vacant(entry) = topic_checks.entry(id.topic_id) {
                 let result = check_topic(caller, &image, *id).await;
-                partitions_of_topics += result.as_ref().map_or(0, |count| *count as usize);
                 entry.insert(result.map_err(|error| error.code));
             }
             match topic_checks[&id.topic_id] {
@@ -288,9 +293,7 @@ impl Worker {
         let mut subscription = self.subscription.lock();
         subscription.charge_for(named.len().max(led.len()))?;
         let tenant = caller.tenant();
-        self.with_queue(|queue, shared| {
-            queue.set_partitions(shared, self.session, &led, subscription.start, &tenant)
-        })?;
+        self.with_queue(|queue, shared| queue.set_partitions(shared, self.session, &led, &tenant))?;
         // A denial that the quorum could not confirm must be checked again.
         let is_settled = errors
             .iter()
@@ -299,29 +302,7 @@ impl Worker {
         errors.truncate(MAX_ERRORS);
         errors.shrink_to_fit();
         subscription.errors = errors;
-        subscription.has_other_leaders = partitions_of_topics > led.len();
         Ok((version, true))
-    }
-
-    /// Waits until the image has the queue's start in all of the worker's partitions, but at most until `deadline`.
-    ///
-    /// # Errors
-    /// As for [`Self::fetch`].
-    #[boxed]
-    pub async fn wait_until_started(
-        &self,
-        caller: &Caller,
-        deadline: Instant,
-    ) -> Result<(), RequestError> {
-        loop {
-            self.place(caller).await?;
-            if self.with_queue(|queue, _| queue.has_started(self.session))
-                || Instant::now() >= deadline
-            {
-                return Ok(());
-            }
-            sleep(START_CHECK_INTERVAL).await;
-        }
     }
 
     /// Locks records for the worker and returns them. The caller must first wait for its fetch quota. Only one fetch may
@@ -349,7 +330,7 @@ impl Worker {
             let mut deliveries = Deliveries::default();
             if fetch.max_records > 0 {
                 let guard = FetchGuard(self);
-                let Some(grants) = self.acquire(version, fetch.max_records, deadline).await else {
+                let Some(grants) = self.acquire(caller, version, fetch, &mut deadline).await else {
                     continue;
                 };
                 if !grants.is_empty() {
@@ -374,15 +355,30 @@ impl Worker {
         }
     }
 
-    /// Waits for records until `deadline`. Returns `None` if the partitions must be looked up again.
+    /// Waits for records until `deadline`, which is moved up if the worker should go to another leader. Returns `None` if
+    /// the partitions must be looked up again.
     async fn acquire(
         &self,
+        caller: &Caller,
         layout_version: u64,
-        max_records: usize,
-        deadline: Instant,
+        fetch: QueueFetch,
+        deadline: &mut Instant,
     ) -> Option<Vec<Grant>> {
+        let had_work =
+            fetch.asks_one_leader && self.with_queue(|queue, _| queue.has_work_for(self.session));
+        let mut work_elsewhere = pin!(async {
+            if !fetch.asks_one_leader {
+                return pending().await;
+            }
+            if had_work {
+                sleep(LOCAL_WORK_WAIT).await;
+            }
+            let tenant = caller.tenant();
+            let mut leaders = self.other_leaders.lock().await;
+            leaders.wait(&self.gateway, &self.group, &tenant).await;
+        });
+
         let mut has_begun = false;
-        let mut has_timed_out = false;
         loop {
             let grants = self.gateway.queues().with(|dispatcher| {
                 if dispatcher.layout_version != layout_version {
@@ -390,16 +386,22 @@ impl Worker {
                 }
                 dispatcher.with_queue(&self.group, |queue, shared| {
                     if !has_begun {
-                        queue.begin_fetch(shared, self.session, max_records);
+                        queue.begin_fetch(shared, self.session, fetch.max_records);
                     }
                     queue.grants(self.session)
                 })
             })?;
-            if !grants.is_empty() || has_timed_out || (!has_begun && Instant::now() >= deadline) {
+            if !grants.is_empty() || Instant::now() >= *deadline {
                 return Some(grants);
             }
+
             has_begun = true;
-            has_timed_out = timeout_at(deadline, self.wake.notified()).await.is_err();
+            tokio::select! {
+                biased;
+                () = self.wake.notified() => {}
+                () = sleep_until(*deadline) => {}
+                () = &mut work_elsewhere => *deadline = Instant::now(),
+            }
         }
     }
 
@@ -448,6 +450,9 @@ impl Worker {
             for unsent in &response.unsent {
                 queue.change(shared, unsent.partition, |partition, _, config| {
                     partition.return_unsent(self.session, &unsent.offsets);
+                    for (range, offset) in &unsent.unreadable {
+                        partition.set_aside(range.clone(), *offset);
+                    }
                     for chunk in &unsent.gaps {
                         partition.on_chunk(config, chunk);
                     }
@@ -482,7 +487,7 @@ impl Worker {
         })
     }
 
-    /// Adds the records of one partition to a response, up to the first one that does not fit or cannot be read.
+    /// Adds the records of one partition to a response, up to the first one that does not fit.
     async fn collect(&self, caller: &Caller, grant: &Grant, response: &mut ResponseBuilder) {
         let partition = grant.source.partition;
         let image = self.gateway.image();
@@ -502,27 +507,24 @@ impl Worker {
         let mut batches = BatchWriter::default();
         let mut records = Vec::new();
         let mut gaps = Vec::new();
+        let mut unreadable = Vec::<(Range<Offset>, Offset)>::new();
         let mut last_chunk: Option<Arc<Chunk>> = None;
         for &(offset, count) in &grant.acquisition.records {
             if response.room == 0 || topic.is_none() {
                 break;
             }
+            if unreadable.iter().any(|(range, _)| range.contains(&offset)) {
+                continue;
+            }
             let chunk = match last_chunk.take() {
                 Some(chunk) if chunk.range.contains(&offset) => Ok(chunk),
-                _ => {
-                    self.gateway
-                        .queues()
-                        .chunks
-                        .get(grant.source, offset, caller.tenant())
-                        .await
-                }
+                _ => self.read(caller, grant, offset).await,
             };
             let chunk = match chunk {
                 Ok(chunk) => last_chunk.insert(chunk),
-                Err(error) => {
-                    self.on_unreadable(partition, offset, &error);
-                    response.has_failed = true;
-                    break;
+                Err(range) => {
+                    unreadable.push((range, offset));
+                    continue;
                 }
             };
 
@@ -549,6 +551,7 @@ impl Worker {
                 partition,
                 offsets,
                 gaps,
+                unreadable,
             });
         }
         if let Some(topic) = topic
@@ -563,11 +566,34 @@ impl Worker {
         }
     }
 
-    fn on_unreadable(&self, partition: TopicPartition, offset: Offset, error: &FetchError) {
-        if let FetchError::Storage(_) = error {
-            let message = || format!("the record at offset {offset} cannot be delivered: {error}");
-            self.with_queue(|_, shared| shared.warn(&self.group, partition, message));
-        }
+    /// Reads the chunk with one of a grant's records.
+    ///
+    /// # Errors
+    /// The offsets to set aside (Q4). They include those whose reads would probably fail too, and delay the next fetches.
+    async fn read(
+        &self,
+        caller: &Caller,
+        grant: &Grant,
+        offset: Offset,
+    ) -> Result<Arc<Chunk>, Range<Offset>> {
+        let view = self.gateway.broker().read_view(&grant.source.partition);
+        let last = grant
+            .acquisition
+            .records
+            .last()
+            .map_or(offset, |(last, _)| *last);
+        let (neighbors, max_wait) = match view {
+            Some(view) if view.is_remote(offset) => {
+                (Offset::ZERO..view.local_start, Some(STORE_WAIT))
+            }
+            _ => (offset..last.next(), None),
+        };
+
+        let chunks = &self.gateway.queues().chunks;
+        let result = chunks
+            .get(grant.source, offset, caller.tenant(), max_wait)
+            .await;
+        result.map_err(|_| neighbors)
     }
 
     /// Notes that the session is about to end in an orderly way, so that its records lose no attempt, including those that
@@ -761,7 +787,7 @@ struct ResponseBuilder {
     room: usize,
     budget: FetchBudget,
     memory: Option<SharedPermit>,
-    /// Whether records were left out because they cannot be read, or for lack of memory.
+    /// Whether records were left out for lack of permission or memory.
     has_failed: bool,
 }
 
@@ -786,4 +812,6 @@ struct UnsentRecords {
     offsets: Vec<Offset>,
     /// One chunk for each of them that is no longer in the log.
     gaps: Vec<Chunk>,
+    /// The ranges to set aside, each with the offset whose read has failed.
+    unreadable: Vec<(Range<Offset>, Offset)>,
 }

@@ -1,14 +1,15 @@
 //! ShareFetch and ShareAcknowledge: a worker gets records, and reports their outcomes (Q12).
-//!
-//! A connection has one share session, which ends with it.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join;
-use quorate_auth::Operation;
+use futures::FutureExt;
+use quorate_auth::{Operation, QuotaKind};
 use quorate_gateway::{Caller, Deliveries, QueueFetch, Worker};
 use quorate_types::{ErrorCode, MemberId, RequestError};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::queues::acknowledgments::{
     self, RequestedPartition, RequestedPartitions, partition_id, read_partitions, read_topic_id,
@@ -17,15 +18,14 @@ use crate::api::queues::response::ShareResponse;
 use crate::api::{MessageBudget, group_id};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
-use crate::session::{Session, ShareSession};
+use crate::session::Session;
+use crate::session::shares::{CLOSE_EPOCH, OPEN_EPOCH, ShareFetchState, ShareKey, ShareSession};
+use crate::session::software::ClientSoftware;
 
-/// The session epochs with which a request opens and closes its session.
-const OPEN_EPOCH: i32 = 0;
-const CLOSE_EPOCH: i32 = -1;
 /// The value of `ShareAcquireMode` for `share.acquire.mode=record_limit` (KIP-1206).
 const RECORD_LIMIT_MODE: i8 = 1;
-/// In that mode, a client asks one node at a time, so a long wait would delay the records of the other nodes.
-const RECORD_LIMIT_WAIT: Duration = Duration::from_millis(100);
+/// A wait that is long enough for the leader to read the records that it has.
+const SHORT_WAIT: Duration = Duration::from_millis(100);
 
 /// The fields that both requests have.
 struct ShareRequest<'a> {
@@ -39,7 +39,7 @@ struct ShareRequest<'a> {
 /// The fields that only ShareFetch has.
 struct FetchPart {
     limits: QueueFetch,
-    asks_one_node: bool,
+    batch_size: Option<NonZeroUsize>,
     forgotten: BTreeSet<RequestedPartition>,
 }
 
@@ -55,8 +55,8 @@ fn decode_fetch<'a>(
     let _min_bytes = request.i32()?;
     let max_bytes = request.i32()?;
     let max_records = request.i32()?;
-    let _batch_size = request.i32()?;
-    let asks_one_node = version >= 2 && request.i8()? == RECORD_LIMIT_MODE;
+    let batch_size = request.i32()?;
+    let is_record_limit = version >= 2 && request.i8()? == RECORD_LIMIT_MODE;
     let has_renewals = version >= 2 && request.bool()?;
     let partitions = read_partitions(request)?;
 
@@ -82,6 +82,12 @@ fn decode_fetch<'a>(
         },
         max_bytes: usize::try_from(max_bytes).unwrap_or(0),
         max_wait: Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0)),
+        asks_one_leader: is_record_limit,
+    };
+    // As in Kafka, the batch size has no effect in `record_limit` mode.
+    let batch_size = match usize::try_from(batch_size) {
+        Ok(size) if !is_record_limit => NonZeroUsize::new(size),
+        _ => None,
     };
     let request = ShareRequest {
         group,
@@ -94,7 +100,7 @@ fn decode_fetch<'a>(
         request,
         FetchPart {
             limits,
-            asks_one_node,
+            batch_size,
             forgotten,
         },
     ))
@@ -147,91 +153,60 @@ pub(crate) async fn acknowledge(
 
 /// Checks the request's session epoch and advances it. With [`OPEN_EPOCH`], opens a session if `may_open`.
 async fn continue_session(
-    session: &mut Session,
+    session: &Session,
     request: &ShareRequest<'_>,
     may_open: bool,
-) -> Result<(), RequestError> {
+) -> Result<Arc<ShareSession>, RequestError> {
     let invalid = |message: String| RequestError::new(ErrorCode::InvalidRequest, message);
     let name = request
         .group
         .ok_or_else(|| invalid("the group id must not be null".to_owned()))?;
     let groups = session.caller.groups();
     groups.authorize(Operation::Read, name).await?;
-    let group = group_id(name).map_err(|error| invalid(error.message))?;
-    let member = MemberId::new(request.member.unwrap_or_default())
-        .map_err(|error| invalid(error.to_string()))?;
+    let key = ShareKey {
+        group: group_id(name).map_err(|error| invalid(error.message))?,
+        member: MemberId::new(request.member.unwrap_or_default())
+            .map_err(|error| invalid(error.to_string()))?,
+        principal: session.caller.login().principal.clone(),
+    };
 
-    let current = session
-        .share
-        .as_mut()
-        .filter(|share| *share.worker.group() == group && share.member == member);
-    match (current, request.epoch) {
-        (_, OPEN_EPOCH) if !may_open => {
-            let message = "only a ShareFetch request can open a share session";
-            Err(RequestError::new(
-                ErrorCode::InvalidShareSessionEpoch,
-                message,
-            ))
-        }
-        (_, OPEN_EPOCH)
-            if request
-                .partitions
-                .values()
-                .any(|batches| !batches.is_empty()) =>
-        {
-            Err(invalid(
-                "the request that opens a share session must not have acknowledgments".to_owned(),
-            ))
-        }
-        // As in Kafka, the worker keeps its locks.
-        (Some(share), OPEN_EPOCH) => {
-            share.next_epoch = 1;
-            share
-                .worker
-                .change_partitions(|partitions| !std::mem::take(partitions).is_empty())
-        }
-        (None, OPEN_EPOCH) => {
-            session.share = None;
-            let worker = groups.open_worker(group, member.clone(), None).await?;
-            session.share = Some(Box::new(ShareSession {
-                member,
-                next_epoch: 1,
-                worker,
-            }));
-            Ok(())
-        }
-        (None, _) => {
-            let message =
-                "this connection has no share session for the member; open one with epoch 0";
-            Err(RequestError::new(ErrorCode::ShareSessionNotFound, message))
-        }
-        (Some(share), CLOSE_EPOCH) => {
-            share.worker.announce_close();
-            Ok(())
-        }
-        (Some(share), epoch) if epoch == share.next_epoch => {
-            share.next_epoch = epoch.checked_add(1).unwrap_or(1);
-            Ok(())
-        }
-        (Some(share), epoch) => {
-            let message = format!(
-                "the share session's next epoch is {}, but the request has {epoch}",
-                share.next_epoch
-            );
-            Err(RequestError::new(
-                ErrorCode::InvalidShareSessionEpoch,
-                message,
-            ))
-        }
+    let sessions = &session.shared.share_sessions;
+    if request.epoch != OPEN_EPOCH {
+        return sessions.lock().advance(&key, request.epoch);
     }
+    if !may_open {
+        let message = "only a ShareFetch request can open a share session";
+        return Err(RequestError::new(
+            ErrorCode::InvalidShareSessionEpoch,
+            message,
+        ));
+    }
+    if request
+        .partitions
+        .values()
+        .any(|batches| !batches.is_empty())
+    {
+        let message = "the request that opens a share session must not have acknowledgments";
+        return Err(invalid(message.to_owned()));
+    }
+
+    if let Ok(share) = sessions.lock().advance(&key, OPEN_EPOCH) {
+        return Ok(share);
+    }
+    let opening = groups.open_worker(key.group.clone(), key.member.clone());
+    let worker = opening.await?;
+    let mut sessions = sessions.lock();
+    sessions.open(key.clone(), worker, session);
+    sessions.advance(&key, OPEN_EPOCH)
 }
 
 /// Applies a request's acknowledgments. The future resolves to a response that names each of their partitions.
 async fn begin_acknowledgments(
-    caller: &Caller,
-    worker: &Worker,
+    session: &Session,
+    share: &ShareSession,
     request: &ShareRequest<'_>,
 ) -> impl Future<Output = ShareResponse> + use<> {
+    let worker = &share.worker;
     let mut response = ShareResponse {
         lock_duration: worker.lock_duration(),
         ..ShareResponse::default()
@@ -252,8 +227,13 @@ async fn begin_acknowledgments(
     let answers = if items.is_empty() {
         None
     } else {
-        Some(worker.acknowledge(caller, &items).await)
+        Some(worker.acknowledge(&session.caller, &items).await)
     };
+    if request.has_renewals && worker.has_locks() {
+        let sessions = session.shared.share_sessions.lock();
+        sessions.protect(&share.key, response.lock_duration);
+    }
+
     async move {
         let Some(answers) = answers else {
             return response;
@@ -271,68 +251,137 @@ async fn begin_acknowledgments(
 }
 
 async fn respond_to_acknowledge(
-    session: &mut Session,
+    session: &Session,
     request: &ShareRequest<'_>,
 ) -> Result<ShareResponse, RequestError> {
     let may_open = false;
-    continue_session(session, request, may_open).await?;
-    let share = session.share.as_ref().expect("the request has a session");
-
-    let response = begin_acknowledgments(&session.caller, &share.worker, request).await;
-    if request.epoch == CLOSE_EPOCH {
-        session.share = None;
-    }
+    let share = continue_session(session, request, may_open).await?;
+    let response = begin_acknowledgments(session, &share, request).await;
+    // If the request closes the session, its remaining locks are part of the same update.
+    drop(share);
     Ok(response.await)
 }
 
-async fn respond_to_fetch(
-    session: &mut Session,
+/// Applies a request's changes to the partitions of its session.
+fn change_partitions(
+    worker: &Worker,
     request: &ShareRequest<'_>,
-    part: FetchPart,
-) -> Result<(ShareResponse, Deliveries), RequestError> {
-    let may_open = true;
-    continue_session(session, request, may_open).await?;
-    let worker = &session
-        .share
-        .as_ref()
-        .expect("the request has a session")
-        .worker;
+    forgotten: &BTreeSet<RequestedPartition>,
+) -> Result<(), RequestError> {
+    worker.change_partitions(|partitions| {
+        let mut has_changed = request.epoch == OPEN_EPOCH;
+        if has_changed {
+            partitions.clear();
+        }
 
-    let change = worker.change_partitions(|partitions| {
-        let mut has_changed = false;
-        let added = request
-            .partitions
-            .keys()
-            .filter(|requested| !part.forgotten.contains(requested));
+        let added = request.partitions.keys();
+        let added = added.filter(|requested| !forgotten.contains(requested));
         for id in added.copied().filter_map(partition_id) {
             has_changed |= partitions.insert(id);
         }
-        for id in part.forgotten.iter().copied().filter_map(partition_id) {
+        for id in forgotten.iter().copied().filter_map(partition_id) {
             has_changed |= partitions.remove(&id);
         }
         has_changed
+    })
+}
+
+/// Returns whether the worker's quota allows it to get records by `deadline`.
+///
+/// A longer wait continues in the next fetch, because clients send no acknowledgments to a node while a fetch is open. For
+/// the same reason, responses have no throttle time (Q16).
+async fn wait_for_quota(caller: &Caller, state: &mut ShareFetchState, deadline: Instant) -> bool {
+    let kind = QuotaKind::ConsumerByteRate;
+    if caller.quotas().delay(kind).is_zero() {
+        state.quota_wait = None;
+        return true;
+    }
+
+    let wait = state.quota_wait.get_or_insert_with(|| {
+        let caller = caller.clone();
+        async move { caller.quotas().throttle(kind).await.is_ok() }.boxed()
     });
-    if let Err(error) = change {
-        session.share = None;
+    let Ok(is_allowed) = timeout_at(deadline, wait).await else {
+        return false;
+    };
+    state.quota_wait = None;
+    is_allowed
+}
+
+/// Waits for the worker's quota, and then for records.
+async fn fetch_records(
+    session: &Session,
+    share: &ShareSession,
+    request: &ShareRequest<'_>,
+    part: &FetchPart,
+    started_at: Instant,
+) -> Result<Deliveries, RequestError> {
+    let mut limits = part.limits;
+    limits.asks_one_leader |= session.software == ClientSoftware::Librdkafka;
+    limits.max_wait = limits.max_wait.min(session.gateway().config().max_timeout);
+    // The other leaders may not know the worker yet, and could then not report their records (Q17).
+    if limits.asks_one_leader && request.epoch == OPEN_EPOCH {
+        limits.max_wait = limits.max_wait.min(SHORT_WAIT);
+    }
+    let deadline = started_at + limits.max_wait;
+
+    let mut state = share.fetch_state.lock().await;
+    let result = async {
+        if let Some(error) = state.limit_error.take() {
+            return Err(error);
+        }
+        change_partitions(&share.worker, request, &part.forgotten)?;
+        if limits.max_records > 0 && !wait_for_quota(&session.caller, &mut state, deadline).await {
+            limits.max_records = 0;
+        }
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        limits.max_wait = limits.max_wait.min(remaining.max(SHORT_WAIT));
+        share.worker.fetch(&session.caller, limits).await
+    };
+    let error = match result.await {
+        Err(error) if error.code == ErrorCode::ShareSessionLimitReached => error,
+        result => return result,
+    };
+
+    if !share.worker.has_locks() {
+        session.shared.share_sessions.lock().remove(&share.key);
         return Err(error);
     }
+    // After the error, the client would drop its acknowledgments. Until it has sent them, it only gets no records (Q16).
+    state.limit_error = Some(error);
+    let worker = &share.worker;
+    worker.change_partitions(|partitions| !std::mem::take(partitions).is_empty())?;
+    sleep_until(deadline).await;
+    Ok(Deliveries::default())
+}
 
-    let answers = begin_acknowledgments(&session.caller, worker, request).await;
-    let mut limits = part.limits;
-    limits.max_wait = limits.max_wait.min(session.gateway().config().max_timeout);
-    if part.asks_one_node && (request.epoch == OPEN_EPOCH || worker.has_other_leaders()) {
-        limits.max_wait = limits.max_wait.min(RECORD_LIMIT_WAIT);
+async fn respond_to_fetch(
+    session: &Session,
+    request: &ShareRequest<'_>,
+    part: FetchPart,
+) -> Result<(ShareResponse, Deliveries), RequestError> {
+    if request.epoch == CLOSE_EPOCH {
+        let response = respond_to_acknowledge(session, request).await?;
+        return Ok((response, Deliveries::default()));
     }
-    let (mut response, fetched) = join(answers, worker.fetch(&session.caller, limits)).await;
 
-    let is_out_of_memory = fetched
-        .as_ref()
-        .is_err_and(|error| error.code == ErrorCode::ShareSessionLimitReached);
-    if request.epoch == CLOSE_EPOCH || is_out_of_memory {
-        session.share = None;
+    let started_at = Instant::now();
+    let may_open = true;
+    let share = continue_session(session, request, may_open).await?;
+    let sessions = &session.shared.share_sessions;
+    let interruption = sessions.lock().begin_fetch(&share.key, session);
+
+    // New records are locked only after the quorum has stored the outcomes, which would use up the time of their locks.
+    let mut response = begin_acknowledgments(session, &share, request).await.await;
+    let fetching = fetch_records(session, &share, request, &part, started_at);
+    let result = interruption.run_until_cancelled(fetching).await;
+    let mut deliveries = result.transpose()?.unwrap_or_default();
+    if !deliveries.partitions.is_empty() {
+        session.peer.protect_for(share.worker.lock_duration());
     }
-    let mut deliveries = fetched?;
 
+    response.batch_size = part.batch_size;
     for requested in request
         .partitions
         .keys()

@@ -14,9 +14,7 @@ use crate::apply::placement::{Candidates, place_replicas};
 use crate::apply::recovery::{Recovery, RecoveryError};
 use crate::image::MetadataImage;
 use crate::image::broker::{Broker, BrokerMark, BrokerState, DiskState};
-use crate::image::committed_position::CommittedPosition;
 use crate::image::election_by_report::ElectionByReport;
-use crate::image::group::CommittedOffset;
 use crate::image::partition::Registration;
 use crate::image::store::ownership::Writers;
 use crate::image::store::remote_log::RemoteLog;
@@ -88,7 +86,7 @@ impl MetadataImage {
                 let end = self
                     .remote_log(&id)
                     .map_or(Offset::ZERO, |log| log.max_local_start());
-                lower_offset(&mut committed, end);
+                committed.truncate(end);
                 offsets.insert(id, committed);
             }
             self.offsets.insert(group, offsets);
@@ -126,26 +124,6 @@ impl MetadataImage {
             image.store.deleted.insert(id, deleted);
         }
         image
-    }
-}
-
-fn lower_offset(committed: &mut CommittedOffset, end: Offset) {
-    if let Some(queue) = &mut committed.queue
-        && queue.next > end
-    {
-        let queue = Arc::make_mut(queue);
-        queue.next = end;
-        queue.open = queue.open.split(&end).0;
-        queue.counts.held = 0;
-    }
-
-    if let Some(expired) = &mut committed.expired {
-        expired.until = expired.until.min(end);
-    }
-
-    if matches!(committed.offset, CommittedPosition::Offset(offset) if offset > end) {
-        committed.offset = end.into();
-        committed.leader_epoch = None;
     }
 }
 

@@ -2,15 +2,15 @@
 
 use imbl::OrdMap;
 use proptest::prelude::*;
-use quorate_types::{ErrorCode, LeaderEpoch, Offset, RaftIndex, Timestamp};
+use quorate_types::{ErrorCode, GroupId, LeaderEpoch, Offset, RaftIndex, Timestamp, TopicId};
 
 use crate::apply::tests::groups::{alter, commit, generation, group, joins};
 use crate::limits::stored_size::committed_offset_bytes;
-use crate::test_cluster::{Cluster, P0, TOPIC};
+use crate::test_cluster::{Cluster, P0, TOPIC, create};
 use crate::{
-    AlterGroup, Command, DeadCause, ExpiredRecords, ExpiryReport, KeyHash, MAX_OPEN_RECORDS,
-    MetadataImage, OpenRecord, OpenRecordChanges, Outcome, QueueBase, QueueCounts, QueueState,
-    QueueUpdate, QueueUpdateId,
+    AlterGroup, Command, DeadCause, ExpiredRecords, ExpiryReport, GroupClaim, KeyHash,
+    MAX_OPEN_RECORDS, MetadataImage, OpenRecord, OpenRecordChanges, Outcome, PartitionStart,
+    QueueBase, QueueCounts, QueueState, QueueUpdate, QueueUpdateId, StartQueue, Tenant, TopicStart,
 };
 
 /// An update from the current leader of [`P0`] that leaves these records open.
@@ -40,6 +40,27 @@ pub(crate) fn worker_joins(image: &MetadataImage, name: &str) -> AlterGroup {
     AlterGroup {
         is_queue: true,
         ..alter(image, vec![joins(name, &[])], &[])
+    }
+}
+
+/// Starts the queue at `offset` in [`P0`], as a proposer would that has seen only that partition.
+pub(crate) fn start(image: &MetadataImage, offset: u64) -> StartQueue {
+    let partition = PartitionStart {
+        partition: P0.partition,
+        position: Offset::new(offset).into(),
+        deferred: None,
+    };
+    StartQueue {
+        group: group(),
+        claim: GroupClaim {
+            tenant: Tenant::Privileged,
+            max_groups: 100,
+        },
+        topics: vec![TopicStart {
+            name: image.topic(TOPIC).unwrap().name.clone(),
+            seen: Some((TOPIC, 1)),
+            partitions: vec![partition],
+        }],
     }
 }
 
@@ -89,6 +110,37 @@ fn the_committed_offset_of_a_queue_is_its_first_open_record() {
 
     assert_eq!(advance(&mut cluster, 12, &[]), None);
     assert_eq!(committed_offset(&cluster), 12);
+}
+
+#[test]
+fn a_start_never_replaces_a_position_and_newer_partitions_start_at_their_beginning() {
+    let mut cluster = Cluster::of_three();
+    let first = start(&cluster.image, 7);
+    let name = first.topics[0].name.clone();
+    assert_eq!(
+        cluster.run(Command::StartQueue(first.clone())),
+        Outcome::Done
+    );
+    cluster.run(Command::StartQueue(start(&cluster.image, 9)));
+    assert_eq!(committed_offset(&cluster), 7);
+
+    cluster.run(Command::DeleteTopic { topic_id: TOPIC });
+    assert!(cluster.image.has_queue_started(&group(), &name));
+    let restored = MetadataImage::decode(&cluster.image.encode()).unwrap();
+    assert_eq!(restored, cluster.image);
+
+    // The topic is recreated while another queue's start is on its way.
+    cluster.run(create(name.as_str(), TopicId::from_bytes([8; 16]), 2, 3));
+    let other = GroupId::new("other").unwrap();
+    cluster.run(Command::StartQueue(StartQueue {
+        group: other.clone(),
+        ..first
+    }));
+    for id in [group(), other] {
+        let offsets = cluster.image.offsets(&id);
+        let positions: Vec<_> = offsets.values().map(|committed| committed.offset).collect();
+        assert_eq!(positions, [Offset::ZERO.into(); 2]);
+    }
 }
 
 #[test]
@@ -213,6 +265,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
         due: Some(Timestamp::from_millis(i64::MIN)),
         key: Some(KeyHash::of(b"")),
         has_successors: true,
+        holds_until: Some(Offset::new(u64::MAX)),
         // A dead record has no due time, which takes more space.
         dead: None,
     };

@@ -20,7 +20,7 @@ use crate::codec::tests::golden_script::{Step, script};
 use crate::{Command, Envelope, LogId, MetadataImage, Outcome};
 
 /// The number of commands. Each must be in the log.
-const COMMANDS: usize = 41;
+const COMMANDS: usize = 42;
 
 fn number(command: &Command) -> usize {
     match command {
@@ -65,6 +65,7 @@ fn number(command: &Command) -> usize {
         Command::AlterStore(_) => 38,
         Command::RestoreTopic(_) => 39,
         Command::ReportExpiries { .. } => 40,
+        Command::StartQueue(_) => 41,
     }
 }
 

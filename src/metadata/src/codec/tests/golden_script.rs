@@ -442,6 +442,7 @@ fn queue(life: &mut Life) {
         due: Some(Timestamp::from_millis(60_000)),
         key: Some(KeyHash::of(b"key")),
         has_successors: true,
+        holds_until: Some(Offset::new(8)),
         dead: Some(DeadCause::Rejected),
     };
     first.counts = QueueCounts {
@@ -466,6 +467,20 @@ fn queue(life: &mut Life) {
     let updates = vec![second];
     life.run(Command::UpdateQueues { updates });
     life.run(Command::ReportExpiries { reports });
+
+    // The second group has consumers.
+    for group in ["new-jobs", crate::apply::tests::groups::group().as_str()] {
+        let mut start = queues::start(&life.image, 7);
+        start.group = GroupId::new(group).unwrap();
+        start.topics[0].partitions[0].deferred = Some(crate::DeferredStart {
+            last_epoch: quorate_types::LeaderEpoch::new(2),
+            uploaded_end: Offset::new(3),
+            since: Some(Timestamp::from_millis(4)),
+        });
+        let missing = quorate_types::TopicName::new("missing").unwrap();
+        start.topics.push(crate::TopicStart::unseen(missing));
+        life.run(Command::StartQueue(start));
+    }
 }
 
 fn the_end(life: &mut Life) {

@@ -1,0 +1,383 @@
+//! Looks up and stores where a queue starts, before a worker joins it or subscribes to a new topic (Q15).
+//!
+//! The start must never lie above a record that is written after the worker has joined. Where the exact offset is unknown,
+//! the queue starts earlier.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use parking_lot::Mutex;
+use quorate_auth::{Login, Operation, Resource};
+use quorate_broker::OffsetPosition;
+use quorate_config::QueueStart;
+use quorate_group::{Heartbeat, Leave};
+use quorate_macros::boxed;
+use quorate_metadata::{
+    Command, CommittedOffset, CommittedPosition, DeferredStart, MetadataImage, PartitionStart,
+    StartQueue, TopicStart,
+};
+use quorate_net::SharedLimit;
+use quorate_replication::ReadView;
+use quorate_types::{
+    ErrorCode, GroupEpoch, GroupId, Isolation, LeaderEpoch, NodeId, Offset, PartitionId,
+    RequestError, Timestamp, TopicName, TopicPartition,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::caller::{Caller, Groups};
+use crate::calls::{OffsetLookup, PartitionMetadata};
+
+/// How long a lookup is repeated. That is long enough for a failed leader to be replaced.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A proposal takes no further topics once it has this size.
+const PROPOSAL_BYTES: usize = 256 << 10;
+/// The maximum number of queues that a node starts at a time, and of concurrent lookups for each.
+const MAX_STARTING_QUEUES: usize = 64;
+const MAX_LOOKUPS: usize = 32;
+/// If a leader does not respond, timestamps have to show which of its records are new. A producer's clock may be this far behind.
+const CLOCK_MARGIN: Duration = Duration::from_secs(60);
+
+/// Limits the lookups of a node. Many workers of a new queue often join at once, and only one of them has to do them.
+pub(super) struct StartTurns {
+    by_queue: Mutex<BTreeMap<GroupId, Weak<tokio::sync::Mutex<()>>>>,
+    by_tenant: SharedLimit,
+}
+
+impl Default for StartTurns {
+    fn default() -> Self {
+        Self {
+            by_queue: Mutex::default(),
+            by_tenant: SharedLimit::new(MAX_STARTING_QUEUES),
+        }
+    }
+}
+
+impl StartTurns {
+    fn lock_of(&self, group: &GroupId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.by_queue.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+
+        let entry = locks.entry(group.clone()).or_default();
+        let lock = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lock);
+        lock
+    }
+}
+
+/// The topics of a worker that joins or changes its subscription with this heartbeat.
+pub(crate) fn new_topics(
+    image: &MetadataImage,
+    heartbeat: &Heartbeat,
+) -> Option<BTreeSet<TopicName>> {
+    let profile = heartbeat.profile.as_ref()?;
+    if !profile.is_worker || heartbeat.leave != Leave::No {
+        return None;
+    }
+
+    let members = image.consumer_members(&heartbeat.group);
+    let member = members.and_then(|members| members.members.get(&heartbeat.member));
+    let is_new = heartbeat.epoch == GroupEpoch::ZERO
+        || member.is_some_and(|member| member.profile.topics != profile.topics);
+    is_new.then(|| profile.topics.clone())
+}
+
+/// The position of a queue that has no state yet, as far as it is known without a search by time. `common_end` is
+/// [`ReadView::common_end`].
+pub(super) fn known_position(
+    committed: &CommittedOffset,
+    view: &ReadView,
+    common_end: impl Fn(LeaderEpoch) -> Offset,
+) -> CommittedPosition {
+    let limit = match (&committed.deferred, committed.leader_epoch) {
+        (Some(deferred), _) => match common_end(deferred.last_epoch) {
+            // The local log cannot tell where the epoch ends.
+            end if end <= view.local_start => end.min(deferred.uploaded_end).max(view.log_start),
+            end => end,
+        },
+        (None, Some(epoch)) => common_end(epoch),
+        (None, None) => return committed.offset,
+    };
+    committed
+        .offset
+        .next_in(&(view.log_start..limit))
+        .min(limit)
+        .into()
+}
+
+/// The time that lies `age` before `now`.
+pub(super) fn time_before(now: Timestamp, age: Duration) -> Timestamp {
+    let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+    Timestamp::from_millis(now.millis().saturating_sub(age).max(0))
+}
+
+/// Why a lookup has no result.
+enum LookupFailure {
+    /// The partition has committed no record in a later leader epoch than this one, and its leader cannot tell more.
+    EndsWith(LeaderEpoch),
+    /// The leader of this epoch does not respond, but may still accept records.
+    Unanswered(LeaderEpoch),
+}
+
+/// Looks up the starts of one queue.
+struct StartFinder {
+    node: Caller,
+    isolation: Isolation,
+    start: QueueStart,
+    /// The oldest timestamp that a queue with `by_duration` wants.
+    since: Option<Timestamp>,
+    /// The leaders that have not responded in time, each with whether that was a search by time. They are not asked again.
+    unresponsive: Mutex<BTreeSet<(NodeId, bool)>>,
+}
+
+impl StartFinder {
+    async fn topic_start(
+        &self,
+        image: &MetadataImage,
+        group: &GroupId,
+        name: &TopicName,
+    ) -> TopicStart {
+        let Some(topic) = image.topic_by_name(name) else {
+            return TopicStart::unseen(name.clone());
+        };
+
+        let offsets = image.offsets(group);
+        let ids = (0..topic.partitions)
+            .map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
+        let ids: Vec<_> = ids.filter(|id| !offsets.contains_key(id)).collect();
+        let lookups = stream::iter(ids).map(|id| self.partition_start(image, id));
+        TopicStart {
+            name: name.clone(),
+            seen: Some((topic.id, topic.partitions)),
+            partitions: lookups.buffer_unordered(MAX_LOOKUPS).collect().await,
+        }
+    }
+
+    async fn partition_start(&self, image: &MetadataImage, id: TopicPartition) -> PartitionStart {
+        let exactly = |position| PartitionStart {
+            partition: id.partition,
+            position,
+            deferred: None,
+        };
+        if self.start == QueueStart::Earliest {
+            let log_start = self.look_up(id, OffsetPosition::Earliest).await;
+            return exactly(
+                log_start
+                    .ok()
+                    .flatten()
+                    .map_or(CommittedPosition::Earliest, Into::into),
+            );
+        }
+
+        let remote_log = image.remote_log(&id);
+        let deferred = |position, last_epoch, since| PartitionStart {
+            deferred: Some(DeferredStart {
+                last_epoch,
+                uploaded_end: remote_log.map_or(Offset::ZERO, |log| log.max_local_start()),
+                since,
+            }),
+            ..exactly(position)
+        };
+
+        // The end is read first, so that no record can arrive between the two lookups and be skipped.
+        let end = match self.look_up(id, OffsetPosition::Latest).await {
+            Ok(end) => end.unwrap_or_default(),
+            Err(LookupFailure::EndsWith(epoch)) => {
+                return deferred(CommittedPosition::Latest, epoch, self.since);
+            }
+            Err(LookupFailure::Unanswered(epoch)) => {
+                let recently = time_before(self.node.gateway.time(), CLOCK_MARGIN);
+                let since = self.since.map_or(recently, |since| since.min(recently));
+                return deferred(CommittedPosition::Latest, epoch, Some(since));
+            }
+        };
+        let Some(since) = self.since else {
+            return exactly(end.into());
+        };
+
+        match self.look_up(id, OffsetPosition::Timestamp(since)).await {
+            Ok(first_recent) => exactly(first_recent.map_or(end, |first| first.min(end)).into()),
+            Err(LookupFailure::EndsWith(epoch) | LookupFailure::Unanswered(epoch)) => {
+                deferred(end.into(), epoch, Some(since))
+            }
+        }
+    }
+
+    /// Asks the partition's leader for an offset, and follows it through a failover.
+    async fn look_up(
+        &self,
+        id: TopicPartition,
+        position: OffsetPosition,
+    ) -> Result<Option<Offset>, LookupFailure> {
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        loop {
+            let image = self.node.metadata();
+            let (Some(topic), Some(registration)) =
+                (image.topic(id.topic_id), image.partition(&id))
+            else {
+                return Ok(None);
+            };
+            let epoch = registration.leader_epoch;
+            let Some(leader) = registration.leader else {
+                return Err(LookupFailure::EndsWith(epoch));
+            };
+
+            let peer = (leader, matches!(position, OffsetPosition::Timestamp(_)));
+            if self.unresponsive.lock().contains(&peer) {
+                return Err(LookupFailure::Unanswered(epoch));
+            }
+
+            let partition = PartitionMetadata {
+                id,
+                topic: topic.clone(),
+                registration: Arc::clone(registration),
+            };
+            // A leader that has been replaced can only name an offset that is too low.
+            let lookup = OffsetLookup {
+                position,
+                isolation: self.isolation,
+                current_epoch: Some(epoch),
+                needs_leader_confirmation: false,
+            };
+            let request = self.node.logs().list_offset(&partition, lookup);
+            match timeout(ATTEMPT_TIMEOUT, request).await {
+                Ok(Ok(listed)) => return Ok(listed.offset),
+                // The high watermark has not reached the leader's own epoch yet (R10).
+                Ok(Err(error)) if error.code == ErrorCode::OffsetNotAvailable => {
+                    let previous = LeaderEpoch::new(epoch.get().saturating_sub(1));
+                    return Err(LookupFailure::EndsWith(previous));
+                }
+                _ if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+                _ => drop(self.unresponsive.lock().insert(peer)),
+            }
+        }
+    }
+}
+
+impl<'a> Groups<'a> {
+    /// Gives a queue a position in every partition of these topics in which it has none. A worker's heartbeat does that
+    /// too, but without `start`, which overrides `share.auto.offset.reset`.
+    ///
+    /// # Errors
+    /// Those of [`Self::authorize`]; `TOPIC_AUTHORIZATION_FAILED`; `GROUP_MAX_SIZE_REACHED`; `COORDINATOR_NOT_AVAILABLE` if
+    /// the quorum does not respond, or if `by_duration` needs the time and the clocks disagree.
+    #[boxed('a)]
+    pub async fn start_queue(
+        self,
+        group: &GroupId,
+        topics: &BTreeSet<TopicName>,
+        start: Option<QueueStart>,
+    ) -> Result<(), RequestError> {
+        self.authorize(Operation::Read, group.as_str()).await?;
+        for topic in topics {
+            let topic = Resource::topic(topic.as_str());
+            self.caller.authorize(Operation::Read, topic).await?;
+        }
+        self.store_starts(group, topics, start).await
+    }
+
+    /// Like [`Self::start_queue`], for a caller that has been authorized. Does nothing if the coordinator is going to refuse
+    /// the worker, whose error says why.
+    #[boxed('a)]
+    pub(crate) async fn store_starts(
+        self,
+        group: &GroupId,
+        topics: &BTreeSet<TopicName>,
+        start: Option<QueueStart>,
+    ) -> Result<(), RequestError> {
+        let gateway = self.gateway;
+        let tenant = self.caller.tenant();
+        let claim = self.timing().claim_of(&tenant);
+        let is_needed = |image: &MetadataImage| {
+            let may_join = match image.group(group) {
+                Some(group) => group.is_queue || group.members.is_empty(),
+                None => image.has_room_for_group(&claim),
+            };
+            may_join
+                && !topics
+                    .iter()
+                    .all(|name| image.has_queue_started(group, name))
+        };
+        if !is_needed(&gateway.image()) {
+            return Ok(());
+        }
+
+        let turns = &gateway.queues().start_turns;
+        let _lock = turns.lock_of(group).lock_owned().await;
+        if !is_needed(&gateway.image()) {
+            return Ok(());
+        }
+        let _turn = turns.by_tenant.acquire(&tenant, 1).await;
+
+        // With an old image, an existing topic would pass for a new one, and the queue would get all of its records.
+        let image = gateway.fresh_image().await;
+        let image = image.ok_or_else(|| unavailable("the metadata quorum is not responding"))?;
+        let finder = self.start_finder(&image, group, start)?;
+
+        let missing = topics
+            .iter()
+            .filter(|name| !image.has_queue_started(group, name));
+        let mut missing = missing.collect::<Vec<_>>().into_iter().peekable();
+        while missing.peek().is_some() {
+            let mut command = StartQueue {
+                group: group.clone(),
+                claim: claim.clone(),
+                topics: Vec::new(),
+            };
+            let mut bytes = 0;
+            while bytes < PROPOSAL_BYTES
+                && let Some(name) = missing.next()
+            {
+                let topic = finder.topic_start(&image, group, name).await;
+                bytes += topic.size();
+                command.topics.push(topic);
+            }
+
+            let commands = vec![Command::StartQueue(command)];
+            if let Err(error) = gateway.propose(commands, PROPOSAL_TIMEOUT).await {
+                return match error.code {
+                    ErrorCode::InconsistentGroupProtocol | ErrorCode::PolicyViolation => Ok(()),
+                    ErrorCode::RequestTimedOut => Err(unavailable(&error.message)),
+                    _ => Err(error),
+                };
+            }
+        }
+        Ok(())
+    }
+
+    fn start_finder(
+        self,
+        image: &MetadataImage,
+        group: &GroupId,
+        start: Option<QueueStart>,
+    ) -> Result<StartFinder, RequestError> {
+        let settings = image.group_settings(group);
+        let start = start.unwrap_or(settings.queue_start);
+        let since = match (start, self.gateway.broker().cluster_time().agreed()) {
+            (QueueStart::ByDuration(age), Some(now)) => Some(time_before(now, age)),
+            // A clock that is ahead would make the queue skip records for good.
+            (QueueStart::ByDuration(_), None) => {
+                return Err(unavailable("the clocks of the nodes do not agree"));
+            }
+            _ => None,
+        };
+
+        let may_forward = true;
+        Ok(StartFinder {
+            node: self.gateway.caller(Login::node(), may_forward),
+            isolation: settings.isolation,
+            start,
+            since,
+            unresponsive: Mutex::default(),
+        })
+    }
+}
+
+fn unavailable(reason: &str) -> RequestError {
+    let message = format!("the queue cannot start yet: {reason}");
+    RequestError::new(ErrorCode::CoordinatorNotAvailable, message)
+}
