@@ -103,9 +103,24 @@ pub struct Completion {
     owned: BTreeSet<TopicPartition>,
     answer_epoch: GroupEpoch,
     answer_assignment: Vec<TopicPartition>,
+    /// Whether the last answer had an assignment but no new epoch, so that only a report shows that it has arrived.
+    has_unconfirmed_assignment: bool,
 }
 
 impl Completion {
+    /// Whether a partial request on another connection may continue this state. It must show that the client knows the last
+    /// assignment, because the response may have been lost with the old connection (G2).
+    pub fn is_continued_by(&self, request: &PartialHeartbeat) -> bool {
+        let reports_assignment = request
+            .owned
+            .as_ref()
+            .is_some_and(|owned| *owned == self.answer_assignment.iter().copied().collect());
+        self.fields.is_some()
+            && !request.is_full()
+            && request.epoch == self.answer_epoch
+            && (reports_assignment || !self.has_unconfirmed_assignment)
+    }
+
     /// Records a request.
     ///
     /// # Errors
@@ -208,6 +223,7 @@ impl Completion {
             pattern: fields.pattern.clone(),
             is_away: false,
             is_worker: sender.is_worker,
+            assignment_checksum: None,
         });
         heartbeat
     }
@@ -223,7 +239,10 @@ impl Completion {
             self.answer_assignment.clone_from(&answer.assigned);
             self.owned.extend(&answer.assigned);
         }
-        std::mem::take(&mut self.owes_assignment) || has_changed
+
+        let has_assignment = std::mem::take(&mut self.owes_assignment) || has_changed;
+        self.has_unconfirmed_assignment = has_assignment && answer.epoch == self.request_epoch;
+        has_assignment
     }
 
     /// The approximate number of bytes that this state holds.

@@ -2,11 +2,12 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
 use quorate_gateway::{Gateway, Logins};
 use quorate_macros::boxed;
 use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit, SharedLimit};
@@ -22,20 +23,22 @@ use crate::frames::{Frames, ReceiveBudget};
 use crate::redirects::RedirectHistory;
 use crate::session::fetches::{FetchState, SessionIds};
 use crate::session::layout::LayoutTracker;
-use crate::session::members::{ConnectionMembers, MEMBER_MEMORY_BYTES};
+use crate::session::members::MEMBER_MEMORY_BYTES;
+use crate::session::software::ClientSoftware;
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
 use crate::skipping::SkippingReader;
 
 /// The port's name in metrics and logs.
 const PORT: &str = "kafka";
-/// A connection without a request for this long is closed, as in Kafka (`connections.max.idle.ms`).
-const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The idle time before the first TCP keepalive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 /// The interval between TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause after `accept` fails, which can mean that the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long connections wait for the registration of a node that needs no other one for it.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
 
 /// A listener for Kafka clients.
 pub struct Listener {
@@ -55,6 +58,10 @@ pub struct KafkaConfig {
     /// The time within which a request must arrive completely. Also the longest time for which a client may read
     /// nothing of a response.
     pub receive_timeout: Duration,
+    /// A connection without a request for this long is closed, unless its worker has locks (Q16).
+    pub idle_timeout: Duration,
+    /// Whether this node is configured as the only controller, so that it can register at once.
+    pub is_only_controller: bool,
     /// Whether a Metadata request for a topic that does not exist may create it.
     pub auto_create_topics: bool,
     /// The settings that `DescribeConfigs` reports for this node.
@@ -86,6 +93,8 @@ impl KafkaServer {
                 broker_settings: config.broker_settings.clone(),
                 all_topics: AllTopicsCache::default(),
                 log_limit: LogLimit::default(),
+                members: Mutex::default(),
+                share_sessions: Mutex::default(),
                 member_memory: SharedLimit::new(MEMBER_MEMORY_BYTES),
                 conversions: Conversions::default(),
                 layout: LayoutTracker::default(),
@@ -98,7 +107,8 @@ impl KafkaServer {
     }
 
     /// Serves until `cancel` fires, and then answers the requests that have already started. Until the node is
-    /// `registered` in the cluster, every connection is closed, so that clients try their next bootstrap address.
+    /// `registered` in the cluster, every connection is closed, so that clients try their next bootstrap address. The only
+    /// controller lets them wait instead, because the Java client fails its requests while it backs off from a closed one.
     #[boxed]
     pub async fn serve(self, registered: BoxFuture<'static, ()>, cancel: CancellationToken) {
         let Self {
@@ -109,9 +119,15 @@ impl KafkaServer {
             mut from_client_port,
         } = self;
 
+        let rejecting = async {
+            if config.is_only_controller {
+                tokio::time::sleep(REGISTRATION_WAIT).await;
+            }
+            reject_connections(&listeners, &mut from_client_port).await
+        };
         tokio::select! {
             () = registered => {}
-            never = reject_connections(&listeners, &mut from_client_port) => match never {},
+            never = rejecting => match never {},
             () = cancel.cancelled() => return,
         }
 
@@ -201,11 +217,12 @@ impl Connections {
             .stream
             .keep_alive(KEEPALIVE_TIME, KEEPALIVE_INTERVAL);
 
+        let idle_timeout = self.config.idle_timeout;
         let accepted = match &*listener {
             CLIENT_PORT => Some(accepted),
             // Boxed, so that the connection's task does not reserve memory for the handshake after it is complete.
             _ => {
-                let handshake = Box::pin(self.handshakes.complete(accepted, IDLE_TIMEOUT));
+                let handshake = Box::pin(self.handshakes.complete(accepted, idle_timeout));
                 self.cancel.run_until_cancelled(handshake).await.flatten()
             }
         };
@@ -232,8 +249,8 @@ impl Connections {
             refresh: None,
             batch_order: Arc::default(),
             reader: SkippingReader::default(),
-            members: ConnectionMembers::default(),
-            share: None,
+            software: ClientSoftware::Other,
+            last_request_at: Instant::now(),
             open: accepted.open,
         };
 
@@ -246,7 +263,7 @@ impl Connections {
 
         let timeout = self.config.receive_timeout;
         let (reader, writer) = tokio::io::split(accepted.stream);
-        let frames = Frames::new(reader, timeout, IDLE_TIMEOUT, self.budget.clone());
+        let frames = Frames::new(reader, timeout, idle_timeout, self.budget.clone());
         let stop = self.cancel.cancelled();
         tokio::select! {
             () = connection::serve(frames, writer, session, timeout, &self.shared.log_limit, stop) => {}

@@ -3,17 +3,20 @@
 pub(crate) mod fetches;
 pub(crate) mod layout;
 pub(crate) mod members;
+pub(crate) mod shares;
+pub(crate) mod software;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_broker::FetchSet;
-use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey, Worker};
+use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
 use quorate_replication::ClientConnection;
-use quorate_types::{Endpoint, ErrorCode, MemberId, NodeId, PartitionId, RequestError};
+use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
 
 use crate::all_topics::AllTopicsCache;
 use crate::batch_order::BatchOrder;
@@ -22,7 +25,9 @@ use crate::redirects::RedirectHistory;
 use crate::refresh::RefreshPrompt;
 use crate::session::fetches::{FetchState, SessionIds};
 use crate::session::layout::LayoutTracker;
-use crate::session::members::ConnectionMembers;
+use crate::session::members::Members;
+use crate::session::shares::ShareSessions;
+use crate::session::software::ClientSoftware;
 use crate::skipping::SkippingReader;
 
 /// A setting of this node as `DescribeConfigs` reports it.
@@ -47,8 +52,10 @@ pub(crate) struct Shared {
     pub(crate) layout: LayoutTracker,
     pub(crate) fetch_session_ids: SessionIds,
     pub(crate) log_limit: LogLimit,
-    /// The memory for what the connections know about their group members.
+    pub(crate) members: Mutex<Members>,
+    /// The memory for `members`.
     pub(crate) member_memory: SharedLimit,
+    pub(crate) share_sessions: Mutex<ShareSessions>,
 }
 
 /// The SASL message that a connection expects next.
@@ -67,14 +74,6 @@ pub(crate) enum SaslState {
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Client IDs are truncated to this many characters.
 const MAX_CLIENT_ID: usize = 255;
-
-/// A worker's share session (Q12).
-pub(crate) struct ShareSession {
-    pub(crate) member: MemberId,
-    /// The session epoch that the next request must have.
-    pub(crate) next_epoch: i32,
-    pub(crate) worker: Worker,
-}
 
 /// A client's connection.
 pub(crate) struct Session {
@@ -113,9 +112,9 @@ pub(crate) struct Session {
     pub(crate) fetch_set: FetchSet,
     /// The partitions that a client with a rack was recently told to read from another node.
     pub(crate) redirects: RedirectHistory,
-    /// The group members that send ConsumerGroupHeartbeat requests on this connection.
-    pub(crate) members: ConnectionMembers,
-    pub(crate) share: Option<Box<ShareSession>>,
+    pub(crate) software: ClientSoftware,
+    /// When the last request was started, or answered if that happens before the next one is read.
+    pub(crate) last_request_at: Instant,
     /// The connection's slot in the connection quota.
     pub(crate) open: OpenConnection,
 }

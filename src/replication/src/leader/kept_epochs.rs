@@ -30,6 +30,11 @@ pub struct ClientConnection {
 }
 
 impl ClientConnection {
+    /// A number that is higher for a connection that was opened later.
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
     /// A metadata entry that was committed before the client could have abandoned its current request.
     pub fn last_live_index(&self) -> RaftIndex {
         self.last_live_index

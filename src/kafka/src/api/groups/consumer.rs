@@ -1,18 +1,20 @@
 //! ConsumerGroupHeartbeat: membership in a group whose partitions the coordinator assigns (KIP-848, G1 to G7).
 
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use kafka_protocol::messages::ConsumerGroupHeartbeatResponse;
 use kafka_protocol::messages::consumer_group_heartbeat_response::{Assignment, TopicPartitions};
-use quorate_auth::Operation;
+use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
-use quorate_group::{HeartbeatSender, Leave, PartialHeartbeat};
+use quorate_group::{GroupError, Heartbeat, HeartbeatSender, Leave, PartialHeartbeat};
 use quorate_metadata::{MetadataImage, Shard};
 use quorate_types::{
     Assignor, ErrorCode, GroupEpoch, GroupId, MemberId, PartitionId, RequestError, TopicId,
     TopicName, TopicPartition,
 };
+use tokio::time::Instant;
 
 use crate::api::groups::by_topic;
 use crate::api::groups::classic::{generation, instance_id, member_client_id};
@@ -27,6 +29,8 @@ use crate::session::members::ConnectionMember;
 pub(crate) const LEAVE_EPOCH: i32 = -1;
 /// The member epoch of a static member that stops and will return.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
+/// How long a worker's new assignment waits for its new member epoch.
+const NEW_EPOCH_WAIT: Duration = Duration::from_secs(1);
 
 struct HeartbeatRequest<'a> {
     group: &'a str,
@@ -166,7 +170,15 @@ async fn respond(
         .authorize(Operation::Read, request.group)
         .await?;
     let group = group_id(request.group)?;
-    let member = request.member_id(version)?;
+    let member = request.member_id(version);
+    if member.is_err() {
+        // As in Kafka, a missing permission is reported first.
+        for topic in request.topics.iter().flatten() {
+            let topic = Resource::topic(topic);
+            caller.authorize(Operation::Describe, topic).await?;
+        }
+    }
+    let member = member?;
     let response =
         ConsumerGroupHeartbeatResponse::default().with_member_id(Some(text(member.as_str())));
     // The partitions in the request can be checked only against the coordinator's image.
@@ -211,7 +223,7 @@ pub(crate) struct HeartbeatReply {
     pub(crate) assignment: Option<Vec<TopicPartition>>,
 }
 
-/// Passes a heartbeat to the coordinator, and updates what the connection knows about its member.
+/// Passes a heartbeat to the coordinator, and updates what the node knows about the member.
 pub(crate) async fn pass_heartbeat(
     session: &mut Session,
     heartbeat: MemberHeartbeat,
@@ -221,9 +233,11 @@ pub(crate) async fn pass_heartbeat(
     let (_, shard) = caller.groups().coordinator(&heartbeat.group)?;
 
     let is_leaving = heartbeat.partial.leave != Leave::No;
-    let mut member = session
-        .members
-        .take(heartbeat.group, heartbeat.member, shard.epoch);
+    let members = &session.shared.members;
+    let connection = session.connection.number();
+    let mut member =
+        ConnectionMember::new(heartbeat.group, heartbeat.member, shard.epoch, connection);
+    members.lock().restore(&mut member, &heartbeat.partial);
     let result = member
         .heartbeat(caller, shard, heartbeat.partial, heartbeat.is_worker)
         .await;
@@ -243,14 +257,19 @@ pub(crate) async fn pass_heartbeat(
         };
     }
 
+    let settings = caller.metadata().group_settings(&member.group);
+    let timeouts = settings.timeouts(heartbeat.is_worker);
+    let now = Instant::now();
+    let deadline = now + caller.groups().timing().session_timeout_with(timeouts);
+
     let bytes = member.group.as_str().len() + member.completion.memory() + member.matches.memory();
-    if let Some(memory) = session
+    let mut members = members.lock();
+    members.expire(now);
+    let memory = session
         .shared
         .member_memory
-        .try_acquire(&caller.tenant(), bytes)
-    {
-        session.members.insert(member, memory);
-    }
+        .try_acquire(&caller.tenant(), bytes);
+    members.insert(member, deadline, memory);
     result
 }
 
@@ -266,6 +285,26 @@ fn all_partitions(image: &MetadataImage, names: &BTreeSet<TopicName>) -> Vec<Top
     partitions
 }
 
+/// Makes a worker's heartbeat raise its member epoch, and wait for that, if its partitions have changed (Q1).
+fn note_assignment(image: &MetadataImage, heartbeat: &mut Heartbeat) {
+    let Some(profile) = &mut heartbeat.profile else {
+        return;
+    };
+    let mut hasher = DefaultHasher::new();
+    let names = profile.topics.iter();
+    for topic in names.filter_map(|name| image.topic_by_name(name)) {
+        (topic.id, topic.partitions).hash(&mut hasher);
+    }
+    let checksum = Some(hasher.finish() as u32);
+    profile.assignment_checksum = checksum;
+
+    let members = image.consumer_members(&heartbeat.group);
+    let member = members.and_then(|members| members.members.get(&heartbeat.member));
+    if member.is_some_and(|member| member.profile.assignment_checksum != checksum) {
+        heartbeat.wait = NEW_EPOCH_WAIT;
+    }
+}
+
 impl ConnectionMember {
     /// Completes a request, and passes it to the coordinator.
     async fn heartbeat(
@@ -275,8 +314,12 @@ impl ConnectionMember {
         request: PartialHeartbeat,
         is_worker: bool,
     ) -> Result<HeartbeatReply, RequestError> {
-        let result = self.completion.on_request(request);
-        result.map_err(|error| RequestError::new(error.code(), error.to_string()))?;
+        let request_error = |error: GroupError| RequestError::new(error.code(), error.to_string());
+        let is_incomplete = match self.completion.on_request(request) {
+            Ok(()) => false,
+            Err(GroupError::Incomplete) => true,
+            Err(error) => return Err(request_error(error)),
+        };
 
         let groups = caller.groups();
         let timeouts = caller
@@ -296,12 +339,20 @@ impl ConnectionMember {
         groups
             .resolve_subscription(&mut heartbeat, &mut self.matches)
             .await?;
+        if is_worker {
+            note_assignment(&caller.metadata(), &mut heartbeat);
+        }
         let worker_topics = match &heartbeat.profile {
             Some(profile) if is_worker => Some(profile.topics.clone()),
             _ => None,
         };
 
         let mut answer = groups.heartbeat(heartbeat, shard).await?;
+        self.is_accepted = true;
+        // The coordinator's errors, such as an unknown member, come first. They also make clients send everything (G2).
+        if is_incomplete {
+            return Err(request_error(GroupError::Incomplete));
+        }
         if let Some(topics) = &worker_topics {
             answer.assigned = all_partitions(&caller.metadata(), topics);
         }

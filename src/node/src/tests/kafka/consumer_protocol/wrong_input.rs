@@ -8,6 +8,7 @@ use super::{
     TestNode, UNKNOWN_MEMBER, describe, group, join_request, partial_request, pattern_join_request,
     static_join_request,
 };
+use crate::tests::eventually;
 use crate::tests::kafka::{groups, name, text};
 
 /// Wrong heartbeats for a group in which the member `witness` has this epoch and the instance ID `one`.
@@ -116,16 +117,43 @@ async fn wrong_requests_get_kafkas_errors_and_the_group_continues() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_may_send_every_heartbeat_on_a_new_connection() {
+    let node = TestNode::start().await;
+    let mut first = node.join(join_request("first")).await;
+    let mut second = node.join(join_request("second")).await;
+    for member in [&mut first, &mut second] {
+        eventually("the member has its partitions", async || {
+            member.client = node.connect().await;
+            member.heartbeat().await;
+            let is_done = member.partitions().len() == 2 && !member.must_report;
+            is_done.then_some(()).ok_or_else(|| member.id())
+        })
+        .await;
+    }
+
+    let stranger = partial_request("stranger", 1);
+    let response = node.connect().await.call(1, &stranger).await;
+    assert_eq!(response.error_code, UNKNOWN_MEMBER);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_heartbeats_on_a_new_connection_release_nothing() {
     let node = TestNode::start().await;
     let mut first = node.join(join_request("first")).await;
     let mut second = node.join(join_request("second")).await;
-    first.send(first.partial_request()).await;
+    let old_request = first.partial_request();
+    first.send(old_request.clone()).await;
     assert_eq!(first.partitions().len(), 2);
 
-    // This error makes clients send everything, except for franz-go while it revokes partitions.
     first.client = node.connect().await;
-    let code = first.send(first.partial_request()).await.error_code;
+    assert_eq!(first.send(first.partial_request()).await.error_code, 0);
+    second.assert_undisturbed().await;
+
+    // The old epoch shows that a response was lost (G2). This error makes clients send everything, except for franz-go
+    // while it revokes partitions.
+    first.client = node.connect().await;
+    let code = first.send(old_request).await.error_code;
     assert_eq!(code, ErrorCode::CoordinatorNotAvailable.number());
     for _ in 0..2 {
         assert_eq!(first.send(first.partial_request()).await.error_code, 0);
