@@ -139,6 +139,7 @@ const OFFSET_COMMIT: &[E] = &[
     E::IllegalGeneration,
     E::StaleMemberEpoch,
     E::FencedInstanceId,
+    E::UnsupportedVersion,
 ];
 
 const GROUP: &[E] = &[

@@ -16,9 +16,10 @@ use kafka_protocol::messages::list_groups_response::ListedGroup;
 use kafka_protocol::messages::{
     DeleteGroupsResponse, DescribeGroupsResponse, GroupId as KafkaGroupId, ListGroupsResponse,
 };
+use kafka_protocol::protocol::StrBytes;
 use quorate_auth::{Operation, Resource};
-use quorate_metadata::{Group, GroupMembers, MetadataImage, Topic};
-use quorate_types::{ErrorCode, GroupId, TopicId, TopicPartition};
+use quorate_metadata::{ClassicMember, Group, GroupMembers, MetadataImage, Topic};
+use quorate_types::{ErrorCode, GroupId, InstanceId, MemberId, TopicId, TopicPartition};
 
 use crate::api::{distinct, map_concurrently, text};
 use crate::errors::{self, ApiFamily, NONE};
@@ -56,9 +57,9 @@ fn protocol_type(group: &Group) -> &str {
     match &group.members {
         _ if group.is_queue => WORKERS,
         GroupMembers::Classic(classic) => &classic.protocol_type,
+        GroupMembers::Consumer(_) if group.consumers().is_some() => CONSUMERS,
         // As in Kafka, a group that only stores offsets has no protocol type.
-        GroupMembers::Consumer(consumer) if consumer.members.is_empty() => "",
-        GroupMembers::Consumer(_) => CONSUMERS,
+        GroupMembers::Consumer(_) => "",
     }
 }
 
@@ -103,10 +104,10 @@ pub(crate) async fn list(
     };
 
     let groups = image.groups().iter().filter_map(|(id, group)| {
-        let kind = match group.members {
-            _ if group.is_queue => WORKERS,
-            GroupMembers::Consumer(ref consumer) if !consumer.members.is_empty() => CONSUMERS,
-            _ => "classic",
+        let kind = match group.consumers() {
+            Some(_) => CONSUMERS,
+            None if group.is_queue => WORKERS,
+            None => "classic",
         };
         let is_visible =
             image.coordinator(id).coordinator == Some(me) && session.caller.groups().is_visible(id);
@@ -134,12 +135,24 @@ pub(crate) async fn describe(
     let with_operations = version >= 3 && request.bool()?;
     request.tags()?;
 
-    let image = session.caller.fresh_metadata().await;
+    let is_current = session.caller.fresh_metadata().await.is_some();
     let authorizations = map_concurrently(&ids, |name| {
         session.caller.groups().authorize(Operation::Describe, name)
     })
     .await;
-    let rebalancing = session.caller.groups().rebalancing().await;
+
+    let authorized = ids
+        .iter()
+        .zip(&authorizations)
+        .filter(|(_, authorization)| authorization.is_ok());
+    let authorized = authorized.flat_map(|(name, _)| GroupId::new_or_empty(name));
+    let rebalancing = session
+        .caller
+        .groups()
+        .rebalancing_members(authorized.collect())
+        .await;
+    // The image is taken last, so that it has the generation of any rebalance that has ended.
+    let image = is_current.then(|| session.caller.metadata());
 
     let groups = ids.iter().zip(authorizations).map(|(name, authorization)| {
         let mut description = DescribedGroup::default()
@@ -157,14 +170,25 @@ pub(crate) async fn describe(
             return description.with_error_code(code);
         };
         let id = GroupId::new_or_empty(name).ok();
-        let is_rebalancing = id.as_ref().is_some_and(|id| rebalancing.contains(id));
+        let rebalancing_members = id.as_ref().and_then(|id| rebalancing.get(id));
         // As in Kafka, only ShareGroupDescribe knows share groups.
         let group = id.and_then(|id| image.group(&id));
-        match group.filter(|group| !group.is_queue) {
+        let group = group.filter(|group| !group.is_queue);
+        if let Some(members) = rebalancing_members {
+            // The group does not exist yet if its first members are joining.
+            let members = members
+                .iter()
+                .map(|(id, member)| describe_classic_member(version, id, member));
+            return description
+                .with_group_state(text("PreparingRebalance"))
+                .with_protocol_type(text(group.map_or("", |group| protocol_type(group))))
+                .with_members(members.collect());
+        }
+
+        let is_rebalancing = false;
+        match group {
             Some(group) => describe_group(session, version, image, group, description)
                 .with_group_state(text(state(group, is_rebalancing))),
-            // The group does not exist yet, but its first members are joining.
-            None if is_rebalancing => description.with_group_state(text("PreparingRebalance")),
             // Before version 6, a group that does not exist is reported as dead, without an error.
             None if version < 6 => description.with_group_state(text("Dead")),
             None => description
@@ -184,22 +208,18 @@ fn describe_group(
     group: &Group,
     description: DescribedGroup,
 ) -> DescribedGroup {
-    let instance = |id: Option<&quorate_types::InstanceId>| match id {
-        Some(id) if version >= 4 => Some(text(id.as_str())),
-        _ => None,
-    };
     let members = match &group.members {
         GroupMembers::Classic(classic) => classic
             .members
             .iter()
             .map(|(id, member)| {
-                DescribedGroupMember::default()
-                    .with_member_id(text(id.as_str()))
-                    .with_group_instance_id(instance(member.instance.as_ref()))
-                    .with_client_id(text(&member.client_id))
-                    .with_client_host(text(&format!("/{}", member.client_host)))
-                    .with_member_metadata(Bytes::copy_from_slice(&member.metadata))
-                    .with_member_assignment(Bytes::copy_from_slice(&member.assignment))
+                let metadata = if classic.is_assigned {
+                    &*member.metadata
+                } else {
+                    &[]
+                };
+                describe_classic_member(version, id, member)
+                    .with_member_metadata(Bytes::copy_from_slice(metadata))
             })
             .collect(),
         GroupMembers::Consumer(consumer) => consumer
@@ -209,7 +229,7 @@ fn describe_group(
                 let profile = &member.profile;
                 DescribedGroupMember::default()
                     .with_member_id(text(id.as_str()))
-                    .with_group_instance_id(instance(profile.instance.as_ref()))
+                    .with_group_instance_id(instance(version, profile.instance.as_ref()))
                     .with_client_id(text(&profile.client_id))
                     .with_client_host(text(&format!("/{}", profile.client_host)))
                     .with_member_assignment(encode_assignment(session, image, member.assigned()))
@@ -220,11 +240,33 @@ fn describe_group(
     let protocol = group
         .members
         .classic()
+        .filter(|classic| classic.is_assigned)
         .map_or("", |classic| &classic.protocol);
     description
         .with_protocol_type(text(protocol_type(group)))
         .with_protocol_data(text(protocol))
         .with_members(members)
+}
+
+/// Describes a member without its metadata, which Kafka shows only in a stable group.
+fn describe_classic_member(
+    version: i16,
+    id: &MemberId,
+    member: &ClassicMember,
+) -> DescribedGroupMember {
+    DescribedGroupMember::default()
+        .with_member_id(text(id.as_str()))
+        .with_group_instance_id(instance(version, member.instance.as_ref()))
+        .with_client_id(text(&member.client_id))
+        .with_client_host(text(&format!("/{}", member.client_host)))
+        .with_member_assignment(Bytes::copy_from_slice(&member.assignment))
+}
+
+fn instance(version: i16, id: Option<&InstanceId>) -> Option<StrBytes> {
+    match id {
+        Some(id) if version >= 4 => Some(text(id.as_str())),
+        _ => None,
+    }
 }
 
 /// Groups partitions by topic. Topics that the caller may not describe are left out (SEC-26).

@@ -24,12 +24,14 @@ struct RequestedOffset {
     time: i64,
 }
 
-/// The special timestamp that selects the record with the highest timestamp (KIP-734).
+/// The special timestamp that selects the record with the highest timestamp, from version 7 on (KIP-734).
 const MAX_TIMESTAMP: i64 = -3;
 /// The special timestamp that selects the first offset of the local log, from version 8 on (KIP-405).
 const EARLIEST_LOCAL: i64 = -4;
 /// The special timestamp that selects the last offset in the object store, from version 9 on (KIP-1005).
 const LATEST_TIERED: i64 = -5;
+/// The special timestamp that selects the first offset that is not uploaded yet, from version 11 on (KIP-1023).
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// A partition's entry in the response.
 struct FoundOffset {
@@ -105,7 +107,8 @@ pub(crate) async fn handle(
             .with_partitions(partitions.collect())
     });
     let response = ListOffsetsResponse::default().with_topics(topic_responses.collect());
-    Ok(Body::of(&response, version))
+    // The library lacks version 11, which has the same fields.
+    Ok(Body::of(&response, version.min(10)))
 }
 
 /// Encodes version 0, which has a list of offsets for each partition. Its clients need only one offset in that list.
@@ -157,9 +160,10 @@ async fn look_up(
     let position = match requested.time {
         -1 => OffsetPosition::Latest,
         -2 => OffsetPosition::Earliest,
-        MAX_TIMESTAMP => OffsetPosition::MaxTimestamp,
+        MAX_TIMESTAMP if version >= 7 => OffsetPosition::MaxTimestamp,
         EARLIEST_LOCAL if version >= 8 => OffsetPosition::EarliestLocal,
         LATEST_TIERED if version >= 9 => OffsetPosition::LatestRemote,
+        EARLIEST_PENDING_UPLOAD if version >= 11 => OffsetPosition::LatestRemote,
         time if time >= 0 => OffsetPosition::Timestamp(Timestamp::from_millis(time)),
         other => {
             let why = format!("{other} is not a supported timestamp in version {version}");
@@ -167,13 +171,22 @@ async fn look_up(
         }
     };
 
-    let lookup = OffsetLookup {
+    let lookup = |position| OffsetLookup {
         current_epoch: requested.current_epoch,
         isolation,
         ..OffsetLookup::of(position)
     };
     let logs = session.caller.logs();
-    let entry = logs.list_offset(&partition, lookup).await?;
+    let mut entry = logs.list_offset(&partition, lookup(position)).await?;
+    if requested.time == EARLIEST_PENDING_UPLOAD && partition.topic.settings.remote_storage {
+        match entry.offset {
+            Some(last_uploaded) => entry.offset = Some(last_uploaded.next()),
+            None => {
+                let log_start = lookup(OffsetPosition::Earliest);
+                entry = logs.list_offset(&partition, log_start).await?;
+            }
+        }
+    }
     let Some(offset) = entry.offset else {
         return Ok(None);
     };

@@ -61,17 +61,13 @@ pub(crate) async fn add_partitions(
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
 
-    let verified_key = async {
-        let key = required(key)?;
-        let transactions = session.caller.transactions();
-        transactions.producer(Some(name), key).await?;
-        Ok::<_, RequestError>(key)
-    }
-    .await;
+    let transactions = session.caller.transactions();
+    let authorization = transactions.authorize(Operation::Write, name).await;
 
+    // As in Kafka, the partitions are checked before the producer.
     let partitions = with_topics(&topics);
     let mut checks = map_concurrently(&partitions, async |(topic, number)| {
-        verified_key.clone()?;
+        authorization.clone()?;
         session
             .find_partition(Operation::Write, TopicKey::Name(topic), **number)
             .await
@@ -79,10 +75,14 @@ pub(crate) async fn add_partitions(
     })
     .await;
 
-    if let Ok(key) = verified_key
-        && checks.iter().all(Result::is_ok)
-    {
-        checks.fill(begin(session, name, key).await);
+    if checks.iter().all(Result::is_ok) {
+        let result = async {
+            let key = required(key)?;
+            let transactions = session.caller.transactions();
+            transactions.producer(Some(name), key).await?;
+            begin(session, name, key).await
+        };
+        checks.fill(result.await);
     }
 
     let all_succeeded = checks.iter().all(Result::is_ok);

@@ -43,10 +43,7 @@ pub(crate) async fn handle(
             let description = match (authorization, &image) {
                 (Err(error), _) => Err(error.code),
                 (Ok(()), None) => Err(ErrorCode::CoordinatorNotAvailable),
-                // Tools ask DescribeGroups after this code.
-                (Ok(()), Some(image)) => {
-                    describe(session, version, image, name).ok_or(ErrorCode::GroupIdNotFound)
-                }
+                (Ok(()), Some(image)) => describe(session, version, image, name),
             };
             let operations = if with_operations && description.is_ok() {
                 session.caller.operations_on(Resource::group(name))
@@ -62,19 +59,19 @@ pub(crate) async fn handle(
     Ok(Body::of(&response, version))
 }
 
-/// Returns `None` for a group that ListGroups does not show as a consumer group: a classic one, a queue, or one without
-/// members.
+/// Returns `GROUP_ID_NOT_FOUND` for a group that ListGroups does not show as a consumer group: a classic one, a queue, or
+/// one that only stores offsets. Tools then ask DescribeGroups.
 fn describe(
     session: &Session,
     version: i16,
     image: &MetadataImage,
     name: &str,
-) -> Option<DescribedGroup> {
-    let group = image.group(&GroupId::new(name).ok()?)?;
-    let members = &group.members.consumer()?.members;
-    if members.is_empty() || group.is_queue {
-        return None;
-    }
+) -> Result<DescribedGroup, ErrorCode> {
+    let group = GroupId::new(name).ok().and_then(|id| image.group(&id));
+    let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
+    let members = &group.consumers().ok_or(ErrorCode::GroupIdNotFound)?.members;
+    let visibility = session.caller.groups().check_subscriptions_visible(group);
+    visibility.map_err(|error| error.code)?;
 
     let profiles: Vec<_> = members.values().map(|member| &member.profile).collect();
     let assignor = preferred_assignor(profiles.into_iter());
@@ -87,7 +84,7 @@ fn describe(
         .with_assignment_epoch(generation(group.epoch))
         .with_assignor_name(text(assignor.name()))
         .with_members(members.collect());
-    Some(description)
+    Ok(description)
 }
 
 fn describe_member(
@@ -108,11 +105,6 @@ fn describe_member(
 
     let profile = &member.profile;
     let names = profile.topics.iter().map(|name| name.as_str());
-    let names = names.filter(|name| {
-        session
-            .caller
-            .may(Operation::Describe, Resource::topic(name))
-    });
     let epoch = if profile.is_away {
         STATIC_LEAVE_EPOCH
     } else {

@@ -9,7 +9,7 @@ use kafka_protocol::messages::offset_commit_response::{
 };
 use quorate_auth::Operation;
 use quorate_gateway::{KeptClient, MAX_OFFSETS, NamedOffset, TopicKey};
-use quorate_metadata::{Committer, GroupMembers};
+use quorate_metadata::{Committer, GroupMembers, MemberProtocol};
 use quorate_types::{
     ErrorCode, GroupEpoch, GroupId, InstanceId, MemberId, PartitionId, RequestError, TopicName,
 };
@@ -23,6 +23,9 @@ use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
+
+/// The first version of OffsetCommit for members with Kafka's consumer protocol (KIP-848).
+const MEMBER_EPOCHS_FROM: i16 = 9;
 
 struct PartitionOffset<'a> {
     partition: i32,
@@ -103,6 +106,7 @@ pub(crate) async fn handle(
 
     let outcome = async {
         let checked_request = check(session, &request).await?;
+        check_version(session, version, &checked_request)?;
         if checked_request.offsets.is_empty() {
             return Ok(checked_request.rejections);
         }
@@ -116,9 +120,51 @@ pub(crate) async fn handle(
         Ok(checked_request.with_rejections(rejections))
     };
 
-    let response = respond(&request, outcome.await, ApiFamily::OffsetCommit);
+    let mut response = respond(&request, outcome.await, ApiFamily::OffsetCommit);
+    report_missing_group(session, version, request.group, &mut response);
     // Versions 0 to 2 have the same response.
     Ok(Body::of(&response, version.max(2)))
+}
+
+/// Refuses the commit of a member with Kafka's consumer protocol in a version that cannot report `STALE_MEMBER_EPOCH`.
+fn check_version(
+    session: &Session,
+    version: i16,
+    request: &CheckedRequest<'_>,
+) -> Result<(), RequestError> {
+    if version < MEMBER_EPOCHS_FROM
+        && let Some(committer) = &request.committer
+        && let Some(consumers) = session.caller.metadata().consumer_members(&request.group)
+        && let Some(member) = consumers.members.get(&committer.member)
+        && member.profile.protocol == MemberProtocol::Consumer
+    {
+        let why = format!("this member needs version {MEMBER_EPOCHS_FROM} or later");
+        return Err(RequestError::new(ErrorCode::UnsupportedVersion, why));
+    }
+    Ok(())
+}
+
+/// Replaces `UNKNOWN_MEMBER_ID` with Kafka's error for a group that does not exist.
+fn report_missing_group(
+    session: &Session,
+    version: i16,
+    group: &str,
+    response: &mut OffsetCommitResponse,
+) {
+    let is_missing = || {
+        GroupId::new_or_empty(group).is_ok_and(|id| session.caller.metadata().group(&id).is_none())
+    };
+    let code = match version {
+        MEMBER_EPOCHS_FROM.. => ErrorCode::GroupIdNotFound,
+        _ => ErrorCode::IllegalGeneration,
+    };
+
+    let topics = response.topics.iter_mut();
+    for partition in topics.flat_map(|topic| &mut topic.partitions) {
+        if partition.error_code == ErrorCode::UnknownMemberId.number() && is_missing() {
+            partition.error_code = code.number();
+        }
+    }
 }
 
 /// Commits or deletes offsets in chunks, because Kafka does not limit their number. Returns the rejected offsets by
@@ -272,6 +318,12 @@ async fn check<'a>(
 ) -> Result<CheckedRequest<'a>, RequestError> {
     let invalid = |code, why: String| RequestError::new(code, why);
     let group = group_id_or_empty(request.group)?;
+    session
+        .caller
+        .groups()
+        .authorize(Operation::Read, request.group)
+        .await?;
+
     let has_members = || {
         let image = session.caller.metadata();
         image
@@ -294,12 +346,6 @@ async fn check<'a>(
             })
         }
     };
-
-    session
-        .caller
-        .groups()
-        .authorize(Operation::Read, request.group)
-        .await?;
 
     if request.instance.is_some() && is_instance_id_taken(session, &group, request) {
         // This error is fatal for the consumer, so check again with up-to-date metadata. Stale metadata may still show

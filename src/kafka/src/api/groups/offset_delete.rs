@@ -12,6 +12,7 @@ use quorate_group::topics_of_all;
 use quorate_metadata::{Committer, Group, GroupMembers};
 use quorate_types::{ErrorCode, GroupId, PartitionId, RequestError, TopicName};
 
+use crate::api::groups::CONSUMERS;
 use crate::api::groups::offset_commit::commit;
 use crate::api::{group_id, topic_name, with_topics};
 use crate::errors::{self, ApiFamily, NONE};
@@ -66,11 +67,18 @@ pub(crate) async fn delete_offsets(
 /// classic group, the deletion is thereby rejected if the group has rebalanced in the meantime.
 ///
 /// Returns `None` if the members are not consumers, or if all of them use gRPC and so cannot delete offsets (M25).
-fn subscription(group: &Group) -> Option<(BTreeSet<&str>, Committer)> {
+fn subscription<'a>(
+    group: &'a Group,
+    requested_partitions: &[(&'a str, &i32)],
+) -> Option<(BTreeSet<&'a str>, Committer)> {
     let (topics, member, epoch) = match &group.members {
         _ if group.is_queue => return None,
         GroupMembers::Classic(classic) => (
-            topics_of_all(classic)?,
+            topics_of_all(classic).or_else(|| {
+                // As in Kafka, consumers whose subscriptions are unreadable count as subscribed to every topic.
+                let names = requested_partitions.iter().map(|(name, _)| *name);
+                (classic.protocol_type == CONSUMERS).then(|| names.collect())
+            })?,
             classic.leader.as_ref()?,
             group.epoch,
         ),
@@ -112,7 +120,7 @@ async fn delete(
 
     let (subscribed_topics, committer) = match lookup.flatten() {
         Some(group) if !group.members.is_empty() => {
-            let (topics, committer) = subscription(group).ok_or_else(|| {
+            let (topics, committer) = subscription(group, requested_partitions).ok_or_else(|| {
                 let why = format!("the offsets of group {id} cannot be deleted while it has these members; stop them first");
                 RequestError::new(ErrorCode::NonEmptyGroup, why)
             })?;

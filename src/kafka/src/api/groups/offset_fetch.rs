@@ -11,7 +11,8 @@ use quorate_auth::{Operation, Resource};
 use quorate_gateway::{Caller, TopicKey};
 use quorate_metadata::{CommittedOffset, GroupMembers, MetadataImage, OffsetStability, Offsets};
 use quorate_types::{
-    ErrorCode, GroupId, LeaderEpoch, PartitionId, TopicId, TopicName, TopicPartition,
+    ErrorCode, GroupEpoch, GroupId, LeaderEpoch, MemberId, PartitionId, TopicId, TopicName,
+    TopicPartition,
 };
 
 use crate::api::groups::classic::member_client_id;
@@ -31,6 +32,8 @@ type Partitions<'a> = Vec<(TopicKey<'a>, Vec<i32>)>;
 
 struct RequestedGroup<'a> {
     id: &'a str,
+    /// The ID and epoch of a member that asks, from version 9 on.
+    member: Option<(&'a str, GroupEpoch)>,
     /// `None` means all partitions that have a committed offset.
     topics: Option<Partitions<'a>>,
 }
@@ -95,15 +98,19 @@ pub(crate) async fn handle(
     let groups = match version {
         ..8 => vec![RequestedGroup {
             id: request.string()?,
+            member: None,
             topics: topics(version, &mut request)?,
         }],
         _ => request.structs(|group| {
             let id = group.string()?;
+            let mut member = None;
             if version >= 9 {
-                let _member = (group.nullable_string()?, group.i32()?);
+                let member_id = group.nullable_string()?.unwrap_or_default();
+                let epoch = u32::try_from(group.i32()?).unwrap_or(0);
+                member = (epoch > 0).then_some((member_id, GroupEpoch::new(epoch)));
             }
             let topics = topics(version, group)?;
-            Ok(RequestedGroup { id, topics })
+            Ok(RequestedGroup { id, member, topics })
         })?,
     };
     let require_stable = match version {
@@ -151,6 +158,26 @@ fn check(caller: &Caller, resource: Resource<'_>) -> Result<(), ErrorCode> {
         .map_err(|error| error.code)
 }
 
+/// Checks the member that asks for the offsets of a group with server-side assignment. An older epoch is accepted, because
+/// the epoch can change before the member knows (G6).
+fn check_member(
+    image: &MetadataImage,
+    group: &GroupId,
+    requested: &RequestedGroup<'_>,
+) -> Result<(), ErrorCode> {
+    let consumers = image.group(group).and_then(|group| group.consumers());
+    let (Some(consumers), Some((id, epoch))) = (consumers, requested.member) else {
+        return Ok(());
+    };
+
+    let id = MemberId::new(id).ok();
+    match id.and_then(|id| consumers.members.get(&id)) {
+        None => Err(ErrorCode::UnknownMemberId),
+        Some(member) if epoch > member.epoch => Err(ErrorCode::StaleMemberEpoch),
+        Some(_) => Ok(()),
+    }
+}
+
 fn fetch<'a>(
     caller: &Caller,
     image: Option<&MetadataImage>,
@@ -160,9 +187,9 @@ fn fetch<'a>(
         (Err(_), _) => Err(ErrorCode::InvalidGroupId),
         // Every client retries after this error.
         (_, None) => Err(ErrorCode::CoordinatorLoadInProgress),
-        (Ok(group), Some(image)) => {
-            check(caller, Resource::group(requested.id)).map(|()| (image, group))
-        }
+        (Ok(group), Some(image)) => check(caller, Resource::group(requested.id))
+            .and_then(|()| check_member(image, &group, requested))
+            .map(|()| (image, group)),
     };
 
     let mut topics = match (&lookup, &requested.topics) {
@@ -194,6 +221,8 @@ fn fetch<'a>(
             }
         }
     }
+    // As in Kafka, the topics with an error come last.
+    topics.sort_by_key(|topic| topic.code != NONE);
 
     GroupOffsets {
         id: requested.id,
@@ -370,8 +399,13 @@ fn single_group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchRe
 }
 
 /// Builds the entry for one group in the response for version 8 and later.
-fn group_response(version: i16, group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
+fn group_response(version: i16, mut group: GroupOffsets<'_>) -> OffsetFetchResponseGroup {
     let code = group.code;
+    if code != NONE {
+        // From version 8 on, Kafka does not repeat the group's error for each partition.
+        group.topics.clear();
+    }
+
     let topics = group.topics.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(number, offset)| {
             let partition = OffsetFetchResponsePartitions::default()

@@ -475,10 +475,7 @@ async fn a_request_to_leave_gets_its_own_epoch_even_if_the_member_is_gone() {
 
     // A member without an instance ID cannot return.
     first.leave(STATIC_LEAVE).await;
-    assert_eq!(
-        describe(&mut first.client).await.error_code,
-        GROUP_NOT_FOUND
-    );
+    assert_eq!(&*describe(&mut first.client).await.group_state, "Empty");
     node.stop().await;
 }
 
