@@ -1,9 +1,15 @@
 """Apache Kafka's tools for topics, settings, offsets and the cluster."""
 
+import asyncio
+import json
 import re
+import struct
 
 import pytest
 from apache_kafka import java
+from confluent_kafka import Producer
+from harness import wait_until
+from wire import Connection, compact, string
 
 TOPICS = "org.apache.kafka.tools.TopicCommand"
 CONFIGS = "kafka.admin.ConfigCommand"
@@ -15,6 +21,18 @@ ALL_BROKERS = ["--entity-type", "brokers", "--entity-default"]
 def tool(cluster):
     """A function that runs a tool against the cluster, and returns its output."""
     return lambda main, *arguments: java(main, "--bootstrap-server", cluster.kafka_bootstrap, *arguments)
+
+
+def call(cluster, api, body, node=1):
+    """Sends one request that the tools cannot send, and returns the response."""
+
+    async def exchange():
+        connection = await Connection.open(cluster.kafka_bootstrap.split(",")[node - 1])
+        response = await connection.call(api, body)
+        connection.close()
+        return response
+
+    return asyncio.run(exchange())
 
 
 def test_kafka_topics_creates_extends_and_deletes_a_topic(tool):
@@ -78,3 +96,83 @@ def test_the_tools_describe_the_quorum_and_the_features(tool):
 def test_kafka_acls_reports_that_security_is_off(tool):
     with pytest.raises(RuntimeError, match="SecurityDisabledException"):
         tool("org.apache.kafka.tools.AclCommand", "--list")
+
+
+@pytest.mark.quorate(nodes=1)
+@pytest.mark.parametrize(("topic", "value", "code"), [("__cluster_metadata", string("1"), 42), ("new", b"\xff\xff", 40)])
+def test_create_topics_refuses_a_reserved_name_and_a_null_setting(cluster, topic, value, code):
+    new_topic = string(topic) + struct.pack(">ihii", 1, 1, 0, 1) + string("retention.ms") + value
+    response = call(cluster, (19, 0), struct.pack(">i", 1) + new_topic + struct.pack(">i", 10_000))
+    assert (response.number("i"), response.string(), response.number("h")) == (1, topic, code)
+    assert topic not in cluster.run("topic", "list")
+
+
+@pytest.mark.quorate(nodes=1)
+def test_a_group_setting_has_its_default_among_its_synonyms(cluster, tool):
+    group = ["--entity-type", "groups", "--entity-name", "tools"]
+    tool(CONFIGS, *group, "--alter", "--add-config", "consumer.session.timeout.ms=50000")
+    description = tool(CONFIGS, *group, "--describe", "--all")
+    assert "consumer.session.timeout.ms=50000, DEFAULT_CONFIG:group.consumer.session.timeout.ms=45000}" in description
+    assert "synonyms={DEFAULT_CONFIG:share.auto.offset.reset=latest}" in description
+
+
+@pytest.mark.quorate(topics={"tools": 1})
+def test_every_replica_describes_its_producers(cluster):
+    producer = Producer({"bootstrap.servers": cluster.kafka_bootstrap, "enable.idempotence": True})
+    producer.produce("tools", b"record")
+    assert producer.flush(60) == 0
+
+    request = b"\0\2" + compact("tools") + b"\2" + struct.pack(">i", 0) + b"\0\0"
+    for node in [1, 2, 3]:
+        # The partition's error and message, one producer, and the tagged fields of four structures end the response.
+        fields = struct.unpack(">hBBqiiqiq4x", call(cluster, (61, 0), request, node).content[-44:])
+        error, _, _, _, _, last_sequence, _, coordinator_epoch, _ = fields
+        assert (error, last_sequence, coordinator_epoch) == (0, 0, -1)
+
+
+@pytest.mark.quorate(topics={"tools": 1})
+def test_the_log_directory_of_a_draining_node_is_cordoned(cluster):
+    cluster.run("broker", "drain", "1")
+    wait_until("a cordoned directory", lambda: call(cluster, (35, 5), b"\0\0\0", node=1).content[-3] == 1)
+    assert call(cluster, (35, 5), b"\0\0\0", node=2).content[-3] == 0
+
+
+@pytest.mark.quorate(topics={"tools": 1})
+def test_a_new_order_of_replicas_leaves_the_new_leader_to_an_election(cluster):
+    def partition():
+        return json.loads(cluster.run("topic", "describe", "tools", "--output", "json"))["partitions"][0]
+
+    target = partition()["replicas"][::-1]
+    change = b"\2" + compact("tools") + b"\2" + struct.pack(">iB3i", 0, 4, *target)
+    call(cluster, (45, 0), b"\0" + struct.pack(">i", 10_000) + change + b"\0\0\0")
+    wait_until("the preferred leader", lambda: partition()["leader"] == target[0])
+    events = cluster.run("cluster", "events", "--all")
+    assert "the preferred leader" in events, events
+
+
+def test_an_unclean_election_on_request_needs_no_topic_setting(cluster, tool):
+    def partition():
+        return json.loads(cluster.run("topic", "describe", "tools", "--output", "json"))["partitions"][0]
+
+    tool(TOPICS, "--create", "--topic", "tools", "--replica-assignment", "1:2", "--config", "min.insync.replicas=1")
+    cluster.kill(2)
+    wait_until("node 2 to leave the ISR", lambda: partition()["isr"] == [1])
+    cluster.kill(1)
+    cluster.start(2)
+    wait_until("the loss of the leader", lambda: partition().get("leader") is None)
+
+    election = ["--election-type", "unclean", "--topic", "tools", "--partition", "0"]
+    assert "Successfully completed" in tool("org.apache.kafka.tools.LeaderElectionCommand", *election)
+    wait_until("the new leader", lambda: partition().get("leader") == 2)
+
+
+@pytest.mark.quorate(topics={"tools": 1})
+def test_the_plan_that_kafka_reassign_partitions_saves_for_a_rollback_can_be_executed(tool, tmp_path):
+    reassign = "org.apache.kafka.tools.reassign.ReassignPartitionsCommand"
+    plan = tmp_path / "plan.json"
+    plan.write_text(json.dumps({"version": 1, "partitions": [{"topic": "tools", "partition": 0, "replicas": [1, 2]}]}))
+    output = tool(reassign, "--execute", "--reassignment-json-file", plan)
+
+    # This plan names the log directory of each replica.
+    plan.write_text(next(line for line in output.splitlines() if line.startswith("{")))
+    assert "Successfully started moving log directory" in tool(reassign, "--execute", "--reassignment-json-file", plan)

@@ -160,6 +160,7 @@ def test_kafkas_offset_tool_shows_the_local_start_and_the_last_uploaded_offset(c
     starts = offsets("earliest-local")
     assert starts[TWIN] == 0 and 4 * RECORDS < starts[TIERED] <= writer.end, starts
     assert offsets("latest-tiered") == {TIERED: writer.end - 1}
+    assert offsets("earliest-pending-upload") == {TIERED: writer.end}
 
 
 def read_with_librdkafka(consumer, topic):

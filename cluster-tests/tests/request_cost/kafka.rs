@@ -58,7 +58,9 @@ const REMOVED_FIELDS: [(&str, i16, usize, &str); 3] = [
 ];
 
 /// The crate also lacks the newest version of some APIs. It is like the one before, with these fields added.
-const NEWER_FIELDS: [(&str, i16, usize, &str); 5] = [
+const NEWER_FIELDS: [(&str, i16, usize, &str); 7] = [
+    ("WritableTxnMarker", 2, 5, "transaction_version: i8"),
+    ("DescribeLogDirsResult", 5, 5, "is_cordoned: bool"),
     ("ShareFetchRequest", 2, 8, "share_acquire_mode: i8"),
     ("ShareFetchRequest", 2, 9, "is_renew_ack: bool"),
     ("ShareAcknowledgeRequest", 2, 3, "is_renew_ack: bool"),
@@ -88,8 +90,13 @@ pub async fn calls(endpoint: &Endpoint) -> Vec<Call> {
         let has_newer_fields = NEWER_FIELDS
             .iter()
             .any(|&(owner, version, ..)| owner.starts_with(&name) && version == newest);
+        // The first adds no field, and the second only in a structure that is not named after its API.
+        let is_covered = matches!(
+            (key, newest),
+            (ApiKey::ListOffsets, 11) | (ApiKey::WriteTxnMarkers, 2)
+        );
         assert!(
-            newest <= known.max || has_newer_fields,
+            newest <= known.max || has_newer_fields || is_covered,
             "no layout for {name}"
         );
 

@@ -8,6 +8,7 @@ use crate::cases::Variation;
 const CLUSTER_CALLS: &[&str] = &[
     "AlterClientQuotas",
     "AlterPartitionReassignments",
+    "AlterReplicaLogDirs",
     "AlterUserScramCredentials",
     "CreateAcls",
     "DeleteAcls",

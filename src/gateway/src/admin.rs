@@ -24,6 +24,9 @@ use crate::calls::TopicKey;
 use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
 
+/// Kafka's topic name for the metadata log. No topic may have it.
+pub const METADATA_TOPIC: &str = "__cluster_metadata";
+
 /// How long the metadata quorum may take to decide a change.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval at which a pending change checks for a quorum outage. The first check also waits this long, which gives a
@@ -227,6 +230,10 @@ impl<'a> Topics<'a> {
         let gateway = self.gateway;
         let name = TopicName::new(&topic.name)
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
+        if name.as_str() == METADATA_TOPIC {
+            let why = format!("{name} is Kafka's name for the metadata log; choose another name");
+            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+        }
 
         // The Create permission on the cluster covers every topic name.
         let resource = || {

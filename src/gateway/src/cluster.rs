@@ -59,8 +59,7 @@ impl Election {
             ),
             Self::Unclean => (
                 ErrorCode::EligibleLeadersNotAvailable,
-                "no in-sync replica is up. To elect another replica and accept the loss of records, set \
-                 unclean.leader.election.enable=true on the topic",
+                "no replica is up, or one with all acknowledged records is about to return",
             ),
         };
         RequestError::new(code, why)
@@ -68,9 +67,8 @@ impl Election {
 }
 
 impl<'a> Topics<'a> {
-    /// Elects leaders, and returns one result for each partition, in order. An unclean election requires the topic's
-    /// `unclean.leader.election.enable`. It chooses the longest log, even if that replica was added by a move and has
-    /// never caught up (OPS-8).
+    /// Elects leaders, and returns one result for each partition, in order. An unclean election chooses the most recent
+    /// log, even if that replica was added by a move and has never caught up (OPS-8).
     ///
     /// # Errors
     /// For a partition: `ELECTION_NOT_NEEDED`, `PREFERRED_LEADER_NOT_AVAILABLE`, `ELIGIBLE_LEADERS_NOT_AVAILABLE` or
@@ -91,7 +89,7 @@ impl<'a> Topics<'a> {
             Election::Unclean => {
                 self.caller
                     .replicas()
-                    .elect_copies(&before, partitions)
+                    .elect_uncleanly(&before, partitions)
                     .await?
             }
             Election::Preferred => BTreeSet::new(),

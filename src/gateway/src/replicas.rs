@@ -44,6 +44,8 @@ pub struct ReassignOptions {
     pub dry_run: bool,
     /// Rejects a change of the replication factor (KIP-860).
     pub keeps_factor: bool,
+    /// Leaves it to an election to replace the leader, if nothing has to be copied and the leader remains a replica.
+    pub keeps_leader: bool,
 }
 
 /// A partition's replicas before and after its move, or the reason why it cannot be moved.
@@ -150,6 +152,7 @@ impl<'a> Replicas<'a> {
         let changes = targets.iter().zip(&ids).filter_map(|(target, id)| {
             Some(ReplicaChange {
                 keeps_factor: options.keeps_factor,
+                keeps_leader: options.keeps_leader,
                 ..ReplicaChange::asked((*id)?, target.replicas.clone())
             })
         });
@@ -336,28 +339,19 @@ impl<'a> Replicas<'a> {
             .await
     }
 
-    /// Holds unclean elections among *copies*: replicas that a move has added and that have never caught up (OPS-8). In
-    /// each of these partitions that has no leader and allows unclean elections, elects the live copy with the longest
-    /// log. Returns the partitions that got a leader.
-    pub(crate) async fn elect_copies(
+    /// Holds an unclean election in each of these partitions that has no leader, whatever its topic's settings. It elects
+    /// the live replica with the most recent log, even one that has never caught up (OPS-8). Returns the partitions that got
+    /// a leader.
+    pub(crate) async fn elect_uncleanly(
         self,
         image: &MetadataImage,
         partitions: &[TopicPartition],
     ) -> Result<BTreeSet<TopicPartition>, RequestError> {
-        let allows_unclean = |id: &TopicPartition| {
-            image
-                .topic(id.topic_id)
-                .is_some_and(|topic| topic.settings.unclean_leader_election)
-        };
         let registrations = partitions
             .iter()
             .filter_map(|id| Some((*id, image.partition(id)?)));
         let offline: BTreeMap<_, _> = registrations
-            .filter(|(id, registration)| {
-                registration.leader.is_none()
-                    && !registration.copies.is_empty()
-                    && allows_unclean(id)
-            })
+            .filter(|(_, registration)| registration.leader.is_none())
             .collect();
         let mut elected = BTreeSet::new();
         if offline.is_empty() {
@@ -366,21 +360,20 @@ impl<'a> Replicas<'a> {
 
         let loads = self.loads(image).await;
         for (partition, registration) in offline {
-            let live_copies = registration
-                .copies
-                .iter()
-                .copied()
-                .filter(|node| image.is_active(*node));
-            if let Some(node) = live_copies.clone().find(|node| loads.of(*node).is_none()) {
-                let why = format!(
-                    "node {node} has a copy but has not reported its length yet; try again"
-                );
+            let live_nodes = registration.nodes().filter(|node| image.is_active(*node));
+            let live_nodes: Vec<NodeId> = live_nodes.collect();
+            if let Some(node) = live_nodes.iter().find(|node| loads.of(**node).is_none()) {
+                let why =
+                    format!("node {node} has not reported the length of its log yet; try again");
                 return Err(RequestError::new(ErrorCode::RequestTimedOut, why));
             }
 
-            let log_end =
-                |node: &NodeId| loads.of_replica(*node, &partition).map(|load| load.log_end);
-            let Some(node) = live_copies.max_by_key(log_end) else {
+            let log_ends = live_nodes.into_iter().filter_map(|node| {
+                let load = loads.of_replica(node, &partition)?;
+                Some((node, (load.last_epoch, load.log_end)))
+            });
+            // Among equal logs, `max_by_key` returns the last one, so reverse the order to prefer the first replica.
+            let Some((node, _)) = log_ends.rev().max_by_key(|(_, end)| *end) else {
                 continue;
             };
             match self

@@ -230,13 +230,8 @@ fn unclean_election_advice(
         .copies
         .iter()
         .find(|node| image.is_active(**node))?;
-    let setting = if topic.settings.unclean_leader_election {
-        ""
-    } else {
-        "set unclean.leader.election.enable=true and "
-    };
     Some(format!(
-        "node {node} has only an incomplete copy. If the other replicas are permanently lost, {setting}accept \
+        "node {node} has only an incomplete copy. If the other replicas are permanently lost, accept \
          the data loss with `kafka-leader-election --election-type unclean --topic {} --partition {partition}`",
         topic.name
     ))

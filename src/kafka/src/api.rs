@@ -97,6 +97,7 @@ pub(crate) async fn dispatch(
         K::IncrementalAlterConfigs => {
             admin::alter_configs::handle_incremental(session, version, request).await
         }
+        K::AlterReplicaLogDirs => admin::alter_log_dirs::handle(session, version, request).await,
         K::DescribeLogDirs => admin::describe_log_dirs::handle(session, version, request).await,
         K::ElectLeaders => admin::elect_leaders::handle(session, version, request).await,
         K::AlterPartitionReassignments => {

@@ -36,6 +36,7 @@ pub(crate) enum ApiKey {
     DeleteAcls = 31,
     DescribeConfigs = 32,
     AlterConfigs = 33,
+    AlterReplicaLogDirs = 34,
     DescribeLogDirs = 35,
     SaslAuthenticate = 36,
     CreatePartitions = 37,
@@ -84,10 +85,10 @@ const fn api(key: ApiKey, versions: RangeInclusive<i16>, flexible_from: i16) -> 
 }
 
 /// All supported APIs, sorted by key. ApiVersions advertises this table, so clients may use anything in it.
-pub(crate) static APIS: [Api; 59] = [
+pub(crate) static APIS: [Api; 60] = [
     api(ApiKey::Produce, 0..=13, 9),
     api(ApiKey::Fetch, 0..=18, 12),
-    api(ApiKey::ListOffsets, 0..=10, 6),
+    api(ApiKey::ListOffsets, 0..=11, 6),
     api(ApiKey::Metadata, 0..=13, 9),
     api(ApiKey::OffsetCommit, 0..=10, 8),
     api(ApiKey::OffsetFetch, 0..=10, 6),
@@ -108,14 +109,15 @@ pub(crate) static APIS: [Api; 59] = [
     api(ApiKey::AddPartitionsToTxn, 0..=3, 3),
     api(ApiKey::AddOffsetsToTxn, 0..=4, 3),
     api(ApiKey::EndTxn, 0..=5, 3),
-    api(ApiKey::WriteTxnMarkers, 1..=1, 1),
+    api(ApiKey::WriteTxnMarkers, 1..=2, 1),
     api(ApiKey::TxnOffsetCommit, 0..=5, 3),
     api(ApiKey::DescribeAcls, 1..=3, 2),
     api(ApiKey::CreateAcls, 1..=3, 2),
     api(ApiKey::DeleteAcls, 1..=3, 2),
     api(ApiKey::DescribeConfigs, 1..=4, 4),
     api(ApiKey::AlterConfigs, 0..=2, 2),
-    api(ApiKey::DescribeLogDirs, 1..=4, 2),
+    api(ApiKey::AlterReplicaLogDirs, 1..=2, 2),
+    api(ApiKey::DescribeLogDirs, 1..=5, 2),
     api(ApiKey::SaslAuthenticate, 0..=2, 2),
     api(ApiKey::CreatePartitions, 0..=3, 2),
     api(ApiKey::DeleteGroups, 0..=2, 2),

@@ -42,6 +42,10 @@ impl Writer {
         self.pieces
     }
 
+    pub(crate) fn bool(&mut self, value: bool) {
+        self.last.put_u8(value.into());
+    }
+
     pub(crate) fn i16(&mut self, number: i16) {
         self.last.put_i16(number);
     }

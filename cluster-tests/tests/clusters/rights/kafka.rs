@@ -403,17 +403,17 @@ impl Probe<'_> {
         }
 
         let (joins, describes) = (actor.has(Group, Read), actor.has(Group, Describe));
-        let (reads, sees_topic) = (joins && actor.has(Topic, Read), describes && actor.has(Topic, Describe));
+        let (subscribes, sees_topic) = (joins && actor.has(Topic, Describe), describes && actor.has(Topic, Describe));
         match key {
             ApiKey::ConsumerGroupHeartbeat => {
                 self.ask(join("nothing").with_subscribed_topic_names(Some(Vec::new())), joins).await;
-                self.ask(join_by_name, reads).await;
+                self.ask(join_by_name, subscribes).await;
                 if version >= 1 {
-                    self.list(join("pattern").with_subscribed_topic_regex(Some(text(&actor.topic))), &id, reads).await;
+                    self.list(join("pattern").with_subscribed_topic_regex(Some(text(&actor.topic))), &id, subscribes).await;
                 }
             }
-            ApiKey::ConsumerGroupDescribe => for (item, is_allowed) in [("", describes), (actor.topic.as_str(), sees_topic), (id.as_str(), sees_topic)] {
-                self.list(with!(m::ConsumerGroupDescribeRequest { group_ids: [group("named")] }), item, is_allowed).await;
+            ApiKey::ConsumerGroupDescribe => for item in ["", &actor.topic, &id] {
+                self.list(with!(m::ConsumerGroupDescribeRequest { group_ids: [group("named")] }), item, sees_topic).await;
             },
             ApiKey::DescribeGroups => for (item, is_allowed) in [("", describes), (actor.topic.as_str(), sees_topic)] {
                 self.list(with!(m::DescribeGroupsRequest { groups: [group("named")] }), item, is_allowed).await;
@@ -446,9 +446,9 @@ impl Probe<'_> {
         let (describes, reads_topic) = (actor.has(Group, Describe), actor.has(Topic, Read));
         let (reads, sees_topic) = (actor.has(Group, Read) && reads_topic, describes && actor.has(Topic, Describe));
         match key {
-            ApiKey::ShareGroupHeartbeat => self.ask(join, reads).await,
-            ApiKey::ShareGroupDescribe => for (item, is_allowed) in [("", describes), (actor.topic.as_str(), sees_topic), (id.to_string().as_str(), sees_topic)] {
-                self.list(with!(m::ShareGroupDescribeRequest { group_ids: [group()] }), item, is_allowed).await;
+            ApiKey::ShareGroupHeartbeat => self.ask(join, actor.has(Group, Read) && actor.has(Topic, Describe)).await,
+            ApiKey::ShareGroupDescribe => for item in ["", &actor.topic, &id.to_string()] {
+                self.list(with!(m::ShareGroupDescribeRequest { group_ids: [group()] }), item, sees_topic).await;
             },
             ApiKey::ShareFetch => self.list(fetch, "marked-record", reads).await,
             ApiKey::ShareAcknowledge => {
@@ -494,6 +494,11 @@ impl Probe<'_> {
                 self.ask(with!(m::DeleteAclsRequest { filters: [filter] }), may(Alter)).await;
             }
             ApiKey::DescribeLogDirs => self.list(with!(m::DescribeLogDirsRequest { topics: None }), &actor.topic, may(Describe)).await,
+            ApiKey::AlterReplicaLogDirs => {
+                let topics = [with!(m::alter_replica_log_dirs_request::AlterReplicaLogDirTopic { name: TopicName(text(&actor.topic)), partitions: [0] })];
+                let dirs = [with!(m::alter_replica_log_dirs_request::AlterReplicaLogDir { topics: topics })];
+                self.ask(with!(m::AlterReplicaLogDirsRequest { dirs: dirs }), may(Alter)).await;
+            }
             ApiKey::ElectLeaders => {
                 let topics = vec![with!(m::elect_leaders_request::TopicPartitions { topic: TopicName(text(&actor.topic)), partitions: [0] })];
                 self.ask(with!(m::ElectLeadersRequest { topic_partitions: topics }), may(Alter)).await;

@@ -52,10 +52,10 @@ impl Broker {
         Some(transactions)
     }
 
-    /// The idempotent and transactional producers of a partition that this node leads.
+    /// The idempotent and transactional producers in this node's replica of a partition.
     ///
     /// # Errors
-    /// [`FetchError::NotLeader`].
+    /// [`FetchError::NotLeader`] if it has no such replica.
     #[boxed]
     pub async fn producers(
         &self,

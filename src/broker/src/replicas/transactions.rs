@@ -34,9 +34,8 @@ impl ReplicaLoop {
             }
             Inspection::Producers(partition, reply_tx) => {
                 let replica = self.slots.get(&partition).map(|slot| &slot.replica);
-                let leader = replica.filter(|replica| replica.read_view().leading.is_some());
-                let _ =
-                    reply_tx.send(leader.map(|replica| replica.log().producers().iter().collect()));
+                let producers = replica.map(|replica| replica.log().producers().iter().collect());
+                let _ = reply_tx.send(producers);
             }
         }
     }

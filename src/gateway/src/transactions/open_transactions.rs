@@ -123,7 +123,7 @@ impl<'a> Transactions<'a> {
 }
 
 impl<'a> Logs<'a> {
-    /// The idempotent and transactional producers of a partition that this node leads (KIP-664).
+    /// The idempotent and transactional producers in this node's replica of a partition (KIP-664).
     ///
     /// # Errors
     /// `TOPIC_AUTHORIZATION_FAILED`; `NOT_LEADER_OR_FOLLOWER`.

@@ -1,6 +1,7 @@
 //! Requests that describe or change topics, settings and the cluster.
 
 pub(crate) mod alter_configs;
+pub(crate) mod alter_log_dirs;
 pub(crate) mod create_partitions;
 pub(crate) mod create_topics;
 pub(crate) mod delete_records;

@@ -17,10 +17,9 @@ use kafka_protocol::messages::write_txn_markers_response::{
     self as markers, WriteTxnMarkersResponse,
 };
 use quorate_auth::Operation;
-use quorate_gateway::{DescribedTransaction, TopicKey};
+use quorate_gateway::{Alphabet, DescribedTransaction, NamePattern, TopicKey};
 use quorate_metadata::{MetadataImage, TransactionalProducer, shard_of};
 use quorate_types::{ErrorCode, Offset, RequestError, TransactionKey};
-use regex::{Regex, RegexBuilder};
 use tokio::task::yield_now;
 
 use crate::api::transactions::{self, read_key, required};
@@ -40,11 +39,6 @@ const STATES: [&str; 8] = [
     "Dead",
     "PrepareEpochFence",
 ];
-/// Maximum length of a regular expression in bytes. Parsing a character class such as `\W` takes kilobytes of memory,
-/// which [`MAX_COMPILED_BYTES`] does not limit.
-const MAX_PATTERN_BYTES: usize = 1_024;
-/// Maximum size of a compiled pattern in bytes.
-const MAX_COMPILED_BYTES: usize = 1 << 20;
 /// Maximum number of producers per response.
 const MAX_PRODUCERS: usize = 200_000;
 
@@ -87,16 +81,6 @@ fn code_of(error: &RequestError) -> i16 {
     transactions::code_of(error, 0)
 }
 
-/// Compiles a regular expression that must match a whole transactional ID. Returns `None` if it is invalid or too
-/// large.
-fn compile(pattern: &str) -> Option<Regex> {
-    if pattern.len() > MAX_PATTERN_BYTES {
-        return None;
-    }
-    let mut builder = RegexBuilder::new(&format!("^(?:{pattern})$"));
-    builder.size_limit(MAX_COMPILED_BYTES).build().ok()
-}
-
 /// Lists the transactional IDs that this node coordinates. Clients query every broker and merge the results.
 pub(crate) async fn list(
     session: &Session,
@@ -131,11 +115,16 @@ pub(crate) async fn list(
         return Ok(Body::of(&base, version));
     }
 
-    let regex = pattern.and_then(compile);
-    if pattern.is_some() && regex.is_none() {
-        let code = ErrorCode::InvalidRegularExpression.number();
-        return Ok(Body::of(&base.with_error_code(code), version));
-    }
+    let pattern = pattern.map(|pattern| NamePattern::new(pattern, Alphabet::Unicode));
+    let pattern = match pattern.transpose() {
+        Ok(pattern) => pattern,
+        Err(error) => {
+            return Ok(Body::of(
+                &base.with_error_code(error.code.number()),
+                version,
+            ));
+        }
+    };
 
     let image = session.caller.metadata();
     let me = session.gateway().me();
@@ -153,10 +142,10 @@ pub(crate) async fn list(
             continue;
         }
 
-        if let Some(regex) = &regex {
+        if let Some(pattern) = &pattern {
             // A single match can take milliseconds, and this thread also serves other clients.
             yield_now().await;
-            if !regex.is_match(name.as_str()) {
+            if !pattern.is_match(name.as_str()) {
                 continue;
             }
         }
@@ -281,7 +270,10 @@ pub(crate) async fn describe_producers(
                     .last
                     .last()
                     .map(|(first, count, _)| first.plus(count - 1).to_signed());
+                // Kafka reports the coordinator epoch of the producer's last marker, which is always 0 in Quorate.
+                let is_transactional = producer.id.transactional_number().is_some();
                 producers::ProducerState::default()
+                    .with_coordinator_epoch(if is_transactional { 0 } else { -1 })
                     .with_producer_id(producer.id.to_signed().into())
                     .with_producer_epoch(producer.epoch.to_signed().into())
                     .with_last_sequence(last_sequence.unwrap_or(-1))
@@ -323,6 +315,9 @@ pub(crate) async fn write_markers(
         let commits = marker.bool()?;
         let topics = marker.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
         let _coordinator_epoch = marker.i32()?;
+        if version >= 2 {
+            let _transaction_version = marker.i8()?;
+        }
         Ok((key, commits, topics))
     })?;
     request.tags()?;
@@ -364,5 +359,6 @@ pub(crate) async fn write_markers(
                 .with_topics(results.collect()),
         );
     }
-    Ok(Body::of(&response, version))
+    // The library lacks version 2, which has the same fields.
+    Ok(Body::of(&response, 1))
 }

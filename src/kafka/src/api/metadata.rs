@@ -11,7 +11,7 @@ use kafka_protocol::messages::metadata_response::{
 };
 use kafka_protocol::messages::{BrokerId, MetadataResponse};
 use quorate_auth::Resource;
-use quorate_gateway::{NewTopic, TopicKey};
+use quorate_gateway::{METADATA_TOPIC, NewTopic, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage, Registration, Topic};
 use quorate_types::{
     Endpoint, ErrorCode, NodeId, PartitionId, RequestError, Timestamp, TopicId, TopicPartition,
@@ -28,7 +28,12 @@ use crate::session::{Session, node_number};
 /// The value of an authorized operations field if the client did not request it.
 pub(crate) const OPERATIONS_OMITTED: i32 = i32::MIN;
 /// Kafka's internal topics. They do not exist in Quorate, and must never be created automatically.
-const INTERNAL_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
+const INTERNAL_TOPICS: [&str; 4] = [
+    "__consumer_offsets",
+    "__transaction_state",
+    "__share_group_state",
+    METADATA_TOPIC,
+];
 
 /// The longest time that a node needs to detect that another node's connection has broken.
 const FAILURE_DETECTION_TIME: Duration = Duration::from_millis(10);
@@ -110,7 +115,8 @@ pub(crate) async fn handle(
     let lookups = topics.iter().copied().zip(lookups);
 
     let image = session.caller.metadata();
-    let restarting = restarting_brokers(session, &image);
+    let mut restarting = restarting_brokers(session, &image);
+    restarting.extend(exited_brokers(session, &image, &requested));
     if requested.topics.is_some() {
         let response = respond(session, &image, version, &requested, lookups, &restarting);
         return Ok(Body::of(&response, version));
@@ -235,7 +241,7 @@ async fn find(
 /// rebalances.
 ///
 /// A broker that stopped responding without a controlled shutdown is never listed, because clients abandon it only when
-/// it disappears from the list. Nor is any fenced broker listed on a new connection: the client may have no other
+/// it disappears from the list. Nor are these brokers listed on a new connection: the client may have no other
 /// connection, and could end up waiting for an address that does not respond.
 fn restarting_brokers(session: &Session, image: &MetadataImage) -> Vec<NodeId> {
     if !session.has_served_request {
@@ -255,6 +261,29 @@ fn restarting_brokers(session: &Session, image: &MetadataImage) -> Vec<NodeId> {
     fenced
         .filter(stopped_recently)
         .map(|broker| broker.node)
+        .collect()
+}
+
+/// Returns the fenced brokers that stay listed for librdkafka because their process has just exited (M31).
+///
+/// If one response both replaces a leader and omits it, librdkafka usually forgets the new leader along with the old one, and
+/// asks again only after a second. Other clients gain nothing from a dead broker, and might connect to it. Neither do admin
+/// clients, which name no topic when they look for brokers, and then wait for a response from each one.
+fn exited_brokers(
+    session: &Session,
+    image: &MetadataImage,
+    requested: &MetadataRequest<'_>,
+) -> Vec<NodeId> {
+    let is_librdkafka = session.refresh.is_some();
+    if !is_librdkafka || requested.topics.as_ref().is_some_and(Vec::is_empty) {
+        return Vec::new();
+    }
+
+    let brokers = image.brokers().values();
+    let fenced = brokers.filter(|broker| broker.state == BrokerState::Fenced);
+    fenced
+        .map(|broker| broker.node)
+        .filter(|node| session.caller.topics().has_just_exited(*node))
         .collect()
 }
 

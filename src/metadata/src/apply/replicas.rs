@@ -171,7 +171,7 @@ impl PendingImage<'_> {
         };
         self.emit(self.subject(id), kind, cause.clone());
         if self.can_finish(id, &new) {
-            self.finish_move(id, new, has_dropped_replica);
+            self.finish_move(id, new, has_dropped_replica, change.keeps_leader);
         } else {
             self.update_partition(id, new, cause);
         }
@@ -250,18 +250,21 @@ impl PendingImage<'_> {
                 && self.can_finish(id, &old)
             {
                 let has_dropped_replica = false;
-                self.finish_move(id, Registration::clone(&old), has_dropped_replica);
+                let keeps_leader = false;
+                let new = Registration::clone(&old);
+                self.finish_move(id, new, has_dropped_replica, keeps_leader);
             }
         }
     }
 
     /// Reduces the replicas to the target, and elects its first member that can lead. `has_dropped_replica` is set if
-    /// the same command has already removed a replica.
+    /// the same command has already removed a replica. With `keeps_leader`, a leader that is in the target stays.
     fn finish_move(
         &mut self,
         id: TopicPartition,
         mut new: Registration,
         has_dropped_replica: bool,
+        keeps_leader: bool,
     ) {
         let target: Vec<NodeId> = new.target().collect();
         let removes_replica = has_dropped_replica || !new.removing.is_empty();
@@ -281,7 +284,9 @@ impl PendingImage<'_> {
         }
 
         let mut elected = new.clone();
-        self.elect(id, &mut elected, None, Unclean::Never);
+        if !(keeps_leader && new.leader.is_some_and(|leader| target.contains(&leader))) {
+            self.elect(id, &mut elected, None, Unclean::Never);
+        }
         if new.leader.is_some() && elected.leader != new.leader {
             new = elected;
         } else if removes_replica {
@@ -338,8 +343,6 @@ impl PendingImage<'_> {
 
         let message = if old.election.is_some() {
             "the partition is waiting for its replicas to report their logs".to_owned()
-        } else if !self.settings(id).unclean_leader_election {
-            "the topic does not have unclean.leader.election.enable=true".to_owned()
         } else if !self.are_electable_replicas_gone(&old, None) {
             "a replica with all acknowledged records is about to return".to_owned()
         } else if !old.has_replica(node) || !self.image.is_active(node) {

@@ -65,6 +65,9 @@ pub struct ReplicaChange {
     pub partition_epoch: Option<PartitionEpoch>,
     /// Whether to refuse a target that would change the replication factor (KIP-860).
     pub keeps_factor: bool,
+    /// Whether a change that finishes at once keeps a leader that is in the target, as in Kafka (OPS-6).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_leader: bool,
 }
 
 impl ReplicaChange {
@@ -79,6 +82,7 @@ impl ReplicaChange {
             reason: MoveReason::Asked,
             partition_epoch: None,
             keeps_factor: false,
+            keeps_leader: false,
         }
     }
 }

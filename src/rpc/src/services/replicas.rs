@@ -106,6 +106,7 @@ impl Replicas for GrpcServices {
             allow_down_brokers: false,
             dry_run: request.dry_run,
             keeps_factor: false,
+            keeps_leader: false,
         };
 
         let outcomes = caller

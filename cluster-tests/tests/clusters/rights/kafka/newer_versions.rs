@@ -1,4 +1,4 @@
-//! Converts between the newest versions of the share APIs that `kafka-protocol` has, and the ones after them.
+//! Converts between the newest versions of APIs that `kafka-protocol` has, and the ones after them.
 
 use bytes::{Buf, Bytes};
 use kafka_protocol::messages::ApiKey;
@@ -16,6 +16,11 @@ fn skip_string(bytes: &mut &[u8]) {
 
 /// Adds the fields of the newer version to the body of a request, with zeros as their values.
 pub fn upgrade_request(key: i16, version: i16, body: &mut Vec<u8>) {
+    if (key, version) == (ApiKey::WriteTxnMarkers as i16, 2) {
+        // The transaction version comes before the tagged fields of the only marker and of the request.
+        body.insert(body.len() - 2, 0);
+    }
+
     // The bytes between the member ID and the new fields, and the size of those.
     let (before, added) = match (ApiKey::try_from(key).unwrap(), version) {
         (ApiKey::ShareFetch, 2) => (24, 2),
@@ -46,6 +51,14 @@ pub fn downgrade_response(key: i16, version: i16, body: Bytes) -> Bytes {
             rest.advance(6);
             skip_string(&mut rest);
             remove(&mut rest, 4);
+        }
+        (ApiKey::DescribeLogDirs, 5) => {
+            rest.advance(6);
+            if length(&mut rest) == 1 {
+                // The flag for a cordoned directory comes before its tagged fields and those of the response.
+                rest.advance(rest.len() - 3);
+                remove(&mut rest, 1);
+            }
         }
         (ApiKey::DescribeShareGroupOffsets, 1) => {
             rest.advance(4);

@@ -30,6 +30,8 @@ struct RequestedTopic {
     new: NewTopic,
     /// The manual replica assignment: partition indexes with their broker IDs.
     assignments: Vec<(i32, Vec<i32>)>,
+    /// The first setting whose value is null.
+    null_setting: Option<String>,
 }
 
 /// Parses a number of partitions or replicas, where -1 means the default. Other negative numbers become 0, which the
@@ -69,7 +71,8 @@ fn decode_topic(request: &mut Reader<'_>) -> Decoded<RequestedTopic> {
         Ok((name, setting.nullable_string()?.map(str::to_owned)))
     })?;
 
-    // A setting without a value keeps its default.
+    let null_setting = settings.iter().find(|(_, value)| value.is_none());
+    let null_setting = null_setting.map(|(name, _)| name.clone());
     let config = settings
         .into_iter()
         .filter_map(|(name, value)| Some((name, value?)));
@@ -82,6 +85,7 @@ fn decode_topic(request: &mut Reader<'_>) -> Decoded<RequestedTopic> {
             ..NewTopic::default()
         },
         assignments,
+        null_setting,
     })
 }
 
@@ -174,6 +178,15 @@ async fn create(
     }
 
     let topics = session.caller.topics();
+    if let Some(setting) = &requested.null_setting {
+        // A missing permission and an existing topic are reported first, as in Kafka.
+        let validate_only = true;
+        topics.create(new, validate_only).await?;
+        let why =
+            format!("the value of {setting:.255} is null; omit the setting to get its default");
+        return Err(RequestError::new(ErrorCode::InvalidConfig, why));
+    }
+
     let result = timeout(time_limit, topics.create(new.clone(), validate_only)).await;
     let topic = result.unwrap_or_else(|_late| {
         let why = "the topic may still be created; check whether it exists before you try again";

@@ -7,7 +7,9 @@ use kafka_protocol::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use quorate_auth::{Operation, Resource};
-use quorate_config::{SettingSource, Throttle, TopicDefaults, TopicSetting, TopicValue};
+use quorate_config::{
+    GroupSetting, SettingSource, Throttle, TopicDefaults, TopicSetting, TopicValue,
+};
 use quorate_gateway::TopicKey;
 use quorate_types::{ErrorCode, GroupId, NodeId, PartitionId, RequestError, TopicPartition};
 
@@ -20,8 +22,8 @@ use crate::session::Session;
 /// Kafka's config resource types.
 pub(crate) const TOPIC: i8 = 2;
 pub(crate) const BROKER: i8 = 4;
-const BROKER_LOGGER: i8 = 8;
-const CLIENT_METRICS: i8 = 16;
+pub(crate) const BROKER_LOGGER: i8 = 8;
+pub(crate) const CLIENT_METRICS: i8 = 16;
 pub(crate) const GROUP: i8 = 32;
 
 /// Kafka's config sources: set on the topic, set dynamically for one broker or for all, set statically on the node, the
@@ -322,17 +324,38 @@ async fn settings_of_topic(
     Ok(entries.collect())
 }
 
+/// The name under which Kafka lists the default of a group setting: that of its broker setting, if it has one.
+fn broker_name(setting: &GroupSetting) -> String {
+    match setting.name {
+        "consumer.session.timeout.ms"
+        | "consumer.heartbeat.interval.ms"
+        | "share.session.timeout.ms"
+        | "share.heartbeat.interval.ms"
+        | "share.record.lock.duration.ms"
+        | "share.delivery.count.limit"
+        | "share.partition.max.record.locks" => format!("group.{}", setting.name),
+        name => name.to_owned(),
+    }
+}
+
 /// As in Kafka, a group that does not exist is not an error.
 async fn settings_of_group(
     session: &Session,
     name: &str,
 ) -> Result<Vec<DescribeConfigsResourceResult>, RequestError> {
     let group = group_of(name)?;
-    let settings = session.caller.groups().settings(&group).await?;
+    let groups = session.caller.groups();
+    let settings = groups.settings(&group).await?;
+    let node_settings = groups.node_settings();
 
     let entries = settings.into_iter().map(|(setting, value, is_set)| {
-        let source = if is_set { FROM_GROUP } else { FROM_DEFAULTS };
-        entry(setting.name, &value, source, setting.help)
+        let default = setting.default_on(&node_settings);
+        let mut synonyms = vec![synonym(&broker_name(setting), &default, FROM_DEFAULTS)];
+        if is_set {
+            synonyms.insert(0, synonym(setting.name, &value, FROM_GROUP));
+        }
+        entry(setting.name, &value, synonyms[0].source, setting.help)
+            .with_synonyms(synonyms)
             .with_config_type(value_type(&setting.kind))
     });
     Ok(entries.collect())

@@ -4,6 +4,7 @@ use kafka_protocol::messages::describe_quorum_response::{
     Listener, Node, PartitionData, ReplicaState, TopicData,
 };
 use kafka_protocol::messages::{BrokerId, DescribeQuorumResponse};
+use quorate_gateway::METADATA_TOPIC;
 use quorate_quorum::{QuorumDescription, QuorumMember};
 use quorate_types::{Endpoint, ErrorCode, Timestamp};
 
@@ -13,8 +14,6 @@ use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::{Session, node_number};
 
-/// Kafka's topic name for the metadata log.
-const METADATA: &str = "__cluster_metadata";
 /// Reported for an unknown offset or timestamp.
 const UNKNOWN: i64 = -1;
 
@@ -42,7 +41,7 @@ pub(crate) async fn handle(
 
     let topics = topics.iter().map(|(name, indexes)| {
         let partitions = indexes.iter().map(|index| match (*name, *index) {
-            (METADATA, 0) => match &description {
+            (METADATA_TOPIC, 0) => match &description {
                 Ok(quorum) => partition(version, quorum, committed),
                 Err(error) => PartitionData::default()
                     .with_error_code(ErrorCode::NotLeaderOrFollower.number())

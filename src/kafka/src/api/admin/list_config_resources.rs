@@ -6,8 +6,9 @@ use std::ops::Bound;
 use kafka_protocol::messages::ListConfigResourcesResponse;
 use kafka_protocol::messages::list_config_resources_response::ConfigResource;
 use quorate_auth::{Operation, Resource};
+use quorate_types::ErrorCode;
 
-use crate::api::admin::describe_configs::{BROKER, GROUP, TOPIC};
+use crate::api::admin::describe_configs::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC};
 use crate::api::{outcome, text};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
@@ -34,6 +35,13 @@ pub(crate) async fn handle(
             &ListConfigResourcesResponse::default().with_error_code(code),
             version,
         ));
+    }
+
+    let all_kinds = [TOPIC, BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP];
+    if kinds.iter().flatten().any(|kind| !all_kinds.contains(kind)) {
+        let code = ErrorCode::UnsupportedVersion.number();
+        let response = ListConfigResourcesResponse::default().with_error_code(code);
+        return Ok(Body::of(&response, version));
     }
 
     let is_requested = |kind: i8| {

@@ -71,6 +71,7 @@ pub(crate) async fn alter(
         force: true,
         allow_down_brokers: true,
         keeps_factor: !may_change_factor,
+        keeps_leader: true,
         ..ReassignOptions::default()
     };
     let response = AlterPartitionReassignmentsResponse::default()

@@ -1,5 +1,9 @@
 //! The life of a share group (KIP-932), with one request of each API.
 
+mod fetches;
+mod locks;
+mod workers;
+
 use kafka_protocol::messages::alter_share_group_offsets_request::{
     AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
@@ -15,7 +19,10 @@ use uuid::Uuid;
 use crate::tests::kafka::{KafkaClient, name, text};
 
 /// The API keys and versions that `kafka-protocol` cannot encode yet. `clusters/rights.rs` and `.ci/kafka queues` try them.
-pub(crate) const NEWER_VERSIONS: [(i16, i16); 3] = [
+pub(crate) const NEWER_VERSIONS: [(i16, i16); 6] = [
+    (ApiKey::ListOffsets as i16, 11),
+    (ApiKey::WriteTxnMarkers as i16, 2),
+    (ApiKey::DescribeLogDirs as i16, 5),
     (ApiKey::ShareFetch as i16, 2),
     (ApiKey::ShareAcknowledge as i16, 2),
     (ApiKey::DescribeShareGroupOffsets as i16, 1),

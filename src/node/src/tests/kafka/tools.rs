@@ -21,6 +21,7 @@ use crate::tests::{
 pub(crate) async fn tools(client: &mut KafkaClient) {
     elections(client).await;
     reassignments(client).await;
+    moves_between_directories(client).await;
     for version in 1..=4 {
         let topic = DescribableLogDirTopic::default()
             .with_topic(name("t"))
@@ -86,6 +87,34 @@ pub(crate) async fn tools(client: &mut KafkaClient) {
     assert_eq!(refused, ErrorCode::GroupIdNotFound.number());
     let listed = client.call(5, &ListGroupsRequest::default()).await;
     assert!(listed.groups.iter().all(|group| group.group_id != ghost()));
+}
+
+async fn moves_between_directories(client: &mut KafkaClient) {
+    use kafka_protocol::ResponseError::{LogDirNotFound, ReplicaNotAvailable};
+    use kafka_protocol::messages::alter_replica_log_dirs_request::{
+        AlterReplicaLogDir, AlterReplicaLogDirTopic,
+    };
+
+    let description = client.call(4, &DescribeLogDirsRequest::default()).await;
+    let own_path = description.results[0].log_dir.clone();
+    for (version, path, expected) in [
+        (1, own_path, [0, ReplicaNotAvailable.code()]),
+        (2, text("/other"), [LogDirNotFound.code(); 2]),
+    ] {
+        let topic = AlterReplicaLogDirTopic::default()
+            .with_name(name("t"))
+            .with_partitions(vec![0, 700]);
+        let directory = AlterReplicaLogDir::default()
+            .with_path(path)
+            .with_topics(vec![topic]);
+        let request = AlterReplicaLogDirsRequest::default().with_dirs(vec![directory]);
+        let response = client.call(version, &request).await;
+        let codes = response.results[0]
+            .partitions
+            .iter()
+            .map(|it| it.error_code);
+        assert!(codes.eq(expected), "{response:?}");
+    }
 }
 
 async fn reassignments(client: &mut KafkaClient) {

@@ -121,6 +121,9 @@ pub(crate) async fn settings(client: &mut KafkaClient) {
         let listed = client.call(version, &request).await;
         assert_eq!(listed.error_code, 0);
     }
+    let request = ListConfigResourcesRequest::default().with_resource_types(vec![0]);
+    let code = client.call(1, &request).await.error_code;
+    assert_eq!(code, ErrorCode::UnsupportedVersion.number());
 }
 
 /// MirrorMaker 2 deletes every setting that has its default in the other cluster, whether this one has it or not.
