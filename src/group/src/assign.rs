@@ -1,12 +1,15 @@
 //! The assignors, which compute the target assignment of a group. They depend only on the members, their subscriptions and
 //! the partitions that they currently own, so every node computes the same result.
 
+mod shares;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::{Assignor, InstanceId, MemberId, PartitionId, TopicId, TopicPartition};
+
+use crate::assign::shares::{Share, TopicShares, distribute};
 
 /// A group member as the assignor sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -102,131 +105,72 @@ fn by_member_id(
     members.keys().cloned().zip(shares).collect()
 }
 
-/// The target assignment while it is being built. The outer vectors are indexed by member.
-struct TargetBuilder {
-    movable: Vec<BTreeSet<TopicPartition>>,
-    /// Owned partitions that are in use. They move last.
-    in_use: Vec<BTreeSet<TopicPartition>>,
-    subscribers: BTreeMap<TopicId, Vec<usize>>,
-}
-
-impl TargetBuilder {
-    fn load(&self, member: usize) -> usize {
-        self.movable[member].len() + self.in_use[member].len()
-    }
-
-    /// The partition of a topic that a member would give up first.
-    fn next_to_move(&self, member: usize, topic: TopicId) -> Option<TopicPartition> {
-        let first = TopicPartition::new(topic, PartitionId::ZERO);
-        let last = TopicPartition::new(topic, PartitionId::new(u32::MAX));
-        let last_in = |share: &BTreeSet<_>| share.range(first..=last).next_back().copied();
-        last_in(&self.movable[member]).or_else(|| last_in(&self.in_use[member]))
-    }
-
-    fn remove(&mut self, member: usize, partition: TopicPartition) {
-        if !self.movable[member].remove(&partition) {
-            self.in_use[member].remove(&partition);
-        }
-    }
-
-    /// The subscriber of a topic with the fewest partitions; the first one on a tie.
-    fn least_loaded(&self, topic: TopicId) -> Option<usize> {
-        let subscribers = self.subscribers.get(&topic)?;
-        subscribers
-            .iter()
-            .copied()
-            .min_by_key(|member| self.load(*member))
-    }
-
-    fn add(&mut self, member: usize, partition: TopicPartition) {
-        self.movable[member].insert(partition);
-    }
-}
-
-/// The uniform sticky assignor. In its result, no single move to another subscriber would make the assignment more even.
-/// A member keeps the partitions that it owns unless the balance requires a move.
+/// The uniform sticky assignor. It makes the members' numbers of partitions as equal as their subscriptions allow, then
+/// spreads each topic as evenly as those numbers allow, and moves no more partitions than that takes.
 fn uniform(
     members: &BTreeMap<MemberId, Subscriber>,
     topics: &BTreeMap<TopicId, u32>,
 ) -> Assignment {
-    let mut target = TargetBuilder {
-        movable: vec![BTreeSet::new(); members.len()],
-        in_use: vec![BTreeSet::new(); members.len()],
-        subscribers: subscribers(members, topics),
-    };
+    // Topics with few subscribers have few choices, so they go first.
+    let mut subscribers = Vec::from_iter(subscribers(members, topics));
+    subscribers.retain(|(_, subscribers)| !subscribers.is_empty());
+    subscribers.sort_by_key(|(_, subscribers)| subscribers.len());
 
-    // Members keep the partitions that still exist and that they still subscribe to.
+    let mut owned = owned_partitions(members, topics);
+    let topic_shares = subscribers.iter().map(|(topic, subscribers)| {
+        let owners = owned.entry(*topic).or_default();
+        let share_of = |member: &usize| Share::new(*member, owners.get(member).map_or(0, Vec::len));
+        TopicShares {
+            shares: subscribers.iter().map(share_of).collect(),
+            free: topics[topic] as usize - owners.values().map(Vec::len).sum::<usize>(),
+        }
+    });
+    let mut topic_shares: Vec<TopicShares> = topic_shares.collect();
+    distribute(&mut topic_shares, members.len());
+
+    let mut targets = vec![BTreeSet::new(); members.len()];
+    for ((topic, _), topic_shares) in subscribers.iter().zip(topic_shares) {
+        let mut unassigned: BTreeSet<_> = partitions(*topic, topics[topic]).collect();
+        // Each missing partition with its turn, so that the members take turns at the unassigned ones.
+        let mut vacancies = Vec::new();
+        for share in topic_shares.shares {
+            let owned = owned[topic]
+                .get(&share.member)
+                .map_or(&[][..], Vec::as_slice);
+            for partition in owned.iter().take(share.target) {
+                unassigned.remove(partition);
+                targets[share.member].insert(*partition);
+            }
+            vacancies.extend((owned.len()..share.target).map(|turn| (turn, share.member)));
+        }
+
+        vacancies.sort_by_key(|(turn, _)| *turn);
+        for ((_, member), partition) in vacancies.into_iter().zip(unassigned) {
+            targets[member].insert(partition);
+        }
+    }
+    by_member_id(members, targets)
+}
+
+/// Returns the partitions that members can keep, by topic and member index: those that still exist and that their owner still
+/// subscribes to. Partitions that are in use come first, because the last ones move.
+fn owned_partitions(
+    members: &BTreeMap<MemberId, Subscriber>,
+    topics: &BTreeMap<TopicId, u32>,
+) -> BTreeMap<TopicId, BTreeMap<usize, Vec<TopicPartition>>> {
+    let mut owned: BTreeMap<TopicId, BTreeMap<usize, Vec<TopicPartition>>> = BTreeMap::new();
     let mut assigned = BTreeSet::new();
     for (index, member) in members.values().enumerate() {
-        for partition in &member.owned {
+        let in_use = member.owned.intersection(&member.in_use);
+        for partition in in_use.chain(member.owned.difference(&member.in_use)) {
             let topic = partition.topic_id;
             let partition_count = topics.get(&topic);
             let exists = partition_count.is_some_and(|count| partition.partition.get() < *count);
             if exists && member.topics.contains(&topic) && assigned.insert(*partition) {
-                if member.in_use.contains(partition) {
-                    target.in_use[index].insert(*partition);
-                } else {
-                    target.add(index, *partition);
-                }
+                let owners = owned.entry(topic).or_default();
+                owners.entry(index).or_default().push(*partition);
             }
         }
     }
-
-    // Assign the remaining partitions, starting with the topics that have the fewest subscribers.
-    let mut order: Vec<(usize, TopicId)> = target
-        .subscribers
-        .iter()
-        .map(|(topic, subscribers)| (subscribers.len(), *topic))
-        .collect();
-    order.sort_unstable();
-    for (_, topic) in &order {
-        for partition in partitions(*topic, topics[topic]) {
-            if !assigned.contains(&partition)
-                && let Some(least_loaded) = target.least_loaded(*topic)
-            {
-                target.add(least_loaded, partition);
-            }
-        }
-    }
-
-    balance(&mut target, &order);
-    for (share, in_use) in target.movable.iter_mut().zip(target.in_use) {
-        share.extend(in_use);
-    }
-    by_member_id(members, target.movable)
-}
-
-/// Moves partitions one by one until no move makes the assignment more even. Each move lowers the
-/// sum of the squared loads, so the loop ends.
-fn balance(target: &mut TargetBuilder, order: &[(usize, TopicId)]) {
-    loop {
-        let mut has_moved = false;
-        for (_, topic) in order {
-            let Some(subscribers) = target.subscribers.get(topic).cloned() else {
-                continue;
-            };
-            // Take the last partition of the member with the most partitions.
-            while let Some(least_loaded) = target.least_loaded(*topic) {
-                let owners = subscribers
-                    .iter()
-                    .copied()
-                    .filter(|member| target.next_to_move(*member, *topic).is_some());
-                let Some(most_loaded) = owners.max_by_key(|member| target.load(*member)) else {
-                    break;
-                };
-                if target.load(least_loaded) + 1 >= target.load(most_loaded) {
-                    break;
-                }
-                let Some(partition) = target.next_to_move(most_loaded, *topic) else {
-                    break;
-                };
-                target.remove(most_loaded, partition);
-                target.add(least_loaded, partition);
-                has_moved = true;
-            }
-        }
-        if !has_moved {
-            return;
-        }
-    }
+    owned
 }

@@ -76,6 +76,67 @@ fn a_joining_member_gets_its_share_and_nothing_else_moves() {
     }
 }
 
+/// How many partitions of a topic each member has.
+fn spread(assignment: &Assignment, topic: TopicId) -> Vec<usize> {
+    let of_topic =
+        |has: &BTreeSet<TopicPartition>| has.iter().filter(|id| id.topic_id == topic).count();
+    assignment.values().map(of_topic).collect()
+}
+
+#[test]
+fn a_joining_member_gets_its_share_of_each_topic() {
+    let topics = BTreeMap::from([(topic(1), 6), (topic(2), 6)]);
+    let one = group(&[&[1, 2]]);
+    let before = assign(Assignor::Uniform, &one, &topics);
+    let mut two = settled(&one, &before);
+    two.insert(member(1), reading(&[1, 2]));
+
+    let after = assign(Assignor::Uniform, &two, &topics);
+    assert_eq!(spread(&after, topic(1)), [3, 3]);
+    assert_eq!(spread(&after, topic(2)), [3, 3]);
+    assert_eq!(moved(&before, &after), 6);
+}
+
+#[test]
+fn members_exchange_partitions_to_spread_their_topics() {
+    let topics = BTreeMap::from([(topic(1), 2), (topic(2), 2), (topic(3), 2)]);
+    let mut members = group(&[&[1, 2], &[1, 2], &[1, 3]]);
+    for (number, member) in (1..).zip(members.values_mut()) {
+        member.owned = [at(number, 0), at(number, 1)].into();
+    }
+
+    // The third member is fully loaded with a topic that only it reads.
+    let assignment = assign(Assignor::Uniform, &members, &topics);
+    assert_eq!(spread(&assignment, topic(1)), [1, 1, 0]);
+    assert_eq!(spread(&assignment, topic(2)), [1, 1, 0]);
+}
+
+#[test]
+fn ten_thousand_partitions_of_many_topics_stay_spread_as_members_join_and_leave() {
+    let numbers = Vec::from_iter(0..100);
+    let topics = numbers.iter().map(|number| (topic(*number), 100)).collect();
+    let mut members = BTreeMap::new();
+    for count in [1, 30, 31, 29] {
+        members.retain(|id, _| (0..count).any(|number| *id == member(number)));
+        for number in members.len()..count {
+            members.insert(member(number), reading(&numbers));
+        }
+
+        let assignment = assign(Assignor::Uniform, &members, &topics);
+        assert!(is_even(&sizes(&assignment)));
+        assert!(
+            topics
+                .keys()
+                .all(|topic| is_even(&spread(&assignment, *topic)))
+        );
+        members = settled(&members, &assignment);
+    }
+}
+
+fn is_even(counts: &[usize]) -> bool {
+    counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1
+}
+
 #[test]
 fn a_surplus_member_gets_nothing_until_another_leaves() {
     let topics = BTreeMap::from([(topic(1), 2)]);
@@ -202,5 +263,35 @@ proptest! {
         }
         let again = assign(Assignor::Uniform, &settled(&members, &assignment), &topics);
         prop_assert_eq!(again, assignment);
+    }
+
+    #[test]
+    fn members_with_the_same_subscription_get_equal_shares_of_each_topic(
+        (mut members, topics) in any_group()
+    ) {
+        for member in members.values_mut() {
+            member.topics = topics.keys().copied().collect();
+        }
+        let assignment = assign(Assignor::Uniform, &members, &topics);
+        prop_assert!(is_even(&sizes(&assignment)));
+        for topic in topics.keys() {
+            prop_assert!(is_even(&spread(&assignment, *topic)), "{assignment:?}");
+        }
+    }
+
+    /// Otherwise, a rebalance could go on forever.
+    #[test]
+    fn partitions_on_their_way_to_a_new_owner_cause_no_further_revocation(
+        (members, topics) in any_group(),
+        has_arrived in prop::collection::vec(any::<bool>(), 48),
+    ) {
+        let mut members = settled(&members, &assign(Assignor::Uniform, &members, &topics));
+        let mut has_arrived = has_arrived.into_iter();
+        for member in members.values_mut() {
+            member.owned.retain(|_| has_arrived.next().unwrap());
+        }
+        for (id, target) in assign(Assignor::Uniform, &members, &topics) {
+            prop_assert!(target.is_superset(&members[&id].owned));
+        }
     }
 }
