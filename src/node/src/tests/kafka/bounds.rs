@@ -83,7 +83,10 @@ async fn expensive_requests_are_refused(client: &mut KafkaClient) {
     assert_ne!(topics[999].error_message, Some(text("")));
     assert_eq!(topics[1_000].error_message, Some(text("")));
 
-    let code = client.call(2, &list(&"a".repeat(1_025))).await.error_code;
+    let code = client
+        .call(2, &list(&r"\W".repeat(16_000)))
+        .await
+        .error_code;
     assert_eq!(code, ErrorCode::InvalidRegularExpression.number());
 
     let mut request = join(bytes::Bytes::new());
