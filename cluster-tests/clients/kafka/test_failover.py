@@ -18,6 +18,9 @@ KILLS_PER_ROLE = by_tier(1, 5, 10)
 #: README.md says that Kafka clients with their default settings can take about 1 s after a crash. That is librdkafka's
 #: longest backoff between metadata requests (`retry.backoff.max.ms`). A gap from this bound on would round to 2 s.
 PROMISED_GAP_SECONDS = 1.5
+#: With librdkafka's defaults, this share of the kills may pause writes for longer than `SHORT_GAP_SECONDS`.
+LONG_GAP_SHARE = 0.1
+SHORT_GAP_SECONDS = 0.2
 
 
 @contextlib.contextmanager
@@ -105,3 +108,23 @@ def test_writes_resume_about_a_second_after_a_crash(cluster, role):
     # The promise describes the typical gap of a release build on an idle machine.
     if TIER != "quick":
         assert max(medians.values()) < PROMISED_GAP_SECONDS, medians
+
+
+@pytest.mark.nightly
+def test_librdkafka_resumes_at_once_after_a_crash(cluster):
+    """librdkafka pauses for a second if the response that names the new leaders omits the crashed node (M31)."""
+    gaps = []
+    for role in ROLES * by_tier(2, 10, 10):
+        # A new producer has no backoff from the previous kill. Its linger.ms is the default.
+        with Confluent(cluster.kafka_bootstrap, {"linger.ms": 5}) as writer:
+            writer.wait_for_writes()
+            gaps += crash_and_restart(cluster, role, [writer])
+
+    long_gaps = [gap for gap in gaps if gap > SHORT_GAP_SECONDS]
+    record_figure("median gap of librdkafka", statistics.median(gaps), "s")
+    record_figure("longest gap of librdkafka", max(gaps), "s")
+    record_figure(f"gaps above {SHORT_GAP_SECONDS} s in {len(gaps)} kills", len(long_gaps), "kills")
+
+    # The promise describes a release build on an idle machine.
+    if TIER != "quick":
+        assert len(long_gaps) <= LONG_GAP_SHARE * len(gaps), sorted(gaps)

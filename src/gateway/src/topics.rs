@@ -7,7 +7,7 @@ use quorate_auth::{Operation, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, Topic};
 use quorate_types::{
-    CurrentLeader, ErrorCode, PartitionId, RequestError, TopicId, TopicName, TopicPartition,
+    CurrentLeader, ErrorCode, NodeId, PartitionId, RequestError, TopicId, TopicName, TopicPartition,
 };
 
 use crate::caller::Topics;
@@ -129,6 +129,13 @@ impl<'a> Topics<'a> {
                 partition.missing_message(topic.name.as_str(), topic.partitions),
             )),
         }
+    }
+
+    /// Whether a broker was fenced within the last session timeout because its process had exited (M31).
+    pub fn has_just_exited(self, node: NodeId) -> bool {
+        self.gateway
+            .quorum()
+            .with_pulses(|pulses, now| pulses.has_just_exited(node, now))
     }
 
     /// Waits for this node's image to show leader changes that the node has already heard about. See

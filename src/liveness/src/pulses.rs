@@ -193,6 +193,21 @@ impl Pulses {
         (now > since && !self.was_paused(now)).then(|| now - since)
     }
 
+    /// Returns the time since the last pulse from a node.
+    pub fn last_pulse_age(&self, node: NodeId, now: Duration) -> Option<Duration> {
+        Some(now.saturating_sub(self.senders.get(&node)?.heard_at))
+    }
+
+    /// Whether this node has learned within the last session timeout that a broker's process has exited (M31).
+    pub fn has_just_exited(&self, node: NodeId, now: Duration) -> bool {
+        let exited_at = self
+            .roster
+            .members
+            .get(&node)
+            .and_then(|member| member.exited_at);
+        exited_at.is_some_and(|at| now < at + self.timing.session)
+    }
+
     /// Returns the nodes that are silent to this node, each with the duration of its silence.
     pub fn silent(&self, now: Duration) -> impl Iterator<Item = (NodeId, Duration)> {
         let nodes = self.senders.keys();

@@ -20,6 +20,8 @@ pub(crate) struct Member {
     pub(crate) changed_at: Duration,
     /// When this node last saw it fenced as vanished, that is, because its observers missed its pulses.
     pub(crate) vanished_at: Option<Duration>,
+    /// When this node saw it fenced because its process had exited. `None` if it has been fenced for another reason since.
+    pub(crate) exited_at: Option<Duration>,
     /// Its observers, active or not.
     pub(crate) observers: Vec<NodeId>,
 }
@@ -51,6 +53,7 @@ impl Roster {
                 record,
                 changed_at: now,
                 vanished_at: None,
+                exited_at: None,
                 observers: observers(node, &ids, &self.voters),
             };
 
@@ -60,6 +63,11 @@ impl Roster {
                 }
                 let has_vanished = record.vanished > old.record.vanished;
                 member.vanished_at = has_vanished.then_some(now).or(old.vanished_at);
+                if record.exited == old.record.exited {
+                    member.exited_at = old.exited_at;
+                } else if record.exited.is_some() {
+                    member.exited_at = Some(now);
+                }
                 if record.false_alarm > old.record.false_alarm {
                     false_alarms.push(node);
                 }

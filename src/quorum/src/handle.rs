@@ -196,6 +196,17 @@ impl QuorumHandle {
         self.core.with_pulses(|pulses, now| call(pulses, now))
     }
 
+    /// Returns the nodes that are silent to this one or have closed their pulse streams, each with the time since then.
+    pub fn lost_nodes(&self) -> Vec<(NodeId, Duration)> {
+        let disconnected = self.core.pulse_senders.disconnected();
+        self.with_pulses(|pulses, now| {
+            let disconnected = disconnected
+                .into_iter()
+                .filter_map(|node| Some((node, pulses.last_pulse_age(node, now)?)));
+            disconnected.chain(pulses.silent(now)).collect()
+        })
+    }
+
     /// The number of times that this process has seen a broker fenced because most nodes missed its pulses, and the
     /// number of those times in which the broker was only slow and returned within seconds (M30).
     pub fn silence_counts(&self) -> (u64, u64) {

@@ -37,8 +37,8 @@ impl LostLeaders {
 
     /// Waits until the image shows that all lost leaders have been fenced, or until the time for a decision has passed.
     pub(crate) async fn wait_for_decision(&self, quorum: &QuorumHandle) {
-        let silent: Vec<_> = quorum.with_pulses(|pulses, now| pulses.silent(now).collect());
-        for (node, silence) in silent {
+        // This node has no replication stream from a leader whose partitions it does not follow.
+        for (node, silence) in quorum.lost_nodes() {
             if silence < DECISION_TIME {
                 self.0.lock().insert(node, Instant::now() - silence);
             }

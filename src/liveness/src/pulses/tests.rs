@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_metadata::{BrokerState, Command, EventKind, MetadataImage, RegisterBroker};
+use quorate_metadata::{
+    BrokerState, Command, EventKind, MetadataImage, PROCESS_GONE, RegisterBroker,
+};
 use quorate_types::{DirectoryId, Endpoint, Incarnation, NodeId};
 
 use crate::tests::{LIFE, apply};
@@ -312,4 +314,27 @@ fn pulses_of_unknown_processes_are_refused() {
         let heard = cluster.nodes[0].on_pulse(node(from), life, pulse.clone(), cluster.now);
         assert_eq!(heard, Err(UnknownSender));
     }
+}
+
+#[test]
+fn an_exit_is_recent_for_one_session_and_a_silence_is_no_exit() {
+    let mut cluster = Cluster::new(5);
+    let has_just_exited =
+        |cluster: &Cluster, id| cluster.pulses(2).has_just_exited(node(id), cluster.now);
+    cluster.time_to_fence(4);
+
+    cluster.frozen = vec![4, 5];
+    let fence = Command::FenceBroker {
+        node: node(5),
+        epoch: cluster.image.broker(node(5)).unwrap().epoch,
+        cause: PROCESS_GONE.to_owned(),
+    };
+    apply(&mut cluster.image, fence);
+    cluster.run(50);
+    assert!(!has_just_exited(&cluster, 4));
+
+    cluster.run(2_900);
+    assert!(has_just_exited(&cluster, 5));
+    cluster.run(100);
+    assert!(!has_just_exited(&cluster, 5));
 }

@@ -118,6 +118,11 @@ impl Cause {
         matches!(&*self.0, Reason::Words(text) if text.starts_with(VANISHED))
     }
 
+    /// Whether the cause says that a broker was fenced because its process had exited (see [`PROCESS_GONE`]).
+    pub(crate) fn is_process_gone(&self) -> bool {
+        matches!(&*self.0, Reason::Words(text) if text.starts_with(PROCESS_GONE))
+    }
+
     /// The change in a broker's condition that this cause describes, if any.
     pub(crate) fn broker_change(&self) -> Option<BrokerChange> {
         let change = match &*self.0 {

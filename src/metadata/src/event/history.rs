@@ -49,6 +49,8 @@ pub struct LastBrokerEvents {
     /// The last time that the broker was fenced because it had *vanished*, which means that most of the nodes that monitor
     /// it had stopped receiving its heartbeats (M28).
     pub vanished: Option<RaftIndex>,
+    /// The last time that the broker was fenced, if that was because its process had exited (M17).
+    pub exited: Option<RaftIndex>,
     /// The last time that the broker was fenced as vanished, but was only slow and returned within seconds (M30).
     pub false_alarm: Option<RaftIndex>,
 }
@@ -144,7 +146,10 @@ impl History {
             self.last_of_broker(node, predicate)
                 .map(|entry| entry.index)
         };
+        let fencing = self.last_of_broker(node, |entry| entry.kind == EventKind::BrokerFenced);
+        let exit = fencing.filter(|entry| entry.cause.is_process_gone());
         LastBrokerEvents {
+            exited: exit.map(|entry| entry.index),
             changed: last(HistoryEntry::changes_broker_state),
             vanished: last(HistoryEntry::is_fencing_as_vanished),
             false_alarm: last(|entry| entry.kind == EventKind::FalseAlarm),

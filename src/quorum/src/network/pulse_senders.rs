@@ -19,6 +19,15 @@ impl PulseSenders {
         registration
     }
 
+    /// The nodes that had a stream open, and have none now.
+    pub(crate) fn disconnected(&self) -> Vec<NodeId> {
+        let senders = self.0.lock();
+        let closed = senders
+            .iter()
+            .filter(|(_, registration)| registration.strong_count() == 0);
+        closed.map(|(node, _)| *node).collect()
+    }
+
     pub(crate) fn contains(&self, node: NodeId) -> bool {
         let senders = self.0.lock();
         let registration = senders.get(&node);

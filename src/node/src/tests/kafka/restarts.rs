@@ -1,12 +1,14 @@
-//! What Kafka clients see of a broker that is stopped in order, or has vanished.
+//! What Kafka clients see of a broker that is stopped in order, has crashed or has vanished.
 
 use std::time::Duration;
 
 use kafka_protocol::messages::{ApiVersionsRequest, MetadataRequest};
-use quorate_metadata::{BrokerState, Command, RegisterBroker, VANISHED};
+use quorate_metadata::{BrokerState, Command, PROCESS_GONE, RegisterBroker, VANISHED};
 use quorate_types::{DirectoryId, Endpoint, ErrorCode, Incarnation, NodeId};
 
-use crate::tests::kafka::{KafkaClient, batch, listener, produce, start_kafka, text};
+use crate::tests::kafka::{
+    KafkaClient, batch, listener, produce, start_kafka, start_kafka_with, text,
+};
 use crate::tests::{DEADLINE, create_of, eventually, finish, plan, reserve_port, start_with, stop};
 
 /// The listed brokers with their racks.
@@ -138,6 +140,65 @@ async fn only_librdkafka_is_refused_after_a_broker_has_vanished() {
         // librdkafka's own pause before it sends a batch again.
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(code().await, 0);
+    }
+    finish(running).await;
+}
+
+/// M31.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crashed_broker_stays_listed_only_where_librdkafka_asks_for_leaders() {
+    let root = tempfile::tempdir().unwrap();
+    // The broker stays listed for one session.
+    let (running, at, _) = start_kafka_with(root.path(), |settings| {
+        settings.broker_session_timeout = Duration::from_secs(300);
+    })
+    .await;
+    let quorum = &running[0].quorum;
+    let listeners = quorum
+        .image()
+        .broker(NodeId::new(1))
+        .unwrap()
+        .listeners
+        .clone();
+    let (_silent, address) = reserve_port("127.0.0.22");
+    for (id, cause) in [(8, PROCESS_GONE), (9, VANISHED)] {
+        let node = NodeId::new(id.into());
+        let life = Incarnation {
+            start: 1,
+            random: 1,
+        };
+        let register = Command::RegisterBroker(RegisterBroker {
+            listeners: listeners.clone(),
+            ..RegisterBroker::new(
+                node,
+                DirectoryId::from_bytes([id; 16]),
+                life,
+                address.clone(),
+            )
+        });
+        quorum.propose(vec![register], DEADLINE).await.unwrap();
+        // The node must see the broker before it is fenced, as it does with one that has been running.
+        quorum.with_pulses(|_, _| ());
+
+        let epoch = quorum.image().broker(node).unwrap().epoch;
+        let cause = cause.to_owned();
+        let fence = Command::FenceBroker { node, epoch, cause };
+        quorum.propose(vec![fence], DEADLINE).await.unwrap();
+    }
+
+    for (software, topics, expected) in [
+        ("librdkafka", None, &[1, 8][..]),
+        ("librdkafka", Some(Vec::new()), &[1]),
+        ("apache-kafka-java", None, &[1]),
+    ] {
+        let mut client = KafkaClient::connect(&at).await;
+        let named = ApiVersionsRequest::default().with_client_software_name(text(software));
+        client.call(3, &named).await;
+        let response = client
+            .call(9, &MetadataRequest::default().with_topics(topics))
+            .await;
+        let nodes = response.brokers.iter().map(|broker| broker.node_id.0);
+        assert_eq!(nodes.collect::<Vec<_>>(), expected, "{software}");
     }
     finish(running).await;
 }
