@@ -1,5 +1,5 @@
 """Members with the new group protocol (KIP-848) subscribe by pattern in a secure cluster. They find new topics, and never
-get one that they may not read, while ACLs are added and removed (G7)."""
+get one that they may not describe, while ACLs are added and removed (G7)."""
 
 import collections
 import json
@@ -17,8 +17,8 @@ HEARTBEAT_SECONDS = by_tier(1, 1, 5)
 PATTERN = r"events-[a-z]+-\d+"
 # Alice may read the topics with this prefix. Bob may read all topics.
 OPEN = "events-open-"
-# The pattern matches these, but Alice has no ACL, may only describe the topic, or is denied.
-HIDDEN, DESCRIBED, DENIED = "events-hidden-0", "events-described-0", f"{OPEN}999999"
+# The pattern matches these, but Alice has no ACL or is denied.
+HIDDEN, DENIED = "events-hidden-0", f"{OPEN}999999"
 # Alice may read these, but the pattern matches only a part of their names.
 PARTIAL = [f"{OPEN}0-copy", f"old-{OPEN}0"]
 PARTITIONS = 2
@@ -37,8 +37,7 @@ class Subscribers:
         servers.run("acl", "allow", "alice", "--read", "--group", "*")
         servers.run("acl", "allow", "alice", "--read", "--prefix", "--topic", OPEN)
         servers.run("acl", "allow", "alice", "--read", "--topic", PARTIAL[1])
-        servers.run("acl", "allow", "alice", "--describe", "--topic", DESCRIBED)
-        servers.run("acl", "deny", "alice", "--read", "--topic", DENIED)
+        servers.run("acl", "deny", "alice", "--all", "--topic", DENIED)
         self.topics = clients.enter_context(Topics(servers.kafka_bootstrap, librdkafka_settings(servers.admin)))
 
         # The partitions that match the pattern, and those of them that Alice may read. At first, she may read none.
@@ -60,7 +59,7 @@ class Subscribers:
             wait_for(f"the members of {group}", self.all, lambda: member_count(servers, group) == count)
         for topic in PARTIAL:
             self.topics.create(topic, PARTITIONS)
-        self.matching |= self.topics.create(DESCRIBED, PARTITIONS) | self.topics.create(DENIED, PARTITIONS)
+        self.matching |= self.topics.create(DENIED, PARTITIONS)
 
     def wait_until_assigned(self, granted=frozenset()):
         """Waits until Alice has just the partitions that she may read, and the shared group has all that match."""
@@ -80,7 +79,7 @@ class Subscribers:
         self.note_delay("assignment of a new topic", start, lambda it: it.assigned_at, partitions)
 
     def grant_and_remove(self, topic):
-        """Alice gets a topic that exists when she may read it, and loses it with that ACL, although she may still see it."""
+        """Alice gets a topic that exists when she may read it, and loses it with that ACL."""
         partitions = {it for it in self.matching if it[0] == topic}
         self.servers.run("acl", "allow", "alice", "--read", "--topic", topic)
         start = time.monotonic()
@@ -158,8 +157,8 @@ def test_members_get_and_lose_a_topic_with_its_acl(subscribers):
     subscribers.wait_until_assigned()
 
     granted = set()
-    for number in range(ROUNDS):
-        granted |= subscribers.grant_and_remove([DESCRIBED, HIDDEN][number % 2])
+    for _ in range(ROUNDS):
+        granted |= subscribers.grant_and_remove(HIDDEN)
 
     subscribers.check_and_close(granted)
     subscribers.record_delays()

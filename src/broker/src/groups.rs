@@ -5,12 +5,14 @@ pub(crate) mod expiries;
 pub(crate) mod offset_commits;
 mod runner;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_config::COMMIT_BYTES;
-use quorate_group::{Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat};
+use quorate_group::{
+    Answer, ClassicAnswer, ClassicRequest, GroupError, GroupTiming, Heartbeat, RebalancingMembers,
+};
 use quorate_macros::boxed;
 use quorate_metadata::group_shard;
 use quorate_net::SharedLimit;
@@ -124,6 +126,18 @@ impl Groups {
     pub async fn rebalancing(&self) -> BTreeSet<GroupId> {
         let (reply_tx, reply_rx) = oneshot::channel();
         let _stopped = self.inner.mail.send(GroupMail::Rebalancing(reply_tx)).await;
+        reply_rx.await.unwrap_or_default()
+    }
+
+    /// The members of those `groups` that are [rebalancing](Self::rebalancing); empty if the broker stops.
+    #[boxed]
+    pub async fn rebalancing_members(
+        &self,
+        groups: Vec<GroupId>,
+    ) -> BTreeMap<GroupId, RebalancingMembers> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let mail = GroupMail::RebalancingMembers { groups, reply_tx };
+        let _stopped = self.inner.mail.send(mail).await;
         reply_rx.await.unwrap_or_default()
     }
 

@@ -23,7 +23,7 @@ use quorate_metadata::{
 };
 use quorate_types::{GroupEpoch, InstanceId, MemberId};
 
-use crate::classic::events::{ClassicAnswer, Join, Joined};
+use crate::classic::events::{ClassicAnswer, Join, Joined, RebalancingMembers};
 use crate::events::{Action, GroupError, ProposalId, RequestId};
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::timing::GroupTiming;
@@ -189,6 +189,26 @@ impl ClassicState {
     pub(crate) fn is_rebalancing(&self, cx: &ClassicContext<'_>) -> bool {
         let change = self.pending_proposal(cx).map(|proposal| &proposal.change);
         self.joining.is_some() || matches!(change, Some(ClassicChange::Generation(_)))
+    }
+
+    /// Returns the members if the group is rebalancing. Only then do they differ from the generation in the image.
+    pub(crate) fn rebalancing_members(
+        &self,
+        cx: &ClassicContext<'_>,
+    ) -> Option<RebalancingMembers> {
+        let members = self.sessions.iter().filter_map(|(id, session)| {
+            let member = match cx.members().and_then(|members| members.members.get(id)) {
+                Some(member) => Arc::clone(member),
+                None => Arc::new(session.join.as_ref()?.join.profile.clone()),
+            };
+            Some((id.clone(), member))
+        });
+        self.is_rebalancing(cx).then(|| members.collect())
+    }
+
+    /// Whether a member of the current generation has left or expired. The image shows that only after the rebalance.
+    pub(crate) fn has_left(&self, member: &MemberId) -> bool {
+        self.joining.is_some() && !self.sessions.contains_key(member)
     }
 
     /// Returns the proposal in flight, unless the image already shows it. That can happen before its result arrives.

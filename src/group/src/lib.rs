@@ -31,7 +31,9 @@ mod timing;
 
 pub use assign::{Assignment, Subscriber, assign};
 pub use classic::consumer_protocol::{assigned_partitions, subscribed_topics, topics_of_all};
-pub use classic::events::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
+pub use classic::events::{
+    ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined, RebalancingMembers,
+};
 pub use completion::{Completion, HeartbeatSender, PartialHeartbeat};
 pub use coordinator::Coordinator;
 pub use events::{

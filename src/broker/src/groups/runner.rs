@@ -11,7 +11,7 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, counter, gauge};
 use quorate_group::{
     Action, Answer, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
-    Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RequestId,
+    Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RebalancingMembers, RequestId,
 };
 use quorate_metadata::{
     AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MetadataImage, Outcome,
@@ -53,6 +53,10 @@ pub(crate) enum GroupMail {
     },
     Commit(CommitPart),
     Rebalancing(oneshot::Sender<BTreeSet<GroupId>>),
+    RebalancingMembers {
+        groups: Vec<GroupId>,
+        reply_tx: oneshot::Sender<BTreeMap<GroupId, RebalancingMembers>>,
+    },
 }
 
 /// The response to a member of a classic group.
@@ -249,6 +253,13 @@ impl RunnerState {
                     .insert(self.next_request, reply_tx);
                 self.core
                     .handle_classic_request(cx, self.next_request, request, out);
+            }
+            GroupMail::RebalancingMembers { groups, reply_tx } => {
+                let groups = groups.into_iter().filter_map(|id| {
+                    let members = self.core.rebalancing_members(cx, &id)?;
+                    Some((id, members))
+                });
+                let _gone = reply_tx.send(groups.collect());
             }
             GroupMail::Rebalancing(reply_tx) => {
                 let _gone = reply_tx.send(self.core.rebalancing_groups(cx));

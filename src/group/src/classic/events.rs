@@ -1,11 +1,16 @@
 //! The requests and responses of the classic group protocol, independent of their encoding.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_metadata::{Assignment as ClassicAssignment, ClassicMember, Tenant};
 use quorate_types::{GroupEpoch, GroupId, InstanceId, MemberId, TopicPartition};
 
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
+
+/// The members of a classic group during its join phase: those of the current generation that have not left, and those that
+/// are joining.
+pub type RebalancingMembers = BTreeMap<MemberId, Arc<ClassicMember>>;
 
 /// A request from a member of a classic group.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use quorate_metadata::{AlterGroup, ClassicChange, Group, MetadataImage};
 use quorate_types::{Bug, GroupId, is_injected};
 
 use super::Coordinator;
-use crate::classic::events::{ClassicAnswer, ClassicRequest};
+use crate::classic::events::{ClassicAnswer, ClassicRequest, RebalancingMembers};
 use crate::classic::{ClassicContext, ClassicState};
 use crate::events::{Action, Context, GroupError, RequestId};
 
@@ -52,6 +52,19 @@ impl Coordinator {
             })
         });
         rebalancing.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns the members of a classic group if it is one of [`Self::rebalancing_groups`].
+    pub fn rebalancing_members(
+        &self,
+        cx: &Context<'_>,
+        id: &GroupId,
+    ) -> Option<RebalancingMembers> {
+        self.classic.get(id)?.rebalancing_members(&ClassicContext {
+            now: cx.now,
+            timing: &self.timing,
+            group: self.image.group(id).map(|group| &**group),
+        })
     }
 
     /// Returns `Some` for a heartbeat. Join, sync and leave return `None`, and respond through `out`, now or later.

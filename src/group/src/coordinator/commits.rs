@@ -35,10 +35,13 @@ impl Coordinator {
             (None, Some(group)) if !group.members.is_empty() => return Err(GroupError::NonEmpty),
             (None, Some(_)) => {}
             (Some(committer), Some(group)) if group.members.contains(&committer.member) => {
-                if committer.epoch == group.epoch
-                    && let Some(state) = self.classic.get_mut(id)
-                {
-                    state.extend_session(&committer.member, cx.now);
+                if let Some(state) = self.classic.get_mut(id) {
+                    if group.members.classic().is_some() && state.has_left(&committer.member) {
+                        return Err(GroupError::UnknownMember(committer.member.clone()));
+                    }
+                    if committer.epoch == group.epoch {
+                        state.extend_session(&committer.member, cx.now);
+                    }
                 }
                 if let Some(members) = group.members.consumer()
                     && let Some(member) = members.members.get(&committer.member)

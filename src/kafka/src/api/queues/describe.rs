@@ -6,11 +6,12 @@ use kafka_protocol::messages::share_group_describe_response::{
 use kafka_protocol::messages::{GroupId as KafkaGroupId, ShareGroupDescribeResponse};
 use quorate_auth::{Operation, Resource};
 use quorate_metadata::{Group, Member, MetadataImage};
-use quorate_types::{ErrorCode, GroupId, MemberId};
+use quorate_types::{ErrorCode, GroupId, MemberId, RequestError};
 
 use crate::api::groups::classic::generation;
 use crate::api::groups::{OPERATIONS_OMITTED, state};
 use crate::api::{distinct, map_concurrently, text, topic_name, uuid};
+use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
@@ -38,23 +39,25 @@ pub(crate) async fn handle(
         .iter()
         .zip(authorizations)
         .map(|(name, authorization)| {
-            let mut operations = OPERATIONS_OMITTED;
             let description = match (authorization, &image) {
                 (Err(error), _) => failed(error.code),
                 (Ok(()), None) => failed(ErrorCode::CoordinatorNotAvailable),
                 (Ok(()), Some(image)) => {
                     match GroupId::new(name).ok().and_then(|id| image.group(&id)) {
-                        Some(group) if group.is_queue => {
-                            if with_operations {
-                                operations = session.caller.operations_on(Resource::group(name));
-                            }
-                            describe(session, image, group)
-                        }
+                        Some(group) if group.is_queue => describe(session, image, group)
+                            .unwrap_or_else(|error| {
+                                failed(error.code).with_error_message(Some(text(&error.message)))
+                            }),
                         Some(_) => failed(ErrorCode::GroupIdNotFound)
                             .with_error_message(Some(text("the group is not a share group"))),
                         None => failed(ErrorCode::GroupIdNotFound),
                     }
                 }
+            };
+            let operations = if with_operations && description.error_code == NONE {
+                session.caller.operations_on(Resource::group(name))
+            } else {
+                OPERATIONS_OMITTED
             };
             description
                 .with_group_id(KafkaGroupId(text(name)))
@@ -64,35 +67,32 @@ pub(crate) async fn handle(
     Ok(Body::of(&response, version))
 }
 
-fn describe(session: &Session, image: &MetadataImage, group: &Group) -> DescribedGroup {
+fn describe(
+    session: &Session,
+    image: &MetadataImage,
+    group: &Group,
+) -> Result<DescribedGroup, RequestError> {
+    session.caller.groups().check_subscriptions_visible(group)?;
+
     let workers = group
         .members
         .consumer()
         .into_iter()
         .flat_map(|members| &members.members);
-    let workers = workers.map(|(id, member)| describe_worker(session, image, id, member));
+    let workers = workers.map(|(id, member)| describe_worker(image, id, member));
     let is_rebalancing = false;
-    DescribedGroup::default()
+    let description = DescribedGroup::default()
         .with_group_state(text(state(group, is_rebalancing)))
         .with_group_epoch(generation(group.epoch))
         .with_assignment_epoch(generation(group.epoch))
         .with_assignor_name(text(ASSIGNOR))
-        .with_members(workers.collect())
+        .with_members(workers.collect());
+    Ok(description)
 }
 
-fn describe_worker(
-    session: &Session,
-    image: &MetadataImage,
-    id: &MemberId,
-    member: &Member,
-) -> DescribedMember {
+fn describe_worker(image: &MetadataImage, id: &MemberId, member: &Member) -> DescribedMember {
     let profile = &member.profile;
     let names = profile.topics.iter();
-    let names = names.filter(|name| {
-        session
-            .caller
-            .may(Operation::Describe, Resource::topic(name.as_str()))
-    });
     let topics = names
         .clone()
         .filter_map(|name| image.topic_by_name(name))

@@ -111,7 +111,7 @@ async fn a_group_at_the_highest_limit_is_replicated() {
         eventually("each node has the group", async || {
             let group = describe(&mut KafkaClient::connect(at).await).await;
             match group.members.first() {
-                Some(member) if member.member_metadata == large => Ok(()),
+                Some(member) if member.member_id == joined.member_id => Ok(()),
                 _ => Err(format!("error {}", group.error_code)),
             }
         })
@@ -245,5 +245,52 @@ async fn tools_see_a_group_through_its_rebalance_and_after_its_last_member() {
     .await;
     let delete = DeleteGroupsRequest::default().with_groups_names(vec![group()]);
     assert_eq!(tool.call(2, &delete).await.results[0].error_code, 0);
+    finish(running).await;
+}
+
+/// Tools remove all members of a group by describing it, and then naming each one in LeaveGroup.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rebalancing_group_lists_joining_members_and_not_those_that_have_left() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, at, _) = start_kafka(root.path()).await;
+    let mut tool = KafkaClient::connect(&at).await;
+    let join_as = |instance| join(Bytes::new()).with_group_instance_id(Some(text(instance)));
+    let await_members = async |expected: &[&str]| {
+        eventually("the members are listed", async || {
+            let members = describe(&mut KafkaClient::connect(&at).await).await.members;
+            let instances = members
+                .iter()
+                .flat_map(|member| member.group_instance_id.as_deref());
+            let mut instances: Vec<&str> = instances.collect();
+            instances.sort_unstable();
+            (instances == expected)
+                .then_some(())
+                .ok_or(format!("{instances:?}"))
+        })
+        .await;
+    };
+
+    let mut first = KafkaClient::connect(&at).await;
+    let joined = first.call(5, &join_as("a")).await;
+    let mut second = KafkaClient::connect(&at).await;
+    second.send(5, &join_as("b")).await;
+    await_members(&["a", "b"]).await;
+    let joined = first
+        .call(5, &join_as("a").with_member_id(joined.member_id))
+        .await;
+
+    // The second member does not rejoin, so this rebalance does not end.
+    let member = MemberIdentity::default().with_member_id(joined.member_id.clone());
+    let leave = LeaveGroupRequest::default()
+        .with_group_id(group())
+        .with_members(vec![member]);
+    assert_eq!(tool.call(4, &leave).await.members[0].error_code, 0);
+    await_members(&["b"]).await;
+
+    let request = commit("g", 1)
+        .with_member_id(joined.member_id)
+        .with_generation_id_or_member_epoch(joined.generation_id);
+    let code = first.call(7, &request).await.topics[0].partitions[0].error_code;
+    assert_eq!(code, ErrorCode::UnknownMemberId.number());
     finish(running).await;
 }

@@ -7,7 +7,7 @@ use quorate_auth::{Operation, Permission, ResourceType};
 use quorate_types::ErrorCode;
 
 use super::{
-    Consumer, GROUP, TestNode, create_topics, delete_offsets, describe, join_request,
+    Consumer, GROUP, TOPIC, TestNode, create_topics, delete_offsets, describe, join_request,
     pattern_join_request,
 };
 use crate::tests::kafka::acls::{create_acl, grant};
@@ -18,7 +18,7 @@ use crate::tests::{eventually, stop};
 const TOPIC_DENIED: i16 = ErrorCode::TopicAuthorizationFailed.number();
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pattern_matches_only_the_topics_that_the_member_may_read_now() {
+async fn a_pattern_matches_only_the_topics_that_the_member_may_describe_now() {
     let node = SecureNode::start().await;
     node.create_user("app", false).await;
     let root = &mut node.connect_as("root").await;
@@ -27,7 +27,6 @@ async fn a_pattern_matches_only_the_topics_that_the_member_may_read_now() {
         grant(ResourceType::Group, GROUP, Operation::All),
         on_topic("logs-a", Operation::Read),
         on_topic("logs-new", Operation::Read),
-        on_topic("logs-b", Operation::Describe),
         on_topic("old-logs-a", Operation::Read),
     ] {
         assert_eq!(create_acl(root, &acl).await, 0);
@@ -47,21 +46,21 @@ async fn a_pattern_matches_only_the_topics_that_the_member_may_read_now() {
     member.await_partitions(2).await;
     assert_eq!(member.topics(), [ids[0], new_ids[0]].into());
 
-    let read_b = on_topic("logs-b", Operation::Read);
-    assert_eq!(create_acl(root, &read_b).await, 0);
+    let describe_b = on_topic("logs-b", Operation::Describe);
+    assert_eq!(create_acl(root, &describe_b).await, 0);
     member.await_partitions(3).await;
-    let deny_a = on_topic("logs-a", Operation::Read).with_permission_type(Permission::Deny as i8);
+    let deny_a = on_topic("logs-a", Operation::All).with_permission_type(Permission::Deny as i8);
     assert_eq!(create_acl(root, &deny_a).await, 0);
     member.await_partitions(2).await;
     assert_eq!(member.topics(), [ids[1], new_ids[0]].into());
 
-    // Another user's pattern matches the secret topics, but no response shows that they exist.
+    // Another user's pattern matches the secret topics, but no response names them.
     let request = pattern_join_request("root", "logs-.*ret");
     let privileged = Consumer::join(node.connect_as("root").await, request).await;
     assert_eq!(privileged.topics(), [ids[2], new_ids[1]].into());
     assert!(format!("{:?}", describe(root).await).contains("logs-secret"));
     let description = describe(&mut member.client).await;
-    assert_eq!(description.members.len(), 2);
+    assert_eq!(description.error_code, TOPIC_DENIED);
     let description = format!("{description:?}");
     assert!(!description.contains("secret") && !description.contains(&ids[2].to_string()));
 
@@ -82,6 +81,34 @@ async fn a_pattern_matches_only_the_topics_that_the_member_may_read_now() {
         .send(request.with_subscribed_topic_regex(Some(text(""))))
         .await;
     member.await_partitions(0).await;
+    stop(node.running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_needs_only_describe_and_only_for_the_topics_that_it_adds() {
+    let node = SecureNode::start().await;
+    node.create_user("app", false).await;
+    let root = &mut node.connect_as("root").await;
+    let describe = grant(ResourceType::Topic, TOPIC, Operation::Describe);
+    for acl in [
+        &describe,
+        &grant(ResourceType::Group, GROUP, Operation::Read),
+    ] {
+        assert_eq!(create_acl(root, acl).await, 0);
+    }
+    let mut member = Consumer::join(node.connect_as("app").await, join_request("app")).await;
+
+    let denial = describe.with_permission_type(Permission::Deny as i8);
+    assert_eq!(create_acl(root, &denial).await, 0);
+    let rejoin = member.client.call(1, &join_request("app")).await;
+    assert_eq!(rejoin.error_code, TOPIC_DENIED);
+    member.heartbeat().await;
+
+    let topics = vec![name(TOPIC), name("secret")];
+    let request = member
+        .full_request()
+        .with_subscribed_topic_names(Some(topics));
+    assert_eq!(member.send(request).await.error_code, TOPIC_DENIED);
     stop(node.running).await;
 }
 
