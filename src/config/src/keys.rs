@@ -173,6 +173,8 @@ settings! {
     produce_timeout: Duration = hidden("produce-timeout", Kind::Duration(10..=5 * MINUTE), Some("30s"));
     /// Maximum time to receive the body of a request
     receive_timeout: Duration = hidden("receive-timeout", Kind::Duration(SECOND..=HOUR), Some("30s"));
+    /// Time after which a Kafka connection without requests is closed, unless its worker has locked records
+    kafka_idle_timeout: Duration = hidden("kafka-idle-timeout", Kind::Duration(SECOND..=24 * HOUR), Some("10m"));
     /// Maximum bytes of produced records awaiting acknowledgment; further requests wait. A streamed
     /// batch counts as at least 32 KiB
     produce_bytes: usize = hidden("produce-bytes", Kind::Bytes(MIB..=64 * GIB), None);

@@ -42,6 +42,7 @@ pub(crate) fn profile() -> MemberProfile {
         pattern: None,
         is_away: false,
         is_worker: false,
+        assignment_checksum: None,
     }
 }
 

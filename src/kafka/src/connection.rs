@@ -13,7 +13,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, StreamExt};
 use quorate_auth::QuotaKind;
-use quorate_net::{BYTES_BEFORE_LOGIN, LogLimit};
+use quorate_group::SessionEnd;
+use quorate_net::{BYTES_BEFORE_LOGIN, LogLimit, Peer};
 use quorate_types::RequestError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
@@ -33,6 +34,8 @@ use crate::versions::{APIS, Api, ApiKey};
 const MAX_PENDING: usize = 1_000;
 /// Responses that are ready at the same time are combined into one write of up to about this many bytes.
 const WRITE_BATCH_BYTES: usize = 256 << 10;
+/// The size of the largest request that is read however far its sender is beyond its quota.
+const MAX_BRIEFLY_THROTTLED_BYTES: usize = 64 << 10;
 
 /// A request that has started and whose response has not been written yet.
 struct InFlightRequest {
@@ -80,7 +83,9 @@ pub(crate) async fn serve<R, W>(
     let (queue, requests) = mpsc::channel(MAX_PENDING);
     let peer = session.peer.address.ip();
 
-    let mut writing = pin!(write_responses(writer, requests, write_timeout));
+    let mut stop = pin!(stop);
+    let writing = write_responses(writer, requests, session.peer.clone(), write_timeout);
+    let mut writing = pin!(writing);
     let close_reason = tokio::select! {
         result = &mut writing => {
             if let Err(error) = result {
@@ -89,16 +94,37 @@ pub(crate) async fn serve<R, W>(
             return;
         }
         reason = read_requests(frames, &mut session, queue) => Some(reason),
-        () = stop => None,
+        () = &mut stop => None,
     };
 
+    // `None` if the client may have closed the connection only because it was idle (Q16).
+    let idle_time = session.last_request_at.elapsed();
+    let end = match &close_reason {
+        Some(CloseReason::Read(ReadError::Closed | ReadError::Io(_)))
+            if session.software.may_return_after(idle_time) =>
+        {
+            None
+        }
+        None
+        | Some(CloseReason::Refused(_) | CloseReason::Throttled(_))
+        | Some(CloseReason::Read(ReadError::TooSlow(_))) => Some(SessionEnd::Closed),
+        Some(_) => Some(SessionEnd::Lost),
+    };
     // A worker's records should go to others now, even if its last response cannot be written.
-    session.share = None;
+    if let Some(end) = end {
+        session.end_share_sessions(end);
+    }
     // The queue's sender has been dropped, so the writer ends after the last response.
     let _ = writing.await;
+    if end.is_none() {
+        tokio::select! {
+            () = session.wait_for_returning_workers() => {}
+            () = stop => session.end_share_sessions(SessionEnd::Closed),
+        }
+    }
 
     match close_reason {
-        None | Some(CloseReason::Read(ReadError::Closed)) => {}
+        None | Some(CloseReason::Read(ReadError::Closed | ReadError::Idle)) => {}
         Some(CloseReason::Read(ReadError::Io(error))) => {
             debug!(%peer, %error, "a Kafka client's connection failed");
         }
@@ -132,10 +158,12 @@ async fn read_requests<R: AsyncRead + Unpin>(
         match begin_request(&mut frames, session, &pending_bytes).await {
             // The queue is closed only when the writer has ended, and with it the connection.
             Ok(request) => {
+                session.last_request_at = std::time::Instant::now();
                 if queue.send(request).await.is_err() {
                     return ReadError::Closed.into();
                 }
             }
+            Err(CloseReason::Read(ReadError::Idle)) if session.has_locks() => {}
             Err(reason) => return reason,
         }
     }
@@ -188,7 +216,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
     }
 
     session.set_client_id(&client_id);
-    admit(session, api.key).await?;
+    admit(session, api.key, frames.remaining()).await?;
 
     let caller = session.caller.clone();
     let handling = async {
@@ -252,8 +280,8 @@ fn is_for_login(key: ApiKey) -> bool {
 
 /// Checks that the caller is authenticated, and delays it according to its quotas before the rest of the request is
 /// read. Requests that keep groups and transactions alive are delayed only if the caller is far beyond its quota
-/// (SEC-30).
-async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
+/// (SEC-30). `size` is that of the rest, in bytes.
+async fn admit(session: &mut Session, key: ApiKey, size: usize) -> Result<(), CloseReason> {
     use ApiKey as K;
 
     if is_for_login(key) {
@@ -261,15 +289,27 @@ async fn admit(session: &mut Session, key: ApiKey) -> Result<(), CloseReason> {
     }
     session.admit().await.map_err(CloseReason::Refused)?;
 
+    // A worker's acknowledgments must not wait, not even behind its other requests. ShareFetch delays its own records (Q16).
+    let affects_locks = match key {
+        K::ShareFetch | K::ShareAcknowledge => true,
+        K::Metadata | K::FindCoordinator | K::ShareGroupHeartbeat => session.peer.is_protected(),
+        _ => false,
+    };
+    if affects_locks && size <= MAX_BRIEFLY_THROTTLED_BYTES {
+        session.caller.quotas().throttle_briefly().await;
+        return Ok(());
+    }
+
     let quota = match key {
         K::Produce => QuotaKind::ProducerByteRate,
-        K::Fetch | K::ShareFetch => QuotaKind::ConsumerByteRate,
+        K::Fetch => QuotaKind::ConsumerByteRate,
         K::CreateTopics | K::CreatePartitions | K::DeleteTopics => {
             QuotaKind::ControllerMutationRate
         }
         K::Heartbeat
         | K::ConsumerGroupHeartbeat
         | K::ShareGroupHeartbeat
+        | K::ShareFetch
         | K::ShareAcknowledge
         | K::JoinGroup
         | K::SyncGroup
@@ -332,6 +372,7 @@ fn end_request<R: AsyncRead + Unpin>(
 async fn write_responses<W: AsyncWrite + Unpin>(
     mut writer: W,
     mut queue: mpsc::Receiver<InFlightRequest>,
+    peer: Peer,
     write_timeout: Duration,
 ) -> io::Result<()> {
     let mut pending = FuturesOrdered::new();
@@ -362,15 +403,17 @@ async fn write_responses<W: AsyncWrite + Unpin>(
             keep_open = queue_reply(&mut outgoing, &request, reply);
         }
 
+        // A busy worker may read nothing until its job is done (Q16).
+        let may_stall = || peer.is_protected() && !queue.is_closed();
         while bytes::Buf::has_remaining(&outgoing) {
-            let result = timeout(write_timeout, writer.write_buf(&mut outgoing)).await;
-            if result.map_err(|_| io::ErrorKind::TimedOut)?? == 0 {
+            let write = writer.write_buf(&mut outgoing);
+            if limit_write(write, write_timeout, may_stall).await? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
 
         // The TLS layer may still be buffering the last bytes.
-        timeout(write_timeout, writer.flush()).await??;
+        limit_write(writer.flush(), write_timeout, may_stall).await?;
         outgoing.clear();
 
         if !keep_open {
@@ -378,6 +421,22 @@ async fn write_responses<W: AsyncWrite + Unpin>(
         }
     }
     writer.shutdown().await
+}
+
+/// Fails a write that has taken `limit`, unless it `may_stall` for that long again.
+async fn limit_write<T>(
+    write: impl Future<Output = io::Result<T>>,
+    limit: Duration,
+    may_stall: impl Fn() -> bool,
+) -> io::Result<T> {
+    let mut write = pin!(write);
+    loop {
+        match timeout(limit, &mut write).await {
+            Ok(result) => return result,
+            Err(_) if may_stall() => {}
+            Err(elapsed) => return Err(elapsed.into()),
+        }
+    }
 }
 
 fn outgoing_size(outgoing: &Outgoing) -> usize {

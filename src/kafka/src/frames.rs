@@ -45,9 +45,12 @@ const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The reason why no further request can be read from a connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
-    /// The client has closed the connection between two requests, or was idle for too long.
+    /// The client has closed the connection between two requests.
     #[error("closed")]
     Closed,
+    /// No request has begun within the idle timeout. The connection can still be read.
+    #[error("idle")]
+    Idle,
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
     #[error("a request did not arrive completely within {0:?}")]
@@ -252,7 +255,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
         self.buffer = BytesMut::with_capacity(IDLE_BUFFER);
         let read = self.stream.read_buf(&mut self.buffer);
         match timeout(self.idle_timeout, read).await {
-            Ok(Ok(0)) | Err(_) => Err(ReadError::Closed),
+            Ok(Ok(0)) => Err(ReadError::Closed),
+            Err(_) => Err(ReadError::Idle),
             Ok(result) => Ok(result.map(|_| ())?),
         }
     }

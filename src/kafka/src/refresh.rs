@@ -12,6 +12,8 @@ use quorate_metadata::MetadataImage;
 use quorate_types::{ErrorCode, RaftIndex, RequestError, Timestamp, TopicPartition};
 use tokio::time::Instant;
 
+use crate::session::software::ClientSoftware;
+
 /// The minimum time for which batches are rejected. Later batches of a partition must not overtake the rejected batch,
 /// so they are rejected too until the client retries that batch. The retry is recognized by its timestamp. But a later
 /// batch can have the same timestamp, so a batch is taken to be the retry only after this delay. librdkafka waits
@@ -36,11 +38,9 @@ struct RejectedBatch {
 }
 
 impl RefreshPrompt {
-    /// Creates the state for a client that sent this software name in ApiVersions. Returns `None` if the client is not
-    /// based on librdkafka.
-    pub(crate) fn for_client(software: &str, image: &MetadataImage) -> Option<Self> {
-        let is_librdkafka = software.contains("rdkafka") || software.starts_with("confluent-kafka");
-        is_librdkafka.then(|| Self {
+    /// Creates the state for a client. Returns `None` if it is not based on librdkafka.
+    pub(crate) fn for_client(software: ClientSoftware, image: &MetadataImage) -> Option<Self> {
+        (software == ClientSoftware::Librdkafka).then(|| Self {
             checked_index: image.applied().index,
             rejected_batch: None,
         })

@@ -2,7 +2,9 @@
 //! connection limit, and a newer connection takes its slot.
 //!
 //! An HTTP/2 client responds to the server's pings, so a live client sends something every few seconds. Half-open
-//! connections, port scanners and forgotten telnet sessions send nothing, and are closed.
+//! connections, port scanners and forgotten telnet sessions send nothing, and are closed. HTTP/1.1 has no pings, so its
+//! connections stay open much longer once they have sent a request. A worker whose job blocks its event loop is silent too,
+//! so a [protected](Peer::protect_for) connection stays open.
 
 use std::io;
 use std::pin::Pin;
@@ -10,14 +12,16 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::transport::server::Connected;
 use tracing::warn;
 
 use crate::conn::Conn;
+use crate::connector::{SERVER_KEEPALIVE_INTERVAL, SERVER_KEEPALIVE_TIMEOUT};
 use crate::incoming::Accepted;
 use crate::log_limit::LogLimit;
 use crate::peer::Peer;
@@ -27,6 +31,15 @@ use crate::shared_limit::SharedPermit;
 /// The end of an HTTP/1.1 request's headers. The HTTP/2 connection preface contains the same sequence.
 const HEADER_END: &[u8] = b"\r\n\r\n";
 
+/// The start of the HTTP/2 connection preface. No HTTP/1.1 method begins with it.
+const PREFACE_START: &[u8] = b"PRI";
+/// How long an HTTP/1.1 connection may wait for its next request. A load balancer must close it first, because a request
+/// that meets the node's close fails with 502. The common ones keep idle connections for 60 to 600 s.
+pub(crate) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(620);
+
+/// An HTTP/2 client that has been silent for this long has not answered a ping.
+const PING_SILENCE: Duration = SERVER_KEEPALIVE_INTERVAL.saturating_add(SERVER_KEEPALIVE_TIMEOUT);
+
 /// Whether a connection's first byte indicates Kafka's protocol. A Kafka request begins with its length, whose first
 /// byte is 0, whereas HTTP begins with a letter.
 pub(crate) fn is_kafka(first: u8) -> bool {
@@ -35,8 +48,7 @@ pub(crate) fn is_kafka(first: u8) -> bool {
 
 /// Whether a connection's first bytes are consistent with the HTTP/2 preface, which begins with `PRI * HTTP/2.0`.
 fn may_be_http2_preface(bytes: &[u8]) -> bool {
-    let prefix = &bytes[..bytes.len().min(3)];
-    b"PRI".starts_with(prefix)
+    PREFACE_START.starts_with(&bytes[..bytes.len().min(PREFACE_START.len())])
 }
 
 /// Limits of a listener.
@@ -44,7 +56,8 @@ fn may_be_http2_preface(bytes: &[u8]) -> bool {
 pub struct ConnectionLimits {
     /// The maximum number of open connections. [`ConnectionQuota`](crate::ConnectionQuota) enforces it.
     pub connections: usize,
-    /// A connection that has sent nothing for this long is closed.
+    /// A connection that has sent nothing for this long is closed, unless it is an HTTP/1.1 connection that has sent a
+    /// request and reads its responses.
     pub idle: Duration,
     /// A new connection that has not sent its first byte after this long is closed.
     pub first_byte: Duration,
@@ -66,9 +79,12 @@ pub struct Connection {
     /// The time at which the peer was last known to be alive.
     last_active: Instant,
     has_received: bool,
-    /// Whether a successful write shows that the peer is alive. This is the case for HTTP/1.1, which has no pings: a
-    /// browser that is reading a stream sends nothing.
-    writes_are_activity: bool,
+    /// The bytes that [`Self::detect_http1`] has read, until the server reads them.
+    unread: Bytes,
+    /// With HTTP/1.1, a successful write shows that the peer is alive: a browser that is reading a stream sends nothing.
+    is_http1: bool,
+    /// Whether the peer has stopped reading, so that a response holds its memory.
+    is_write_blocked: bool,
     idle_timer: Pin<Box<Sleep>>,
     log_limit: Arc<LogLimit>,
     /// The number of bytes of [`HEADER_END`] that the input has matched so far.
@@ -92,8 +108,10 @@ impl Connection {
             limits,
             last_active: now,
             has_received: false,
-            writes_are_activity: false,
-            idle_timer: Box::pin(sleep_until(now + limits.first_byte)),
+            unread: Bytes::new(),
+            is_http1: false,
+            is_write_blocked: false,
+            idle_timer: Box::pin(sleep_until(now + limits.first_byte.min(PING_SILENCE))),
             log_limit,
             header_end_bytes_matched: 0,
             quota_slot: accepted.open,
@@ -102,6 +120,18 @@ impl Connection {
             has_moved: false,
             window_permit: None,
         }
+    }
+
+    /// Waits for the first bytes, and returns whether they begin an HTTP/1 request.
+    ///
+    /// # Errors
+    /// If the connection is closed first.
+    pub async fn detect_http1(&mut self) -> io::Result<bool> {
+        let mut start = vec![0; PREFACE_START.len()];
+        self.read_exact(&mut start).await?;
+        self.is_http1 = start != PREFACE_START;
+        self.unread = start.into();
+        Ok(self.is_http1)
     }
 
     /// Keeps the permit for the connection's HTTP/2 window until the connection is closed.
@@ -179,7 +209,8 @@ impl Connection {
     }
 
     fn note_write(&mut self, result: &Poll<io::Result<usize>>) {
-        if self.writes_are_activity && matches!(result, Poll::Ready(Ok(_))) {
+        self.is_write_blocked = result.is_pending();
+        if self.is_http1 && matches!(result, Poll::Ready(Ok(_))) {
             self.last_active = Instant::now();
         }
     }
@@ -187,7 +218,12 @@ impl Connection {
     /// Ready when the peer has been silent for too long. The timer is reset only when it fires,
     /// because reads are frequent.
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        let timeout = if self.has_received {
+        let has_request = self.header_end_bytes_matched == HEADER_END.len();
+        let timeout = if self.is_http1 && has_request && !self.is_write_blocked {
+            KEEP_ALIVE_TIMEOUT
+        } else if self.is_http2() {
+            self.limits.idle.min(PING_SILENCE)
+        } else if self.has_received {
             self.limits.idle
         } else {
             self.limits.first_byte
@@ -195,13 +231,49 @@ impl Connection {
 
         loop {
             std::task::ready!(self.idle_timer.as_mut().poll(cx));
-            let deadline = self.last_active + timeout;
-            if deadline <= Instant::now() {
-                let message = format!("the peer sent nothing for {timeout:?}");
-                return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, message));
+            let now = Instant::now();
+            let mut deadline = self.last_active + timeout;
+            if deadline <= now {
+                if !self.excuses_silence(now) {
+                    let message = format!("the peer sent nothing for {timeout:?}");
+                    return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, message));
+                }
+                deadline = now + timeout;
             }
-            self.idle_timer.as_mut().reset(deadline);
+            // A blocked write can shorten the timeout.
+            let next_check = deadline.min(now + self.limits.idle);
+            self.idle_timer.as_mut().reset(next_check);
         }
+    }
+
+    fn is_http2(&self) -> bool {
+        self.has_received && !self.is_http1
+    }
+
+    /// Whether a peer that has been silent for too long gets more time.
+    fn excuses_silence(&self, now: Instant) -> bool {
+        if self.peer.is_protected() {
+            // The peer's operating system answers these probes even while its process is blocked.
+            self.stream
+                .keep_alive(SERVER_KEEPALIVE_INTERVAL, SERVER_KEEPALIVE_INTERVAL);
+            self.peer.set_unresponsive(true);
+            return true;
+        }
+
+        // If the timer is this late, this process was stalled, and may not have sent its ping.
+        self.is_http2() && now > self.idle_timer.deadline() + SERVER_KEEPALIVE_INTERVAL
+    }
+
+    /// Checks for silence while a write is blocked, because the HTTP/2 server then may not read.
+    fn check_blocked<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if result.is_pending() && self.is_http2() {
+            return self.poll_idle(cx).map(Err);
+        }
+        result
     }
 }
 
@@ -218,6 +290,12 @@ impl AsyncRead for Connection {
         // before the login protects the connection from eviction afterward (logging in wakes this task).
         self.report_request_if_complete();
 
+        if !self.unread.is_empty() {
+            let count = self.unread.len().min(buffer.remaining());
+            buffer.put_slice(&self.unread.split_to(count));
+            return Poll::Ready(Ok(()));
+        }
+
         let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(cx, buffer) {
             Poll::Ready(result) => {
@@ -226,10 +304,11 @@ impl AsyncRead for Connection {
                 self.scan_for_request(bytes);
 
                 if !self.has_received {
-                    self.writes_are_activity = !may_be_http2_preface(bytes);
+                    self.is_http1 = !may_be_http2_preface(bytes);
                 }
                 self.last_active = Instant::now();
                 self.has_received = true;
+                self.peer.set_unresponsive(false);
                 Poll::Ready(result)
             }
             Poll::Pending => self.poll_idle(cx).map(Err),
@@ -247,7 +326,7 @@ impl AsyncWrite for Connection {
         self.move_to_new_runtime()?;
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.note_write(&result);
-        result
+        self.check_blocked(cx, result)
     }
 
     fn poll_write_vectored(
@@ -259,7 +338,7 @@ impl AsyncWrite for Connection {
         self.move_to_new_runtime()?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.note_write(&result);
-        result
+        self.check_blocked(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -268,7 +347,8 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.check_open(cx)?;
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let result = Pin::new(&mut self.stream).poll_flush(cx);
+        self.check_blocked(cx, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -435,6 +515,25 @@ mod tests {
             assert_eq!(lived, lives, "{first:?}");
             tokio::time::resume();
         }
+    }
+
+    #[tokio::test]
+    async fn an_http_2_client_that_does_not_read_is_closed_when_its_protection_ends() {
+        const PREFACE: &[u8] = b"PRI * HTTP/2.0";
+        let (at, mut incoming) = listening(9, Duration::from_secs(3_600)).await;
+        let mut peer = TcpStream::connect(at).await.unwrap();
+        let mut accepted = incoming.next().await.unwrap().unwrap();
+        peer.write_all(PREFACE).await.unwrap();
+        accepted.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
+
+        tokio::time::pause();
+        let start = Instant::now();
+        let protection = Duration::from_secs(100);
+        accepted.peer.protect_for(protection);
+        let error = accepted.write_all(&vec![0; 64 << 20]).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert!((protection..protection * 2).contains(&start.elapsed()));
+        assert!(accepted.peer.is_unresponsive());
     }
 
     #[tokio::test]

@@ -31,6 +31,9 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const SERVER_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Longer than any lock. [`Connection`](crate::Connection) closes a client that stops answering pings, because only it
+/// knows whether that client is protected (Q16).
+const CLIENT_PING_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Applies the HTTP/2 settings for a server that clients connect to. Large frames and windows halve the CPU time per
 /// byte, and keepalive pings detect an unreachable peer much earlier than TCP does.
@@ -43,7 +46,7 @@ pub fn tune_server(server: Server, window: u32) -> Server {
         .initial_stream_window_size(window / 2)
         .initial_connection_window_size(window)
         .http2_keepalive_interval(Some(SERVER_KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(SERVER_KEEPALIVE_TIMEOUT))
+        .http2_keepalive_timeout(Some(CLIENT_PING_TIMEOUT))
 }
 
 /// The base URL of a node's HTTP server.

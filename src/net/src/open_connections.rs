@@ -4,6 +4,8 @@
 //!
 //! After its login, a connection is charged to a *tenant*: its principal, or one account for all privileged callers.
 //! Each tenant may use only a share of the port's limit.
+//!
+//! A connection is *protected* while a worker's locks may depend on it (Q16). It is then never closed to make room.
 
 use std::cmp::max_by_key;
 use std::collections::{BTreeMap, HashMap};
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_auth::Tenant;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The open connections of a port, numbered in the order in which they were accepted. Dropping a connection's sender
 /// closes it. A connection is *silent* until its first request, or until its login if it needs one.
@@ -31,6 +34,8 @@ pub(crate) struct OpenConnections {
     tenants: HashMap<u64, Tenant>,
     /// The inverse of `tenants`. A tenant without connections has no entry.
     by_tenant: HashMap<Tenant, BTreeMap<u64, IpAddr>>,
+    /// When the protection ends, for each connection that has ever been protected.
+    protected_until: HashMap<u64, Instant>,
 }
 
 /// A connection's row in the table of its port.
@@ -52,6 +57,19 @@ impl ConnectionEntry {
     pub(crate) fn charge_to(&self, tenant: &Tenant) -> bool {
         let mut table = self.table.lock();
         table.charge(self.number, self.address, tenant)
+    }
+
+    /// Protects the connection at least until `deadline`, if it is still open.
+    pub(crate) fn protect_until(&self, deadline: Instant) {
+        let mut table = self.table.lock();
+        if table.is_open(self.number, self.address) {
+            let until = table.protected_until.entry(self.number).or_insert(deadline);
+            *until = deadline.max(*until);
+        }
+    }
+
+    pub(crate) fn is_protected(&self) -> bool {
+        self.table.lock().is_protected(self.number, Instant::now())
     }
 }
 
@@ -76,8 +94,19 @@ impl OpenConnections {
         number
     }
 
+    fn is_open(&self, number: u64, address: IpAddr) -> bool {
+        let same_address = self.by_address.get(&address);
+        same_address.is_some_and(|connections| connections.contains_key(&number))
+    }
+
+    fn is_protected(&self, number: u64, now: Instant) -> bool {
+        let until = self.protected_until.get(&number);
+        until.is_some_and(|until| now < *until)
+    }
+
     /// Ends a connection, if it is still open.
     fn remove(&mut self, number: u64, address: IpAddr) {
+        self.protected_until.remove(&number);
         self.remove_silent(number);
         self.remove_tenant(number);
         if let Some(connections) = self.by_address.get_mut(&address) {
@@ -113,8 +142,7 @@ impl OpenConnections {
     }
 
     fn charge(&mut self, number: u64, address: IpAddr, tenant: &Tenant) -> bool {
-        let same_address = self.by_address.get(&address);
-        if !same_address.is_some_and(|connections| connections.contains_key(&number)) {
+        if !self.is_open(number, address) {
             return false;
         }
 
@@ -143,6 +171,7 @@ impl OpenConnections {
             return true;
         }
 
+        let now = Instant::now();
         let newest_of_largest = self
             .by_tenant
             .iter()
@@ -150,7 +179,10 @@ impl OpenConnections {
                 **other != Tenant::Privileged && connections.len() > count + 1
             })
             .max_by_key(|(_, connections)| connections.len())
-            .and_then(|(_, connections)| connections.last_key_value());
+            .and_then(|(_, connections)| {
+                let mut connections = connections.iter();
+                connections.rfind(|(number, _)| !self.is_protected(**number, now))
+            });
         let Some((&number, &address)) = newest_of_largest else {
             return false;
         };
@@ -187,7 +219,9 @@ impl OpenConnections {
             if largest == address || connections.len() <= self.limit / 2 {
                 return None;
             }
-            let (number, _) = connections.first_key_value()?;
+            let now = Instant::now();
+            let mut numbers = connections.keys();
+            let number = numbers.find(|number| !self.is_protected(**number, now))?;
             Some((*number, largest))
         };
 

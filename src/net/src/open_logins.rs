@@ -105,9 +105,19 @@ impl OpenLogins {
             && deadline <= instant
         {
             table.closing.pop_front();
-            if let Some(watched) = table.logins.get(&id)
-                && let Some(connection) = &watched.connection
-            {
+            let Some(watched) = table.logins.get(&id) else {
+                continue;
+            };
+            let Some(connection) = &watched.connection else {
+                continue;
+            };
+
+            // A busy worker may renew its token only before its next request. Until then, nothing is served (Q16).
+            let before_expiry = || Timestamp::from_millis(0);
+            let has_only_expired = security.admit(mode, &watched.login, before_expiry).is_ok();
+            if has_only_expired && connection.is_protected() {
+                table.closing.push_back((instant + CLOSE_DELAY, id));
+            } else {
                 connection.close();
             }
         }

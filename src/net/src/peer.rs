@@ -7,11 +7,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
+use std::time::Duration;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_auth::{CertificateRole, Login, Secret, Tenant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use crate::open_connections::ConnectionEntry;
 use crate::open_logins::{LoginWatch, OpenLogins};
@@ -39,6 +41,7 @@ pub struct Peer {
 #[derive(Debug)]
 struct LoginState {
     is_pending: AtomicBool,
+    is_unresponsive: AtomicBool,
     reader: AtomicWaker,
     /// The `authorization` header of the last call, and the login that it resulted in.
     last_login: Mutex<Option<(Secret, Login)>>,
@@ -55,6 +58,7 @@ impl Peer {
     pub fn new(address: SocketAddr, local: IpAddr, needs_login: bool) -> Self {
         let state = LoginState {
             is_pending: needs_login.into(),
+            is_unresponsive: AtomicBool::new(false),
             reader: AtomicWaker::new(),
             last_login: Mutex::default(),
             entry: OnceLock::new(),
@@ -106,6 +110,30 @@ impl Peer {
     /// the connection is closed (SEC-33).
     pub fn watch_login(&self, logins: &OpenLogins, login: &Arc<Login>) -> LoginWatch {
         logins.watch(login, self.state.entry.get().cloned())
+    }
+
+    /// Keeps the connection open for at least `duration`, because a worker's locks depend on it (Q16). It is then not
+    /// closed to make room, for unanswered pings or for an expired login, but still if its login is revoked.
+    pub fn protect_for(&self, duration: Duration) {
+        if let Some(entry) = self.state.entry.get() {
+            entry.protect_until(Instant::now() + duration);
+        }
+    }
+
+    /// Whether the time of a call to [`Self::protect_for`] is still running.
+    pub fn is_protected(&self) -> bool {
+        let entry = self.state.entry.get();
+        entry.is_some_and(ConnectionEntry::is_protected)
+    }
+
+    /// Whether the peer has stopped answering pings, so that its connection is open only because it is protected.
+    pub fn is_unresponsive(&self) -> bool {
+        self.state.is_unresponsive.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_unresponsive(&self, is_unresponsive: bool) {
+        let flag = &self.state.is_unresponsive;
+        flag.store(is_unresponsive, Ordering::Relaxed);
     }
 
     /// Takes a permit for a call whose caller has not been identified yet. It is one of the connection's own four

@@ -3,7 +3,7 @@
 //! At the limit, a new connection *displaces* another one, which is closed. The first choice is the oldest *silent*
 //! connection, which has not sent a request yet. If no connection is silent, an address that holds more than half of
 //! the slots loses its oldest connection to a client from another address. It cannot take that slot back, so two
-//! addresses never keep displacing each other.
+//! addresses never keep displacing each other. A [protected](Peer::protect_for) connection is never displaced.
 //!
 //! While security is on, a connection remains silent until it has logged in, and silent connections may use only a
 //! quarter of the slots (SEC-20). They are kept in two queues, depending on whether they have begun a TLS handshake,

@@ -54,6 +54,8 @@ pub(crate) fn server(
         max_connections: settings.max_connections,
         request_bytes: settings.request_bytes,
         receive_timeout: settings.receive_timeout,
+        idle_timeout: settings.kafka_idle_timeout,
+        is_only_controller: matches!(settings.controllers[..], [(id, _)] if id == settings.node_id),
         auto_create_topics: settings.auto_create_topics,
         broker_settings: broker_settings(settings),
     };

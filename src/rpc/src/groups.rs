@@ -8,6 +8,7 @@ mod settings;
 
 use quorate_gateway::{Caller, Retry, Route};
 use quorate_macros::boxed_methods;
+use quorate_net::Peer;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_server::Groups;
 use quorate_wire::ErrorInfo;
@@ -77,8 +78,10 @@ impl Groups for GrpcServices {
         request: Request<Streaming<v1::WorkRequest>>,
     ) -> Result<Response<Self::WorkStream>, Status> {
         let caller = caller_of(&request)?;
+        let peer = request.extensions().get::<Peer>().cloned();
+        let peer = peer.expect("a caller is identified by its peer");
         let requests = requests_of(request, SMALL_REQUEST_BYTES);
-        let responses = queues::serve(self.clone(), requests, caller);
+        let responses = queues::serve(self.clone(), requests, caller, peer);
         Ok(respond_with(responses))
     }
 

@@ -14,6 +14,7 @@ mod sessions;
 use futures::StreamExt;
 use futures::stream;
 use quorate_gateway::Caller;
+use quorate_net::Peer;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
@@ -27,12 +28,20 @@ pub(crate) fn serve(
     services: GrpcServices,
     requests: Messages<v1::WorkRequest>,
     caller: Caller,
+    peer: Peer,
 ) -> Messages<v1::WorkResponse> {
     // Unread responses wait in the call's outbox, which is bounded.
     let (sender, receiver) = mpsc::channel(1);
     let (error_sender, error_receiver) = oneshot::channel();
     let calls = services.subscriptions().calls.clone();
-    calls.spawn(call::run(services, requests, caller, sender, error_sender));
+    calls.spawn(call::run(
+        services,
+        requests,
+        caller,
+        peer,
+        sender,
+        error_sender,
+    ));
 
     let error = stream::once(error_receiver)
         .filter_map(|status: Result<Status, _>| std::future::ready(status.ok().map(Err)));

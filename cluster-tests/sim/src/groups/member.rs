@@ -86,6 +86,7 @@ impl Seat {
             pattern: None,
             is_away: false,
             is_worker: false,
+            assignment_checksum: None,
         };
         Self {
             group,

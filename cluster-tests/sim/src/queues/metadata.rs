@@ -81,6 +81,7 @@ impl QueueMetadata {
             pattern: None,
             is_away: false,
             is_worker: true,
+            assignment_checksum: None,
         };
         let worker = MemberChange {
             profile: Some(profile),

@@ -106,6 +106,7 @@ impl World {
             pattern: None,
             is_away: false,
             is_worker: false,
+            assignment_checksum: None,
         };
         let joins = MemberChange {
             profile: Some(profile),

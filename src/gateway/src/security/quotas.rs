@@ -27,6 +27,8 @@ const MAX_QUEUED: Duration = Duration::from_secs(10);
 const MAX_DEBT_WAIT: Duration = Duration::from_secs(50);
 /// The interval at which such a request checks whether the quota has been raised or removed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay of a request on which locks depend, if the caller's other requests are rejected.
+const BRIEF_DELAY: Duration = Duration::from_millis(100);
 
 fn count_throttled(kind: QuotaKind) {
     metrics::counter!("quorate_throttled_requests_total", "quota" => kind.name()).increment(1);
@@ -144,13 +146,23 @@ impl Quotas<'_> {
     /// # Errors
     /// As for [`Self::throttle`].
     pub async fn throttle_urgent(self) -> Result<(), RequestError> {
-        let kind = QuotaKind::RequestPercentage;
-        if self.delay(kind) <= MAX_DEBT_WAIT + MAX_QUEUED
-            || self.caller.tenant() == Tenant::Privileged
-        {
+        if !self.delays_urgent_requests() {
             return Ok(());
         }
-        self.throttle(kind).await
+        self.throttle(QuotaKind::RequestPercentage).await
+    }
+
+    /// Like [`Self::throttle_urgent`], for small requests on which a worker's locks depend. Waits at most 100 ms (Q16).
+    pub async fn throttle_briefly(self) {
+        if self.delays_urgent_requests() {
+            count_throttled(QuotaKind::RequestPercentage);
+            sleep(BRIEF_DELAY).await;
+        }
+    }
+
+    fn delays_urgent_requests(self) -> bool {
+        self.delay(QuotaKind::RequestPercentage) > MAX_DEBT_WAIT + MAX_QUEUED
+            && self.caller.tenant() != Tenant::Privileged
     }
 
     /// Charges an amount, in the unit of the quota, and waits up to 10 s for the debt of earlier requests.

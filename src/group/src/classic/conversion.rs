@@ -171,5 +171,6 @@ pub(crate) fn member_profile(
         pattern: None,
         is_away: false,
         is_worker: false,
+        assignment_checksum: None,
     })
 }

@@ -11,6 +11,7 @@ use crate::reader::{Decoded, Reader};
 use crate::refresh::RefreshPrompt;
 use crate::response::Body;
 use crate::session::Session;
+use crate::session::software::ClientSoftware;
 use crate::versions::APIS;
 use crate::writer::Writer;
 
@@ -27,7 +28,8 @@ pub(crate) fn handle(
     if version >= 3 {
         let software = request.string()?;
         let _software_version = request.string()?;
-        session.refresh = RefreshPrompt::for_client(software, &session.caller.metadata());
+        session.software = ClientSoftware::from_name(software);
+        session.refresh = RefreshPrompt::for_client(session.software, &session.caller.metadata());
     }
     request.tags()?;
     Ok(encode(NONE, version))

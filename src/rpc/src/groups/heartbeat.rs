@@ -71,6 +71,7 @@ pub(crate) fn check_profile(
         pattern: None,
         is_away: false,
         is_worker: profile.is_worker,
+        assignment_checksum: None,
     })
 }
 

@@ -506,11 +506,6 @@ impl WorkCall {
         if !self.in_flight.is_empty() {
             for record in records_of(&fetched) {
                 self.in_flight.on_fetched(&record);
-                // The leaders know only the records that are still locked.
-                if fetched.is_isolated && self.in_flight.has_other_than(&record) {
-                    self.sessions
-                        .send(session, Request::EndIsolation(request::EndIsolation {}));
-                }
             }
         }
         self.deliver(session, fetched);

@@ -57,7 +57,7 @@ pub(super) struct HeldRecord {
     /// The session that has the lock. `None` if the record has been fetched again, so that the lock has ended.
     pub(super) session: Option<SessionId>,
     pub(super) record: QueuedRecord,
-    lock_duration: Duration,
+    pub(super) lock_duration: Duration,
     /// When the lock ends, as far as this node knows.
     lock_end: Instant,
 }
@@ -81,11 +81,6 @@ impl InFlightRecords {
 
     pub(super) fn is_empty(&self) -> bool {
         self.records.is_empty()
-    }
-
-    /// Whether the worker has any delivery of another record than this one.
-    pub(super) fn has_other_than(&self, record: &QueuedRecord) -> bool {
-        self.records.values().any(|held| held.record != *record)
     }
 
     /// Whether the worker has several records whose locks have ended. Leaders no longer count those toward its share, so

@@ -117,7 +117,6 @@ async fn run(
                 let records = unsent.records.iter().map(parse_record);
                 worker.return_unsent(records.collect::<Result<Vec<_>, _>>()?);
             }
-            Some(Request::EndIsolation(_)) => worker.end_isolation(),
             Some(Request::Close(close)) => {
                 // The fetch would get the returned records again.
                 drop(fetch);
@@ -212,7 +211,6 @@ fn fetched_to_proto(worker: &Worker, deliveries: &Deliveries) -> response::Fetch
         });
     response::Fetched {
         partitions: partitions.collect(),
-        is_isolated: deliveries.is_isolated,
         lock_duration_ms: milliseconds(worker.lock_duration()),
     }
 }

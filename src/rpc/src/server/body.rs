@@ -20,6 +20,9 @@ use crate::metrics::{CallMetrics, Method};
 
 /// How long received bytes may wait for memory.
 pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Without memory, a stream that carries no records can still receive this many bytes at a time. Other clients therefore
+/// cannot keep a worker's outcomes from arriving (Q16).
+const GUARANTEED_BYTES: usize = 16 << 10;
 /// A response is handed to the connection in chunks of this many bytes, so that only a few of them wait
 /// there for a slow client.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -217,8 +220,15 @@ impl http_body::Body for RequestBody {
         };
 
         let size = bytes.len();
+        let is_guaranteed = self.method.streams_requests
+            && !self.method.produces
+            && self.framing.incomplete + size <= GUARANTEED_BYTES;
         match memory.try_acquire(tenant, size) {
             Some(permit) => Poll::Ready(Some(Ok(Frame::data(self.accept(bytes, permit))))),
+            None if is_guaranteed => {
+                self.on_received(&bytes);
+                Poll::Ready(Some(Ok(Frame::data(bytes))))
+            }
             None => {
                 let memory = memory.clone();
                 let tenant = tenant.clone();
@@ -462,6 +472,17 @@ mod tests {
         let refused = next(&mut starved).await.unwrap().unwrap_err();
         let status = Status::from_error(refused);
         assert_eq!(status.code(), tonic::Code::ResourceExhausted);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_small_outcome_needs_no_memory() {
+        let memory = SharedLimit::new(10);
+        let _others = memory.try_acquire(&Tenant::Privileged, 10).unwrap();
+        let body = frames(vec![vec![0, 0, 0, 0, 1, 7], vec![0; GUARANTEED_BYTES + 1]]);
+        let mut request = request_to("/quorate.v1.Groups/Work", body, Some(&memory), 1);
+
+        assert!(next(&mut request).await.unwrap().is_ok());
+        assert!(next(&mut request).await.unwrap().is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -139,6 +139,7 @@ mod tests {
                 pattern: None,
                 is_away: false,
                 is_worker: false,
+                assignment_checksum: None,
             },
             subscribed_at: RaftIndex::new(1),
             owned: [(partition, owned)].into_iter().collect(),

@@ -57,6 +57,8 @@ struct SessionState {
     served_from: BTreeSet<TopicPartition>,
     /// The last suspect that the session has been given (Q14).
     suspect: Option<(TopicPartition, Offset)>,
+    /// Up to two records whose locks have expired since the session's last acknowledgment. The worker may hang on them.
+    overdue: BTreeSet<(TopicPartition, Offset)>,
     /// What the end of the session will count as.
     end: SessionEnd,
     /// Where the next fetch starts, so that the first partitions do not starve the others.
@@ -77,8 +79,8 @@ pub(super) struct Queue {
     sessions: BTreeMap<WorkerSession, SessionState>,
     /// The sessions whose fetches wait for records, oldest first.
     waiting: VecDeque<WorkerSession>,
-    /// The latest session of each worker.
-    members: BTreeMap<MemberId, WorkerSession>,
+    /// The sessions of each worker, oldest first. There are several while an earlier one has not ended yet.
+    members: BTreeMap<MemberId, Vec<WorkerSession>>,
     /// The partitions in which suspects wait for a worker (Q14).
     with_suspects: BTreeSet<TopicPartition>,
     /// Notified when [`Self::has_work_for`] may have become true for any session.
@@ -178,6 +180,14 @@ impl Queue {
             return;
         };
         partition.schedule(shared, &self.config);
+        for (session, offset) in partition.take_expired_locks() {
+            if let Some(state) = self.sessions.get_mut(&session)
+                && state.overdue.len() < 2
+            {
+                state.overdue.insert((id, offset));
+            }
+        }
+
         if partition.sessions > 0 && partition.has_work(shared, &self.config) {
             if self.active.insert(id) {
                 self.new_work.send_replace(());
@@ -251,7 +261,7 @@ impl Queue {
     }
 
     pub(super) fn session_of(&self, member: &MemberId) -> Option<WorkerSession> {
-        self.members.get(member).copied()
+        self.members.get(member)?.last().copied()
     }
 
     /// Whether a session has records from this node.
@@ -318,6 +328,7 @@ impl Queue {
             partitions: BTreeSet::new(),
             served_from: BTreeSet::new(),
             suspect: None,
+            overdue: BTreeSet::new(),
             end: SessionEnd::Lost,
             cursor: Unbounded,
             max_fetch_records: FIRST_FETCH_RECORDS,
@@ -385,9 +396,7 @@ impl Queue {
         let Some(state) = self.sessions.remove(&session) else {
             return;
         };
-        if self.members.get(&state.member) == Some(&session) {
-            self.members.remove(&state.member);
-        }
+        self.remove_worker(&state.member, session);
         for id in state.partitions.union(&state.served_from) {
             self.change(shared, *id, |partition, shared, config| {
                 partition.sessions -= usize::from(state.partitions.contains(id));

@@ -17,10 +17,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// [`ROUND_TIMEOUT`].
 pub(super) async fn run_round(gateway: Gateway, group: GroupId, workers: BTreeSet<MemberId>) {
     let image = gateway.image();
-    let offsets = image.offsets(&group);
-    let leaders = offsets.keys().filter_map(|id| image.partition(id)?.leader);
-    let mut leaders: BTreeSet<_> = leaders.collect();
-    leaders.remove(&gateway.me());
+    let leaders = gateway.other_leaders(&group);
 
     let requests = leaders.into_iter().map(async |node| {
         let address = &image.broker(node)?.internal;

@@ -87,8 +87,6 @@ pub struct Delivery {
 pub struct Deliveries {
     /// The partitions with records.
     pub partitions: Vec<Delivery>,
-    /// Whether this is a single record that the worker should get without any other (Q14).
-    pub is_isolated: bool,
     /// The partitions that the worker has named, but that this node cannot serve.
     pub errors: Vec<(TopicPartition, ErrorCode)>,
     /// The memory for the batches. Hold it until they are dropped.
@@ -481,7 +479,6 @@ impl Worker {
         metrics::counter!("quorate_queue_deliveries_total").increment(count);
         Some(Deliveries {
             partitions: response.partitions,
-            is_isolated: grants.iter().any(|grant| grant.acquisition.is_isolated),
             errors: Vec::new(),
             memory: response.memory,
         })
@@ -602,11 +599,6 @@ impl Worker {
         self.with_queue(|queue, _| queue.announce_close(self.session));
     }
 
-    /// Notes that the worker is still busy with records whose locks have ended, so that its suspect is not alone (Q14).
-    pub fn end_isolation(&self) {
-        self.with_queue(|queue, _| queue.end_isolation(self.session));
-    }
-
     /// Gives back records that were fetched but never sent to the worker. That does not count as a delivery.
     pub fn return_unsent(&self, records: impl IntoIterator<Item = (TopicPartition, Offset)>) {
         let mut by_partition = BTreeMap::<TopicPartition, Vec<Offset>>::new();
@@ -675,8 +667,11 @@ impl Worker {
             });
         }
 
-        let pending =
-            self.with_queue(|queue, shared| queue.acknowledge(shared, self.session, &checked));
+        let pending = self.with_queue(|queue, shared| {
+            let pending = queue.acknowledge(shared, self.session, &checked);
+            queue.on_worker_responded(self.session);
+            pending
+        });
         count_outcomes(
             items
                 .iter()

@@ -26,6 +26,9 @@ use crate::session::software::ClientSoftware;
 const RECORD_LIMIT_MODE: i8 = 1;
 /// A wait that is long enough for the leader to read the records that it has.
 const SHORT_WAIT: Duration = Duration::from_millis(100);
+/// The most partitions that a session's first response lists although they have no news. Beyond this number, the errors of
+/// some may be missing.
+const MAX_LISTED_PARTITIONS: usize = 1_000;
 
 /// The fields that both requests have.
 struct ShareRequest<'a> {
@@ -382,6 +385,12 @@ async fn respond_to_fetch(
     }
 
     response.batch_size = part.batch_size;
+    // As in Kafka, the first response of a session lists all of its partitions.
+    if request.epoch == OPEN_EPOCH && request.partitions.len() <= MAX_LISTED_PARTITIONS {
+        for requested in request.partitions.keys() {
+            response.partitions.entry(*requested).or_default();
+        }
+    }
     for requested in request
         .partitions
         .keys()

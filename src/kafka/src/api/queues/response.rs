@@ -1,6 +1,7 @@
 //! Encodes the responses of ShareFetch and ShareAcknowledge. The `kafka-protocol` crate lacks their version 2.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use quorate_gateway::Delivery;
@@ -24,6 +25,8 @@ pub(super) struct SharePartitionResult {
 pub(super) struct ShareResponse {
     pub(super) error: Option<RequestError>,
     pub(super) lock_duration: Duration,
+    /// The most records in one acquired range, if the client has limited that.
+    pub(super) batch_size: Option<NonZeroUsize>,
     pub(super) partitions: BTreeMap<RequestedPartition, SharePartitionResult>,
 }
 
@@ -96,7 +99,7 @@ impl ShareResponse {
                     [fetch_code, acknowledge_code].contains(&not_leader),
                 );
                 if is_fetch {
-                    write_delivery(&mut out, result.delivery);
+                    write_delivery(&mut out, result.delivery, self.batch_size);
                 }
                 out.tags(&[]);
             }
@@ -108,16 +111,17 @@ impl ShareResponse {
     }
 }
 
-fn write_delivery(out: &mut Writer, delivery: Option<Delivery>) {
+fn write_delivery(out: &mut Writer, delivery: Option<Delivery>, batch_size: Option<NonZeroUsize>) {
     let (batches, records) = delivery
         .map(|delivery| (delivery.batches, delivery.records))
         .unwrap_or_default();
     out.records(batches);
 
     let runs = || {
-        records.chunk_by(|(offset, count), (next, next_count)| {
+        let runs = records.chunk_by(|(offset, count), (next, next_count)| {
             offset.next() == *next && count == next_count
-        })
+        });
+        runs.flat_map(|run| run.chunks(batch_size.map_or(usize::MAX, NonZeroUsize::get)))
     };
     out.count(Some(runs().count()));
     for run in runs() {

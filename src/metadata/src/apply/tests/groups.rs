@@ -38,6 +38,7 @@ pub(crate) fn profile() -> MemberProfile {
         pattern: None,
         is_away: false,
         is_worker: false,
+        assignment_checksum: None,
     }
 }
 

@@ -269,3 +269,23 @@ async fn quotas_slow_down_new_partitions_and_connections() {
 
     stop(node.running).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_permission_is_reported_before_a_missing_member_id() {
+    let node = SecureNode::start().await;
+    node.create_user("app", false).await;
+    let acl = grant(ResourceType::Group, "g", Operation::Read);
+    assert_eq!(
+        create_acl(&mut node.connect_as("root").await, &acl).await,
+        0
+    );
+
+    let request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(GroupId(text("g")))
+        .with_subscribed_topic_names(Some(vec![name("t")]));
+    let response = node.connect_as("app").await.call(1, &request).await;
+    let expected = ErrorCode::TopicAuthorizationFailed.number();
+    assert_eq!(response.error_code, expected);
+
+    stop(node.running).await;
+}

@@ -157,7 +157,7 @@ impl SecureNode {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum LoginFailure {
+pub(crate) enum LoginFailure {
     /// Clients give up.
     Refused,
     /// Clients try again.
@@ -215,7 +215,7 @@ async fn plain(at: &Endpoint, user: &str, password: &str) -> Result<KafkaClient,
     .await
 }
 
-async fn bearer(at: &Endpoint, token: &str) -> Result<KafkaClient, LoginFailure> {
+pub(crate) async fn bearer(at: &Endpoint, token: &str) -> Result<KafkaClient, LoginFailure> {
     let message = format!("n,,\x01auth=Bearer {token}\x01cluster=a\x01\x01");
     log_in(at, "OAUTHBEARER", |step, _| {
         (step == 0).then(|| message.clone())
@@ -337,8 +337,8 @@ async fn clients_with_the_old_password_do_not_keep_out_those_with_the_new_one() 
 }
 
 /// An issuer of tokens that the nodes reach at another address than `iss`.
-struct TestIssuer {
-    url: String,
+pub(crate) struct TestIssuer {
+    pub(crate) url: String,
     /// `None` while it is down.
     keys: Arc<Mutex<Option<Vec<Value>>>>,
     fetches: Arc<AtomicUsize>,
@@ -348,7 +348,7 @@ struct TestIssuer {
 const ISSUER_NAME: &str = "https://outside.test";
 
 impl TestIssuer {
-    async fn start(node: &SecureNode) -> Self {
+    pub(crate) async fn start(node: &SecureNode) -> Self {
         let tls = NodeTls::new(&node.root.path().join("node"));
         tls.reload().unwrap();
         let socket = TcpListener::bind((HOST, 0)).await.unwrap();
@@ -404,14 +404,14 @@ impl TestIssuer {
         }
     }
 
-    fn publish(&self, key: &Ed25519KeyPair) {
+    pub(crate) fn publish(&self, key: &Ed25519KeyPair) {
         let jwk =
             json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(key.public_key())});
         *self.keys.lock() = Some(vec![jwk]);
     }
 }
 
-async fn set_issuer(node: &SecureNode, url: &str, keys_url: Option<String>) {
+pub(crate) async fn set_issuer(node: &SecureNode, url: &str, keys_url: Option<String>) {
     let issuer = v1::TokenIssuer {
         url: url.to_owned(),
         audiences: Vec::new(),
@@ -425,7 +425,7 @@ async fn set_issuer(node: &SecureNode, url: &str, keys_url: Option<String>) {
 }
 
 /// A token that ends in `seconds`.
-fn token(key: &Ed25519KeyPair, seconds: i64) -> String {
+pub(crate) fn token(key: &Ed25519KeyPair, seconds: i64) -> String {
     let claims = json!({"iss": ISSUER_NAME, "sub": "app", "exp": Timestamp::now().millis() / 1_000 + seconds});
     let message = [json!({"alg": "EdDSA"}), claims]
         .map(|it| URL_SAFE_NO_PAD.encode(it.to_string()))

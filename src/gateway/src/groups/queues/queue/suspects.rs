@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use quorate_group::{Company, MAX_RESERVATIONS, WorkerSession};
 use quorate_types::{MemberId, NodeId, Offset, TopicPartition};
 
-use crate::groups::queues::partition::QueuePartition;
 use crate::groups::queues::queue::Queue;
 use crate::groups::queues::shared::SharedState;
 
@@ -17,7 +16,11 @@ impl Queue {
         member: &MemberId,
         session: WorkerSession,
     ) {
-        self.members.insert(member.clone(), session);
+        let sessions = self.members.entry(member.clone()).or_default();
+        sessions.push(session);
+        if sessions.len() > 1 {
+            return;
+        }
 
         let has_remote_suspects = self.config.offsets.iter().any(|(id, committed)| {
             let state = committed.queue.as_ref();
@@ -27,6 +30,22 @@ impl Queue {
         });
         if has_remote_suspects {
             self.reservations.pause_new_worker(member, shared.now);
+        }
+    }
+
+    pub(super) fn remove_worker(&mut self, member: &MemberId, session: WorkerSession) {
+        if let Some(sessions) = self.members.get_mut(member) {
+            sessions.retain(|other| *other != session);
+            if sessions.is_empty() {
+                self.members.remove(member);
+            }
+        }
+    }
+
+    /// Notes that a worker has acknowledged something, and so does not hang.
+    pub(in crate::groups::queues) fn on_worker_responded(&mut self, session: WorkerSession) {
+        if let Some(state) = self.sessions.get_mut(&session) {
+            state.overdue.clear();
         }
     }
 
@@ -64,15 +83,16 @@ impl Queue {
             if self.suspect_of(&member).is_some() {
                 continue;
             }
-            let session = self.members.get(&member).copied();
-            let partition = session.and_then(|session| self.suspect_partition(shared, session));
-            let (Some(session), Some(id)) = (session, partition) else {
+            let mut sessions = self.sessions_of(&member).iter().rev();
+            let next =
+                sessions.find_map(|session| Some((*session, self.next_suspect(shared, *session)?)));
+            let Some((session, (id, offset))) = next else {
                 self.reservations.release(&member, shared.now);
                 continue;
             };
 
-            let has_locks = self.has_locks(&member);
-            let company = self.reservations.company(&member, has_locks, shared.now);
+            let is_busy = self.is_busy(&member, Some((id, offset)));
+            let company = self.reservations.company(&member, is_busy, shared.now);
             if !company.is_some_and(|company| self.grant_suspect(shared, session, id, company)) {
                 promising += usize::from(self.reservations.is_promising(&member, shared.now));
             }
@@ -93,8 +113,7 @@ impl Queue {
                 break;
             }
             let member = &self.sessions[session].member;
-            if self.members.get(member) == Some(session)
-                && self.suspect_partition(shared, *session).is_some()
+            if self.next_suspect(shared, *session).is_some()
                 && self.reservations.reserve(member, shared.now)
             {
                 missing -= 1;
@@ -130,60 +149,52 @@ impl Queue {
         is_granted
     }
 
-    /// The first of a session's partitions that has a suspect for it.
-    fn suspect_partition(
+    fn sessions_of(&self, member: &MemberId) -> &[WorkerSession] {
+        self.members.get(member).map_or(&[], Vec::as_slice)
+    }
+
+    /// The first suspect that a session could get.
+    fn next_suspect(
         &self,
         shared: &SharedState,
         session: WorkerSession,
-    ) -> Option<TopicPartition> {
+    ) -> Option<(TopicPartition, Offset)> {
         let partitions = &self.sessions[&session].partitions;
-        let mut candidates = self.with_suspects.intersection(partitions).copied();
-        candidates.find(|id| self.partitions[id].deliverable_suspects(shared, &self.config) > 0)
+        let mut ids = self.with_suspects.intersection(partitions);
+        ids.find_map(|id| Some((*id, self.partitions[id].next_suspect(shared, &self.config)?)))
     }
 
     /// The suspect that a worker has now.
     fn suspect_of(&self, member: &MemberId) -> Option<(TopicPartition, Offset)> {
-        let session = *self.members.get(member)?;
-        let (id, offset) = self.sessions[&session].suspect?;
-        let holder = self.partitions.get(&id)?.share()?.holder(offset);
-        (holder == Some(session)).then_some((id, offset))
+        self.sessions_of(member).iter().find_map(|session| {
+            let (id, offset) = self.sessions[session].suspect?;
+            let holder = self.partitions.get(&id)?.share()?.holder(offset);
+            (holder == Some(*session)).then_some((id, offset))
+        })
     }
 
-    /// Whether a worker has records from this node.
-    fn has_locks(&mut self, member: &MemberId) -> bool {
-        let Some(session) = self.members.get(member) else {
-            return false;
-        };
-        let Some(state) = self.sessions.get_mut(session) else {
-            return false;
-        };
-        state.served_from.retain(|id| {
-            let share = self.partitions.get(id).and_then(QueuePartition::share);
-            share.is_some_and(|share| share.has_locks(*session))
-        });
-        !state.served_from.is_empty()
+    /// Whether a worker has records from this node, or may hang on another record than `suspect`. A client that fetches
+    /// ahead continues to do so while its application hangs.
+    fn is_busy(&mut self, member: &MemberId, suspect: Option<(TopicPartition, Offset)>) -> bool {
+        let sessions = self.sessions_of(member).to_vec();
+        sessions.into_iter().any(|session| {
+            let mut overdue = self.sessions[&session].overdue.iter();
+            overdue.any(|record| Some(*record) != suspect) || self.has_locks(session)
+        })
     }
 
     /// Stops treating a suspect as alone if other leaders may have given its worker records.
     pub(super) fn end_unconfirmed_isolations(&mut self, shared: &SharedState) {
         for member in self.reservations.own().cloned().collect::<Vec<_>>() {
-            if self.suspect_of(&member).is_none() {
+            let Some((id, offset)) = self.suspect_of(&member) else {
                 continue;
-            }
+            };
             self.reservations.on_used(&member, shared.now);
-            if !self.reservations.is_confirmed(&member, shared.now) {
-                self.end_isolation(self.members[&member]);
+            if !self.reservations.is_confirmed(&member, shared.now)
+                && let Some(partition) = self.partitions.get_mut(&id)
+            {
+                partition.end_isolation(offset);
             }
-        }
-    }
-
-    /// Notes that a session's worker may have other records than its suspect.
-    pub(in crate::groups::queues) fn end_isolation(&mut self, session: WorkerSession) {
-        let state = self.sessions.get(&session);
-        if let Some((id, offset)) = state.and_then(|state| self.suspect_of(&state.member))
-            && let Some(partition) = self.partitions.get_mut(&id)
-        {
-            partition.end_isolation(offset);
         }
     }
 
@@ -195,7 +206,7 @@ impl Queue {
         workers: BTreeSet<MemberId>,
     ) -> BTreeSet<MemberId> {
         let mut with_locks = workers.clone();
-        with_locks.retain(|worker| self.has_locks(worker));
+        with_locks.retain(|worker| self.is_busy(worker, None));
         let has_locks = |worker: &MemberId| with_locks.contains(worker);
         self.reservations
             .on_foreign_round(node, workers, shared.now, has_locks)

@@ -1,0 +1,237 @@
+//! The share sessions of a node's Kafka workers (Q12).
+//!
+//! A request finds its session on any connection. The session *belongs* to the connection of its last ShareFetch request,
+//! and ends with that connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_auth::{Operation, Principal, Resource};
+use quorate_gateway::Worker;
+use quorate_group::SessionEnd;
+use quorate_net::Peer;
+use quorate_types::{ErrorCode, GroupId, MemberId, RequestError};
+use tokio::time::sleep;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::session::Session;
+
+/// The session epochs with which a request opens and closes its session.
+pub(crate) const OPEN_EPOCH: i32 = 0;
+pub(crate) const CLOSE_EPOCH: i32 = -1;
+/// How often the sessions of a closed connection are checked while their workers may return.
+const RETURN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Identifies a session. Member IDs are no secret, so the principal keeps others from using or ending it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ShareKey {
+    pub(crate) group: GroupId,
+    pub(crate) member: MemberId,
+    pub(crate) principal: Principal,
+}
+
+/// A worker's share session. Its locks end when it has left [`ShareSessions`] and no request uses it.
+pub(crate) struct ShareSession {
+    pub(crate) key: ShareKey,
+    pub(crate) worker: Worker,
+    /// Held during a fetch, because a worker may have only one at a time.
+    pub(crate) fetch_state: tokio::sync::Mutex<ShareFetchState>,
+}
+
+/// What one fetch of a session leaves for the next.
+#[derive(Default)]
+pub(crate) struct ShareFetchState {
+    /// The wait for the worker's quota, which can last for many fetches. Resolves to whether it may get records.
+    pub(crate) quota_wait: Option<BoxFuture<'static, bool>>,
+    /// The error with which the session ends as soon as it has no locks.
+    pub(crate) limit_error: Option<RequestError>,
+}
+
+struct ShareEntry {
+    session: Arc<ShareSession>,
+    /// The session epoch that the next request must have.
+    next_epoch: i32,
+    /// The number and the peer of the connection to which the session belongs.
+    connection: u64,
+    peer: Peer,
+    /// Interrupts the last fetch when it is dropped.
+    last_fetch: Option<DropGuard>,
+}
+
+/// The open share sessions of a node.
+#[derive(Default)]
+pub(crate) struct ShareSessions {
+    entries: BTreeMap<ShareKey, ShareEntry>,
+    /// The sessions that belong to each connection. A connection without sessions has no entry.
+    by_connection: BTreeMap<u64, BTreeSet<ShareKey>>,
+}
+
+impl ShareSessions {
+    /// Adds a session whose next request has epoch 0. It replaces one that a concurrent request has just opened.
+    pub(crate) fn open(&mut self, key: ShareKey, worker: Worker, connection: &Session) {
+        self.remove(&key);
+        let session = ShareSession {
+            key,
+            worker,
+            fetch_state: tokio::sync::Mutex::default(),
+        };
+        self.insert(ShareEntry {
+            session: Arc::new(session),
+            next_epoch: OPEN_EPOCH,
+            connection: connection.connection.number(),
+            peer: connection.peer.clone(),
+            last_fetch: None,
+        });
+    }
+
+    /// Checks a request's session epoch, and advances it. As in Kafka, a worker that starts over with [`OPEN_EPOCH`] keeps
+    /// its locks. [`CLOSE_EPOCH`] removes the session.
+    ///
+    /// # Errors
+    /// `SHARE_SESSION_NOT_FOUND`, `INVALID_SHARE_SESSION_EPOCH`.
+    pub(crate) fn advance(
+        &mut self,
+        key: &ShareKey,
+        epoch: i32,
+    ) -> Result<Arc<ShareSession>, RequestError> {
+        let Some(entry) = self.entries.get_mut(key) else {
+            let message = "this node has no share session for the member; open one with epoch 0";
+            return Err(RequestError::new(ErrorCode::ShareSessionNotFound, message));
+        };
+        let session = Arc::clone(&entry.session);
+
+        if epoch == CLOSE_EPOCH {
+            session.worker.announce_close();
+            self.remove(key);
+        } else if epoch == OPEN_EPOCH || epoch == entry.next_epoch {
+            entry.next_epoch = epoch.checked_add(1).unwrap_or(1);
+        } else {
+            let message = format!(
+                "the share session's next epoch is {}, but the request has {epoch}",
+                entry.next_epoch
+            );
+            return Err(RequestError::new(
+                ErrorCode::InvalidShareSessionEpoch,
+                message,
+            ));
+        }
+        Ok(session)
+    }
+
+    /// Moves a session to the connection of a new fetch, and interrupts its last fetch. The returned token is canceled when
+    /// the new fetch must end too.
+    pub(crate) fn begin_fetch(
+        &mut self,
+        key: &ShareKey,
+        connection: &Session,
+    ) -> CancellationToken {
+        let number = connection.connection.number();
+        let entry = self.entries.get(key);
+        if entry.is_some_and(|entry| entry.connection != number)
+            && let Some(mut entry) = self.remove_entry(key)
+        {
+            entry.connection = number;
+            entry.peer = connection.peer.clone();
+            let worker = &entry.session.worker;
+            if worker.has_locks() {
+                entry.peer.protect_for(worker.lock_duration());
+            }
+            self.insert(entry);
+        }
+
+        let interruption = CancellationToken::new();
+        match self.entries.get_mut(key) {
+            Some(entry) => entry.last_fetch = Some(interruption.clone().drop_guard()),
+            None => interruption.cancel(),
+        }
+        interruption
+    }
+
+    /// Keeps the connection to which a session belongs open while its renewed locks last (Q16).
+    pub(crate) fn protect(&self, key: &ShareKey, lock_duration: Duration) {
+        if let Some(entry) = self.entries.get(key) {
+            entry.peer.protect_for(lock_duration);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, key: &ShareKey) {
+        self.remove_entry(key);
+    }
+
+    fn insert(&mut self, entry: ShareEntry) {
+        let key = entry.session.key.clone();
+        let keys = self.by_connection.entry(entry.connection).or_default();
+        keys.insert(key.clone());
+        self.entries.insert(key, entry);
+    }
+
+    fn remove_entry(&mut self, key: &ShareKey) -> Option<ShareEntry> {
+        let entry = self.entries.remove(key)?;
+        if let Some(keys) = self.by_connection.get_mut(&entry.connection) {
+            keys.remove(key);
+            if keys.is_empty() {
+                self.by_connection.remove(&entry.connection);
+            }
+        }
+        Some(entry)
+    }
+
+    fn of_connection(&self, connection: u64) -> Vec<Arc<ShareSession>> {
+        let keys = self.by_connection.get(&connection).into_iter().flatten();
+        keys.map(|key| Arc::clone(&self.entries[key].session))
+            .collect()
+    }
+}
+
+impl Session {
+    fn share_sessions(&self) -> Vec<Arc<ShareSession>> {
+        let sessions = self.shared.share_sessions.lock();
+        sessions.of_connection(self.connection.number())
+    }
+
+    /// Whether a session that belongs to this connection has locks.
+    pub(crate) fn has_locks(&self) -> bool {
+        let sessions = self.share_sessions();
+        sessions.iter().any(|share| share.worker.has_locks())
+    }
+
+    /// Ends the sessions that belong to this connection.
+    pub(crate) fn end_share_sessions(&self, end: SessionEnd) {
+        let mut sessions = self.shared.share_sessions.lock();
+        let ended = sessions.of_connection(self.connection.number());
+        for share in &ended {
+            sessions.remove(&share.key);
+        }
+        drop(sessions);
+
+        for share in ended {
+            // No record is to blame if the worker has lost its login (Q16).
+            let group = Resource::group(share.key.group.as_str());
+            if end == SessionEnd::Closed || !self.caller.may(Operation::Read, group) {
+                share.worker.announce_close();
+            }
+        }
+    }
+
+    /// Waits while this closed connection has a session with locks whose worker is still a member of its queue. A fetch on
+    /// another connection takes the session over (Q16).
+    pub(crate) async fn wait_for_returning_workers(&self) {
+        let may_return = |share: &Arc<ShareSession>| {
+            let image = self.caller.metadata();
+            let members = image.consumer_members(&share.key.group);
+            members.is_some_and(|members| members.members.contains_key(&share.key.member))
+                && share.worker.has_locks()
+        };
+        while self.share_sessions().iter().any(may_return) {
+            sleep(RETURN_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.end_share_sessions(SessionEnd::Lost);
+    }
+}
