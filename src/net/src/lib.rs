@@ -38,7 +38,7 @@ pub use node_server::{RuntimeChoice, serve_http2};
 pub use open_logins::{LoginWatch, OpenLogins};
 pub use peer::Peer;
 pub use ports::{free_ports, probe_port};
-pub use protocols::accept;
+pub use protocols::{accept, serve_http1};
 pub use quota::{ConnectionQuota, Displaced, OpenConnection};
 pub use shared_limit::{SharedLimit, SharedPermit};
 pub use ticks::aligned_interval;
