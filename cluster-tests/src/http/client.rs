@@ -185,10 +185,11 @@ impl HttpResponse {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The offset in the `ETag` header.
+    /// The offset in the `ETag` header. Applications must not take a tag apart like this.
     pub fn etag(&self) -> Option<i64> {
-        let quoted = self.header("etag")?;
-        quoted.strip_prefix('"')?.strip_suffix('"')?.parse().ok()
+        let tag = self.header("etag")?.strip_prefix('"')?.strip_suffix('"')?;
+        let position = tag.rsplit('_').next()?;
+        position.split('.').next()?.parse().ok()
     }
 
     /// Asserts that the request has succeeded, and returns the body.

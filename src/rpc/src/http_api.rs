@@ -2,12 +2,16 @@
 //! gRPC services, behind the same logins and the same limits of the port.
 
 mod browsers;
+mod conditions;
 mod cursor;
 mod events;
+mod gaps;
 mod page;
 mod parameters;
+mod partition_feed;
 mod problem;
 mod reads;
+mod topic_reader;
 mod topics;
 mod writes;
 
@@ -184,7 +188,7 @@ impl HttpApi {
         route: HttpRoute<'_>,
         peer: &Peer,
         head: &Parts,
-        parameters: Parameters,
+        mut parameters: Parameters,
         body: Body,
         caller: &Caller,
     ) -> Result<Response, Problem> {
@@ -214,8 +218,9 @@ impl HttpApi {
             }
             HttpRoute::Follow(topic) => {
                 let login = caller.on_connection(peer).watch_login();
+                let positions = events::PositionEvents::parse(&mut parameters)?;
                 let request = ReadRequest::parse(caller, topic, head, parameters).await?;
-                events::follow(services, caller, request, login).await
+                events::follow(services, caller, request, positions, login).await
             }
         }
     }

@@ -6,6 +6,7 @@ use cluster_tests::http::HttpRequest;
 use cluster_tests::{Cluster, binary_under_test, eventually};
 use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
+use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::transactions_client::TransactionsClient;
 use quorate_types::Endpoint;
 use serde_json::Value;
@@ -105,6 +106,38 @@ pub async fn commit_transaction(node: &Endpoint, topic: &str) {
         let response = HttpRequest::read(topic, "partition=0").send(node).await;
         let has_marker = response.etag() == Some(2);
         has_marker.then_some(()).ok_or(format!("{response:?}"))
+    })
+    .await;
+}
+
+/// Starts the transactional producer of these tests, which aborts its open transaction.
+pub async fn restart_producer(node: &Endpoint) -> v1::InitProducerResponse {
+    let producer = ProducerClient::new(channel(node).await);
+    let init = v1::InitProducerRequest {
+        transactional_id: Some("open".to_owned()),
+        transaction_timeout_ms: 600_000,
+        ..v1::InitProducerRequest::default()
+    };
+    let response = eventually("a producer ID", || async {
+        producer.clone().init_producer(init.clone()).await
+    });
+    response.await.into_inner()
+}
+
+/// Writes the value `open` to partition 0, in a transaction that stays open.
+pub async fn open_transaction(node: &Endpoint, topic: &str) {
+    let identity = restart_producer(node).await;
+    let producer = ProducerClient::new(channel(node).await);
+    let request = v1::ProduceRequest {
+        partition: Some(0),
+        producer_id: Some(identity.producer_id),
+        producer_epoch: Some(identity.producer_epoch),
+        base_sequence: Some(0),
+        transactional: true,
+        ..produce_request(topic, vec![record("key", "open")])
+    };
+    eventually("a write in the transaction", || async {
+        producer.clone().produce(request.clone()).await
     })
     .await;
 }

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use cluster_tests::eventually;
+use cluster_tests::http::HttpRequest;
 use cluster_tests::store::{TieredCluster, check_record, check_records};
 use futures::future::join_all;
 use quorate_client::ClientError;
@@ -11,6 +12,7 @@ use quorate_proto::v1::consumer_client::ConsumerClient;
 use quorate_record::Batch;
 use quorate_replication::{ObjectIndex, encode_object};
 use quorate_types::ErrorCode;
+use serde_json::Value;
 
 use crate::store::setup::{ROUND, SMALL_TAIL, fill, start_cluster};
 
@@ -138,6 +140,75 @@ async fn check_damage(cluster: &TieredCluster, topic: &str, damage: ObjectDamage
 async fn an_unreadable_object_stops_readers_until_its_records_are_given_up() {
     let cluster = start_cluster(1).await;
     join_all(DAMAGES.map(|(topic, damage)| check_damage(&cluster, topic, damage))).await;
+}
+
+/// Reads pages over HTTP up to the end or an error. Returns the offsets, and the error if there is one.
+async fn read_pages(
+    cluster: &TieredCluster,
+    topic: &str,
+    start: &str,
+) -> (Vec<u64>, Option<Value>) {
+    let node = &cluster.processes.addresses()[0];
+    let mut offsets = Vec::new();
+    let mut query = format!("limit=10000&{start}");
+    while offsets.last() != Some(&(END - 1)) {
+        let response = eventually("a page", || async {
+            let response = HttpRequest::read(topic, &query).send(node).await;
+            if response.status == 503 {
+                Err(response.body)
+            } else {
+                Ok(response)
+            }
+        })
+        .await;
+        if response.status != 200 {
+            return (offsets, Some(response.problem(410)));
+        }
+
+        let page = response.ok();
+        let records = page["records"].as_array().unwrap();
+        offsets.extend(
+            records
+                .iter()
+                .map(|record| record["offset"].as_u64().unwrap()),
+        );
+        query = format!("limit=10000&cursor={}", page["cursor"].as_str().unwrap());
+    }
+    (offsets, None)
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for several uploads"]
+async fn an_http_reader_is_told_about_records_that_were_given_up_after_its_start() {
+    let topic = "given-up";
+    let cluster = start_cluster(1).await;
+    cluster.create_topic(topic, 1, 1, &SMALL_TAIL).await;
+    let node = &cluster.processes.addresses()[0];
+    let page = HttpRequest::read(topic, "").send(node).await.ok();
+    fill(&cluster, topic, 1, 3).await;
+
+    let store = &cluster.store;
+    let path = &store.objects_of(topic).await[1];
+    let index = ObjectIndex::decode(&store.read(path).await).unwrap();
+    let lost = index.head.plan.range();
+    store.remove(path).await;
+    let command = format!(
+        "topic delete-records {topic} --partition 0 --unreadable {}",
+        lost.start
+    );
+    cluster.quorate(&command).await.success();
+
+    let after = |body: &Value| format!("cursor={}", body["cursor"].as_str().unwrap());
+    let (before_gap, problem) = read_pages(&cluster, topic, &after(&page)).await;
+    let problem = problem.expect("the reader is told");
+    assert_eq!(before_gap, Vec::from_iter(0..lost.start.get()));
+    assert_eq!(problem["lost_to"], lost.end.get());
+
+    let after_gap = Vec::from_iter(lost.end.get()..END);
+    let rest = read_pages(&cluster, topic, &after(&problem)).await;
+    assert_eq!(rest, (after_gap.clone(), None));
+    let all = read_pages(&cluster, topic, "from=earliest").await;
+    assert_eq!(all, ([before_gap, after_gap].concat(), None));
 }
 
 /// A late write of an earlier leader can replace an object with one that has the same records in other blocks (TS-14).

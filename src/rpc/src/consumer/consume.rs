@@ -14,9 +14,8 @@ use quorate_types::TopicPartition;
 use quorate_wire::ErrorInfo;
 use tonic::Status;
 
-use self::reader::READ_PERMITS;
 pub(crate) use self::reader::{
-    FetchPermits, PartitionReader, ReadyResponse, max_fetch_bytes, read_permits,
+    FetchPermits, PartitionReader, READ_PERMITS, ReadyResponse, max_fetch_bytes, read_permits,
 };
 pub(crate) use self::responses::response_limit;
 use crate::consumer::starts::partition_starts;

@@ -1,7 +1,8 @@
 //! `GET /v1/topics/{topic}/records` as server-sent events.
 //!
 //! Each event's ID is the cursor after its record. A browser sends the last ID when it reconnects, so the stream needs no
-//! state on any node to continue without a gap or a duplicate.
+//! state on any node to continue without a gap or a duplicate. When the cursor moves without a record, an event carries
+//! only the new ID, because the offsets that it has passed may be deleted before the client reconnects.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -22,8 +23,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::cursor::Cursor;
+use super::parameters::Parameters;
 use super::problem::Problem;
-use super::reads::{ReadRequest, TopicReader, with_memory};
+use super::reads::{ReadRequest, with_memory};
+use super::topic_reader::TopicReader;
 use crate::services::GrpcServices;
 use crate::stream_responses::serve_on_task;
 
@@ -32,17 +36,44 @@ pub(super) const CONTENT_TYPE: &str = "text/event-stream";
 const RETRY_MS: u32 = 250;
 /// How long it waits after an error, in milliseconds.
 const ERROR_RETRY_MS: u32 = 1_000;
-/// The interval of the comments that keep a connection open, and at which an idle stream checks for new partitions.
+/// The interval of the comments that keep a connection open, and at which an idle stream checks for new partitions
+/// and for gaps.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The size of the events that are handed to the connection at a time, which needs no reserved memory. A single event may
 /// be larger.
 const CHUNK_BYTES: usize = 64 << 10;
 /// An upper bound for an event without its record, and for each partition in its ID.
 const EVENT_BYTES: usize = 48;
-const POSITION_BYTES: usize = 31;
+const POSITION_BYTES: usize = 37;
+
+/// How a stream sends an ID without a record.
+#[derive(Clone, Copy)]
+pub(super) enum PositionEvents {
+    /// Without data. An `EventSource` remembers the ID, but does not show it to the page.
+    Silent,
+    /// As an event named `position`, for a page that opens a new `EventSource` by itself.
+    Named,
+}
+
+impl PositionEvents {
+    pub(super) fn parse(parameters: &mut Parameters) -> Result<Self, Problem> {
+        let choices = [("false", Self::Silent), ("true", Self::Named)];
+        Ok(parameters
+            .choice("position_events", choices)?
+            .unwrap_or(Self::Silent))
+    }
+
+    fn event(self, cursor: &Cursor) -> String {
+        match self {
+            Self::Silent => format!("id: {cursor}\n\n"),
+            Self::Named => format!("event: position\ndata: {{}}\nid: {cursor}\n\n"),
+        }
+    }
+}
 
 struct EventStream {
     caller: Caller,
+    positions: PositionEvents,
     reader: TopicReader,
     login: LoginWatch,
     stopping: CancellationToken,
@@ -74,6 +105,7 @@ pub(super) async fn follow(
     services: &GrpcServices,
     caller: &Caller,
     request: ReadRequest,
+    positions: PositionEvents,
     login: LoginWatch,
 ) -> Result<Response, Problem> {
     let mut reader = TopicReader::open(services, caller, &request, v1::Position::Latest).await?;
@@ -81,9 +113,13 @@ pub(super) async fn follow(
     reader.check_positions().await?;
 
     // The first ID fixes the start, even if the connection breaks before the first record.
-    let opening = Bytes::from(format!("retry: {RETRY_MS}\nid: {}\n\n", reader.cursor));
+    let opening = Bytes::from(format!(
+        "retry: {RETRY_MS}\n{}",
+        positions.event(&reader.cursor)
+    ));
     let state = EventStream {
         caller: caller.clone(),
+        positions,
         reader,
         login,
         stopping: services.subscriptions().stopping.clone(),
@@ -132,12 +168,18 @@ impl EventStream {
                 }
                 () = sleep_until(self.keepalive_at) => {
                     self.keepalive_at = Instant::now() + KEEPALIVE_INTERVAL;
+                    self.reader.check_gaps()?;
                     return Ok(Bytes::from_static(b":\n\n"));
                 }
-                result = self.reader.wait() => result?,
+                result = self.reader.wait() => result.map_err(|failure| failure.into_problem(&self.reader.cursor))?,
             }
+
+            let has_skipped = std::mem::take(&mut self.reader.has_skipped);
             if let Some(size) = self.next_event_size() {
                 break size;
+            }
+            if has_skipped {
+                return Ok(self.positions.event(&self.reader.cursor).into());
             }
         };
 

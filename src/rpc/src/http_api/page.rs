@@ -1,7 +1,6 @@
 //! `GET /v1/topics/{topic}/records` with a JSON response.
 
 use std::io::Write;
-use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_TYPE, ETAG};
@@ -13,15 +12,14 @@ use quorate_types::Offset;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use super::problem::{Problem, entity_tag};
-use super::reads::{LEADER_TIMEOUT, ReadRequest, TopicReader, unavailable, with_memory};
+use super::problem::Problem;
+use super::reads::{LEADER_TIMEOUT, ReadRequest, unavailable, with_memory};
+use super::topic_reader::{STRAGGLER_WAIT, TopicReader};
 use crate::services::GrpcServices;
 
 const DEFAULT_LIMIT: usize = 100;
 /// The size of a page's records. The first record may be larger.
 const PAGE_BYTES: usize = 1 << 20;
-/// How long a page that has records waits for partitions that have not caught up.
-const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 struct RecordPage {
@@ -77,10 +75,7 @@ pub(super) async fn read(
     let waits_until = Instant::now() + request.wait;
     let mut deadline = waits_until.max(Instant::now() + LEADER_TIMEOUT);
 
-    let offsets = |reader: &TopicReader| {
-        Vec::from_iter(reader.cursor.positions.iter().map(|(offset, _)| *offset))
-    };
-    let start_offsets = offsets(&reader);
+    let start = reader.cursor.clone();
 
     let mut page = RecordPage::default();
     page.json.extend(br#"{"records":["#);
@@ -90,11 +85,21 @@ pub(super) async fn read(
             (true, _) => break,
             (false, _) => deadline,
         };
-        tokio::select! {
+        let result = tokio::select! {
             biased;
             () = sleep_until(until) => break,
             () = services.subscriptions().stopping.cancelled() => break,
-            result = reader.wait() => result?,
+            result = reader.wait() => result,
+        };
+        if let Err(failure) = result {
+            if page.count == 0 {
+                return Err(failure.into_problem(&reader.cursor));
+            }
+            if reader.cursor.positions[failure.index] == start.positions[failure.index] {
+                return Err(failure.into_problem(&start));
+            }
+            // The client needs the partition's records before the failure, which its next request will then meet.
+            break;
         }
 
         if !page.fill(caller, &mut reader, limit).await? {
@@ -105,8 +110,7 @@ pub(super) async fn read(
         }
     }
     // An empty page would claim that there are no records.
-    let is_stuck =
-        !reader.is_caught_up() && Instant::now() >= deadline && offsets(&reader) == start_offsets;
+    let is_stuck = !reader.is_caught_up() && Instant::now() >= deadline && reader.cursor == start;
     if page.count == 0 && (is_stuck || reader.high_watermarks.contains(&None)) {
         return Err(unavailable());
     }
@@ -117,10 +121,10 @@ pub(super) async fn read(
         .iter()
         .zip(&reader.high_watermarks)
         .enumerate();
-    let partitions = positions.map(|(index, ((next, _), end))| {
+    let partitions = positions.map(|(index, (position, end))| {
         json!({
             "partition": cursor.partition(index).get(),
-            "next_offset": next.get(),
+            "next_offset": position.offset.get(),
             "high_watermark": end.map(Offset::get),
         })
     });
@@ -136,8 +140,8 @@ pub(super) async fn read(
         with_memory(page.json, page.memory),
     )
         .into_response();
-    if let [(next, _)] = cursor.positions[..] {
-        response.headers_mut().insert(ETAG, entity_tag(next));
+    if cursor.positions.len() == 1 {
+        response.headers_mut().insert(ETAG, cursor.entity_tag());
     }
     Ok(response)
 }

@@ -1,7 +1,7 @@
 //! Errors as `application/problem+json` (RFC 9457), with the codes of the gRPC API.
 
 use axum::response::{IntoResponse, Response};
-use http::header::{CONTENT_TYPE, ETAG, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use quorate_auth::LoginMethod;
 use quorate_gateway::Caller;
@@ -25,11 +25,6 @@ struct ProblemParts {
     /// Members of the JSON object that add to or replace the usual ones.
     members: Map<String, Value>,
     headers: HeaderMap,
-}
-
-/// The `ETag` for a log that ends at this offset.
-pub(super) fn entity_tag(offset: impl std::fmt::Display) -> HeaderValue {
-    HeaderValue::try_from(format!("\"{offset}\"")).expect("a number in quotes is a valid header")
 }
 
 fn status_of(error: &ErrorInfo) -> StatusCode {
@@ -165,7 +160,6 @@ impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let body = format!("{}\n", self.to_json());
         let ProblemParts {
-            error,
             status,
             mut headers,
             ..
@@ -174,18 +168,15 @@ impl IntoResponse for Problem {
             CONTENT_TYPE,
             HeaderValue::from_static("application/problem+json"),
         );
-        match (status, error.log()) {
-            (StatusCode::UNAUTHORIZED, _) => {
+        match status {
+            StatusCode::UNAUTHORIZED => {
                 headers.insert(
                     WWW_AUTHENTICATE,
                     HeaderValue::from_static("Basic realm=\"Quorate\""),
                 );
             }
-            (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, _) => {
+            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 headers.insert(RETRY_AFTER, HeaderValue::from_static("1"));
-            }
-            (StatusCode::PRECONDITION_FAILED, Some(log)) => {
-                headers.insert(ETAG, entity_tag(log.end));
             }
             _ => {}
         }

@@ -10,9 +10,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, stream};
-use http::StatusCode;
-use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ETAG};
 use http::request::Parts;
+use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use quorate_auth::Operation;
@@ -20,15 +20,17 @@ use quorate_gateway::Caller;
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
-use quorate_record::{InputRecord, RecordHeader};
-use quorate_types::{ErrorCode, PartitionId, Timestamp};
+use quorate_record::{BatchHeader, InputRecord, RecordHeader};
+use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use quorate_wire::ErrorInfo;
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use super::conditions::{Condition, tag_of};
 use super::parameters::Parameters;
-use super::problem::{Problem, entity_tag};
+use super::problem::Problem;
+use super::reads::unavailable;
 use super::topics::find_topic;
 use crate::forwarding::peers::milliseconds;
 use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
@@ -58,7 +60,7 @@ pub(super) struct WriteRequest {
     topic: Topic,
     partition: Option<PartitionId>,
     timeout_ms: u32,
-    expected_end: Option<i64>,
+    condition: Option<Condition>,
     format: BodyFormat,
     body: Bytes,
     /// Covers the body, and later its batches.
@@ -85,12 +87,12 @@ struct WriteResponse {
 pub(super) async fn receive(
     admission: &Admission,
     caller: &Caller,
-    topic: &str,
+    name: &str,
     head: &Parts,
     mut parameters: Parameters,
     body: Body,
 ) -> Result<WriteRequest, Problem> {
-    let topic = find_topic(caller, Operation::Write, topic).await?;
+    let mut topic = find_topic(caller, Operation::Write, name).await?;
 
     let partition = parameters.partition()?;
     let timeout_ms = parameters
@@ -98,43 +100,26 @@ pub(super) async fn receive(
         .unwrap_or(0);
     let format = body_format(head, &mut parameters)?;
     parameters.finish()?;
-    let expected_end = expected_end(head)?;
+    let condition = Condition::parse(head)?;
+    // The tag may come from a node whose image is newer than this one's.
+    if condition
+        .as_ref()
+        .is_some_and(|condition| condition.is_for_other_topic(topic.id))
+    {
+        caller.fresh_metadata().await.ok_or_else(unavailable)?;
+        topic = find_topic(caller, Operation::Write, name).await?;
+    }
 
     let (body, memory) = read_body(admission, caller, body).await?;
     Ok(WriteRequest {
         topic,
         partition,
         timeout_ms,
-        expected_end,
+        condition,
         format,
         body,
         _memory: memory,
     })
-}
-
-fn expected_end(head: &Parts) -> Result<Option<i64>, Problem> {
-    // Ignoring this header would make the write unconditional.
-    if head.headers.contains_key(IF_NONE_MATCH) {
-        return Err(Problem::invalid(
-            "If-None-Match is not supported; to write only to an empty partition, send If-Match: \"0\"",
-        ));
-    }
-
-    let mut headers = head.headers.get_all(IF_MATCH).into_iter();
-    let Some(header) = headers.next() else {
-        return Ok(None);
-    };
-    // The quotes are optional, because a shell removes them easily.
-    let offset = header
-        .to_str()
-        .ok()
-        .and_then(|tag| tag.trim_matches('"').parse().ok());
-    match (offset, headers.next()) {
-        (Some(offset @ 0..), None) => Ok(Some(offset)),
-        _ => Err(Problem::invalid(
-            "If-Match must be one offset in quotes, such as the ETag of a read",
-        )),
-    }
 }
 
 fn body_format(head: &Parts, parameters: &mut Parameters) -> Result<BodyFormat, Problem> {
@@ -405,9 +390,11 @@ pub(super) async fn write(
         })??
     };
 
+    let condition = request.condition.as_ref();
+    let topic_id = request.topic.id;
     let template = v1::ProduceRequest {
         topic: request.topic.name.to_string(),
-        expected_end_offset: request.expected_end,
+        expected_end_offset: condition.map(|condition| condition.end().to_signed()),
         ..v1::ProduceRequest::default()
     };
     let records = records
@@ -422,9 +409,16 @@ pub(super) async fn write(
             .try_acquire(&caller.tenant(), size)
     });
     let may_retry = || retry_permit.is_some();
-    let writes = stream::iter(split.parts)
-        .map(|part| write_part(services, caller, part, deadline, may_retry));
-    let results: Vec<_> = writes.buffered(CONCURRENT_PARTS).collect().await;
+    let writes = stream::iter(split.parts).map(|part| {
+        write_part(
+            services, caller, topic_id, part, condition, deadline, may_retry,
+        )
+    });
+    let (results, tags): (Vec<_>, Vec<_>) = writes.buffered(CONCURRENT_PARTS).unzip().await;
+    let tag = match &tags[..] {
+        [tag] => tag.clone(),
+        _ => None,
+    };
 
     let records = split
         .placement
@@ -438,10 +432,11 @@ pub(super) async fn write(
     let records: Vec<_> = records.collect();
     if let Some(error) = split.placement.first_error(&results) {
         let may_be_written = error.may_have_been_written();
-        let problem = Problem::from(error).with_member(
-            "retry_safe",
-            !may_be_written || request.expected_end.is_some(),
-        );
+        let mut problem =
+            Problem::from(error).with_member("retry_safe", !may_be_written || condition.is_some());
+        if let Some(tag) = tag {
+            problem = problem.with_header(ETAG, tag);
+        }
         return Err(match serde_json::to_value(&records) {
             Ok(records) if may_be_written && results.len() > 1 => {
                 problem.with_member("records", records)
@@ -450,43 +445,86 @@ pub(super) async fn write(
         });
     }
 
-    let last_offset = records.last().and_then(|record| record.offset);
     let mut response = Json(WriteResponse { records }).into_response();
-    if let (Some(offset), 1) = (last_offset, results.len()) {
-        response.headers_mut().insert(ETAG, entity_tag(offset + 1));
+    if let Some(tag) = tag {
+        response.headers_mut().insert(ETAG, tag);
     }
     Ok(response)
 }
 
 /// Writes to one partition. A client of this API has no retries of its own, so the node repeats a write that has certainly
-/// failed, and that may succeed once a failover is over.
+/// failed, and that may succeed once a failover is over. It also returns the `ETag`, if the result shows where the log ends.
 async fn write_part(
     services: &GrpcServices,
     caller: &Caller,
+    topic_id: TopicId,
     mut part: v1::ProduceRequest,
+    condition: Option<&Condition>,
     deadline: Instant,
     may_retry: impl Fn() -> bool,
-) -> ProduceResult {
+) -> (ProduceResult, Option<HeaderValue>) {
     let is_temporary = |error: &ErrorInfo| {
         use ErrorCode::{
-            BrokerNotAvailable, LeaderNotAvailable, NotEnoughReplicas, NotLeaderOrFollower,
+            BrokerNotAvailable, FencedLeaderEpoch, LeaderNotAvailable, NotEnoughReplicas,
+            NotLeaderOrFollower, UnknownLeaderEpoch,
         };
         matches!(
             error.code,
-            NotLeaderOrFollower | LeaderNotAvailable | NotEnoughReplicas | BrokerNotAvailable
+            NotLeaderOrFollower
+                | LeaderNotAvailable
+                | NotEnoughReplicas
+                | BrokerNotAvailable
+                | FencedLeaderEpoch
+                | UnknownLeaderEpoch
         ) && !error.may_have_been_written()
     };
 
+    let id = TopicPartition::new(
+        topic_id,
+        PartitionId::from_signed(part.partition()).unwrap_or(PartitionId::ZERO),
+    );
     let mut backoff = MIN_BACKOFF;
-    loop {
+    let (mut result, image) = loop {
+        // The tag must not get the epoch of an election that followed the write, so the image comes first.
+        let image = caller.metadata();
+        if let Some(condition) = condition {
+            condition.apply(&mut part, &image, id);
+        }
         part.timeout_ms = milliseconds(deadline.saturating_duration_since(Instant::now())).max(1);
         let result = services.produce_one(part.clone(), caller).await;
         let has_time = Instant::now() + 2 * backoff < deadline
             && !services.subscriptions().stopping.is_cancelled();
         if !has_time || !result.as_ref().is_err_and(is_temporary) || !may_retry() {
-            return result;
+            break (result, image);
         }
         sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
-    }
+    };
+
+    let end = match &mut result {
+        Ok(response) => end_of(&part, response),
+        Err(error) if error.code == ErrorCode::UnexpectedEndOffset => {
+            if condition.is_some_and(|condition| condition.is_for_other_log(&image, id)) {
+                "nothing was written, because the ETag belongs to another partition, to a deleted topic, or to the log \
+                 before an unclean election; read the partition again"
+                    .clone_into(&mut error.message);
+            }
+            error.log().map(|log| log.end)
+        }
+        Err(_) => None,
+    };
+    (result, end.map(|end| tag_of(&image, id, end).entity_tag()))
+}
+
+/// The offset after the batch that a request has written.
+fn end_of(request: &v1::ProduceRequest, response: &v1::ProduceResponse) -> Option<Offset> {
+    let Some(v1::produce_request::Payload::Batch(batch)) = &request.payload else {
+        return None;
+    };
+    let count = BatchHeader::read(batch).ok()?.offset_count();
+    Some(
+        Offset::from_signed(response.base_offset?)
+            .ok()?
+            .plus(count.into()),
+    )
 }

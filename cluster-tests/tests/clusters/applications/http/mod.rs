@@ -3,5 +3,7 @@
 mod bad_input;
 mod browsers;
 mod events;
+mod gaps;
 mod reads;
+mod turns;
 mod writes;

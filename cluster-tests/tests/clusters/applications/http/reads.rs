@@ -4,15 +4,12 @@ use std::time::{Duration, Instant};
 
 use cluster_tests::http::{HttpRequest, OPENAPI};
 use cluster_tests::{Cluster, eventually};
-use quorate_proto::v1;
-use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_types::Endpoint;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::applications::setup::{
-    calm_cluster, channel, column, create_topic, create_topic_with, produce_request, record,
-    records,
+    calm_cluster, column, create_topic, create_topic_with, open_transaction, records,
 };
 
 const TOPIC: &str = "reads";
@@ -153,25 +150,7 @@ async fn an_open_transaction_is_hidden_by_default(cluster: &Cluster) {
     create_topic(cluster, topic, 1).await;
     let node = &cluster.processes.addresses()[0];
 
-    let mut producer = ProducerClient::new(channel(node).await);
-    let init = v1::InitProducerRequest {
-        transactional_id: Some("open".to_owned()),
-        transaction_timeout_ms: 600_000,
-        ..v1::InitProducerRequest::default()
-    };
-    let identity = producer.init_producer(init).await.unwrap().into_inner();
-    let request = v1::ProduceRequest {
-        partition: Some(0),
-        producer_id: Some(identity.producer_id),
-        producer_epoch: Some(identity.producer_epoch),
-        base_sequence: Some(0),
-        transactional: true,
-        ..produce_request(topic, vec![record("key", "open")])
-    };
-    eventually("a write in the transaction", || async {
-        producer.clone().produce(request.clone()).await
-    })
-    .await;
+    open_transaction(node, topic).await;
 
     let page = HttpRequest::read(topic, "").send(node).await.ok();
     assert_eq!(column(&page, "value"), json!([]));

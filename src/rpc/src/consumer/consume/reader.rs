@@ -34,7 +34,7 @@ use crate::services::GrpcServices;
 /// The number of read permits of a stream. At most this many of its partitions are being read, or have records that the
 /// client has not received. Each of those partitions may use 64 KiB without a reservation (`STREAM_MEMORY` in
 /// `src/config/src/node.rs` accounts for it). Anything above that counts against the memory that all streams share.
-pub(super) const READ_PERMITS: usize = 4;
+pub(crate) const READ_PERMITS: usize = 4;
 /// The most bytes that a client may request in one fetch.
 const MAX_FETCH_BYTES: u32 = 8 << 20;
 /// A client that reads the next response within this time is keeping up.
@@ -196,9 +196,18 @@ impl PartitionReader {
         }
     }
 
-    /// Makes the next fetch return a response at once, even if it has no records.
-    pub(crate) fn announce_again(&mut self) {
-        self.has_sent_response = false;
+    /// Like [`Self::next_response`], but combines all remaining responses of a fetch into one.
+    pub(crate) async fn next_fetch(&mut self) -> Result<Option<ReadyResponse>, ErrorInfo> {
+        let Some(mut ready) = self.next_response().await? else {
+            return Ok(None);
+        };
+        for (response, last_epoch) in self.ready.drain(..) {
+            ready.response.records.extend(response.records);
+            ready.response.next_offset = response.next_offset;
+            ready.last_epoch = last_epoch;
+        }
+        self.release_permits();
+        Ok(Some(ready))
     }
 
     /// Returns the next response, or `None` once the end offset that the client requested has been reached.

@@ -153,8 +153,27 @@ impl ResponseBuilder {
             self.add_batches(&mut responses, template, &fetched.bytes, &batches)?;
             return Ok(BuildResult::Ready(responses));
         }
-        self.add_records(responses, template, batches, reservation)
-            .await
+
+        let batches_end = batches.last().map(Batch::end_offset);
+        let mut result = self
+            .add_records(responses, template.clone(), batches, reservation)
+            .await?;
+        // Pass the markers and aborted records at the end now, because the client may stop after its last record.
+        if let BuildResult::Ready(responses) = &mut result
+            && Some(responses.next) == batches_end
+            && fetched.next > responses.next
+            && fetched.last_epoch.is_some()
+            && self.until.is_none()
+        {
+            responses.next = fetched.next;
+            responses.last_epoch = fetched.last_epoch;
+            let empty = v1::ConsumeResponse {
+                next_offset: fetched.next.to_signed(),
+                ..template
+            };
+            responses.ready.push((empty, fetched.last_epoch));
+        }
+        Ok(result)
     }
 
     /// Adds one response with as many whole batches as the client can receive in one message.

@@ -1,0 +1,109 @@
+//! The `If-Match` of a conditional write (R22).
+//!
+//! An `ETag` is the cursor of one partition. It matches only the log that it came from, and not one that ends at the same
+//! offset after an unclean election or in a new topic with the same name.
+
+use http::header::{IF_MATCH, IF_NONE_MATCH};
+use http::request::Parts;
+use quorate_metadata::MetadataImage;
+use quorate_proto::v1;
+use quorate_types::{Offset, TopicId, TopicPartition};
+
+use super::cursor::{Cursor, Position, topic_tag};
+use super::gaps::LogHistory;
+use super::problem::Problem;
+
+/// An offset at which no log ends.
+const UNREACHABLE_END: i64 = i64::MAX;
+
+pub(super) enum Condition {
+    /// The log ends at this offset, whatever it contains.
+    End(Offset),
+    Tag(Cursor),
+}
+
+/// The tag of a partition's log in this image, if it ends at `end`.
+pub(super) fn tag_of(image: &MetadataImage, id: TopicPartition, end: Offset) -> Cursor {
+    Cursor {
+        topic_tag: topic_tag(id.topic_id),
+        first_partition: id.partition,
+        positions: vec![Position::new(end, LogHistory::of(image, id).epoch())],
+        turn: 0,
+    }
+}
+
+impl Condition {
+    pub(super) fn parse(head: &Parts) -> Result<Option<Self>, Problem> {
+        // Ignoring this header would make the write unconditional.
+        if head.headers.contains_key(IF_NONE_MATCH) {
+            return Err(Problem::invalid(
+                "If-None-Match is not supported; to write only to an empty partition, send If-Match: \"0\"",
+            ));
+        }
+
+        let mut headers = head.headers.get_all(IF_MATCH).into_iter();
+        let Some(header) = headers.next() else {
+            return Ok(None);
+        };
+        match (
+            header.to_str().ok().and_then(Self::from_text),
+            headers.next(),
+        ) {
+            (Some(condition), None) => Ok(Some(condition)),
+            _ => Err(Problem::invalid(
+                "If-Match must be one ETag of a read or a write, or one offset in quotes",
+            )),
+        }
+    }
+
+    fn from_text(text: &str) -> Option<Self> {
+        // A proxy that compresses a response marks its tag as weak. The quotes are optional, because a shell removes them
+        // easily.
+        let text = text.trim_start_matches("W/").trim_matches('"');
+        match text.parse() {
+            Ok(offset) => Offset::from_signed(offset).ok().map(Self::End),
+            Err(_) => Cursor::parse(text)
+                .filter(|cursor| cursor.positions.len() == 1)
+                .map(Self::Tag),
+        }
+    }
+
+    pub(super) fn end(&self) -> Offset {
+        match self {
+            Self::End(end) => *end,
+            Self::Tag(tag) => tag.positions[0].offset,
+        }
+    }
+
+    pub(super) fn is_for_other_topic(&self, topic: TopicId) -> bool {
+        matches!(self, Self::Tag(tag) if tag.topic_tag != topic_tag(topic))
+    }
+
+    /// Whether the condition is a tag of another log than the one in this image.
+    pub(super) fn is_for_other_log(&self, image: &MetadataImage, id: TopicPartition) -> bool {
+        let Self::Tag(tag) = self else {
+            return false;
+        };
+        self.is_for_other_topic(id.topic_id)
+            || tag.first_partition != id.partition
+            || tag.positions[0].epoch != LogHistory::of(image, id).epoch()
+    }
+
+    /// Makes the leader check a tag. It refuses the request if there was an election that this image lacks. A tag of another
+    /// log is sent as an impossible end, so that the refusal has the actual one.
+    pub(super) fn apply(
+        &self,
+        request: &mut v1::ProduceRequest,
+        image: &MetadataImage,
+        id: TopicPartition,
+    ) {
+        if let (Self::Tag(_), Some(registration)) = (self, image.partition(&id)) {
+            request.current_leader_epoch = Some(registration.leader_epoch.to_signed());
+        }
+        request.expected_end_offset = Some(if self.is_for_other_log(image, id) {
+            UNREACHABLE_END
+        } else {
+            self.end().to_signed()
+        });
+    }
+}

@@ -1,0 +1,250 @@
+//! Reads one partition for a page or an event stream. It must never return a record that follows a gap which the reader has
+//! not been told about.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_auth::Operation;
+use quorate_broker::{FetchLimits, FetchPosition, Holder};
+use quorate_gateway::{Caller, TopicKey};
+use quorate_proto::v1;
+use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
+use quorate_wire::ErrorInfo;
+use tokio::time::sleep;
+
+use super::cursor::{Cursor, Position};
+use super::gaps::{Gap, GapCause, LogHistory};
+use super::problem::Problem;
+use super::reads::unavailable;
+use crate::consumer::consume::{FetchPermits, PartitionReader};
+use crate::forwarding::retry::MAX_BACKOFF;
+
+/// Why a partition cannot be read any further.
+pub(super) struct ReadFailure {
+    pub(super) index: usize,
+    problem: Problem,
+    /// The position after the records that are gone, if that is the reason.
+    resume: Option<Position>,
+}
+
+impl ReadFailure {
+    /// The error for a client that has all records up to `cursor`.
+    pub(super) fn into_problem(self, cursor: &Cursor) -> Problem {
+        let Some(resume) = self.resume else {
+            return self.problem;
+        };
+        let mut cursor = cursor.clone();
+        cursor.positions[self.index] = resume;
+        self.problem.with_member("cursor", cursor.to_string())
+    }
+}
+
+/// The result of one fetch.
+pub(super) struct FetchedRecords {
+    pub(super) records: VecDeque<v1::ConsumedRecord>,
+    /// The offset after the records, and after any transaction markers and aborted records that follow them (R22).
+    pub(super) end: Offset,
+    pub(super) high_watermark: Option<Offset>,
+    pub(super) history: LogHistory,
+    _permits: Arc<FetchPermits>,
+}
+
+/// One of the partitions of a request.
+#[derive(Clone)]
+pub(super) struct FeedSource {
+    pub(super) caller: Caller,
+    pub(super) id: TopicPartition,
+    /// The partition's index in the cursor.
+    pub(super) index: usize,
+}
+
+impl FeedSource {
+    pub(super) fn history(&self) -> LogHistory {
+        LogHistory::of(&self.caller.metadata(), self.id)
+    }
+
+    /// Fails if a reader at `position` has reached a gap that this node knows.
+    pub(super) fn check_gap(&self, position: Position) -> Result<(), ReadFailure> {
+        match self.history().next_gap(position) {
+            Ok(Some(gap)) if gap.from <= position.offset => Err(self.gap_failure(gap)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if `position` cannot be read, because its records are gone or it was never valid.
+    pub(super) async fn check(
+        &self,
+        position: Position,
+        isolation: Isolation,
+    ) -> Result<(), ReadFailure> {
+        self.gap_ahead(position).await?;
+
+        let fetch = async {
+            let topics = self.caller.topics().for_operation(Operation::Read);
+            let key = TopicKey::Id(self.id.topic_id);
+            let partition = topics.find_partition(key, self.id.partition).await?;
+            let position = FetchPosition {
+                offset: position.offset,
+                max_bytes: 1,
+                isolation,
+                ..FetchPosition::default()
+            };
+            let limits = FetchLimits {
+                min_bytes: 0,
+                max_bytes: 1,
+                max_wait: Duration::ZERO,
+            };
+            let logs = self.caller.logs();
+            logs.fetch(&partition, position, limits, Holder::Stream)
+                .await
+                .map(drop)
+        };
+        match fetch.await {
+            Err(error) if !error.code.is_retriable() => {
+                Err(self.explain(error.into(), position).await)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The next gap, with the history that shows it. Fails if the reader has reached it.
+    async fn gap_ahead(
+        &self,
+        position: Position,
+    ) -> Result<(LogHistory, Option<Gap>), ReadFailure> {
+        loop {
+            let history = self.history();
+            match history.next_gap(position) {
+                Ok(Some(gap)) if gap.from <= position.offset => return Err(self.gap_failure(gap)),
+                Ok(gap) => return Ok((history, gap)),
+                Err(_unreported) => sleep(MAX_BACKOFF).await,
+            }
+        }
+    }
+
+    /// Brings this node's image up to date, so that it has every gap that the leader has passed.
+    async fn refresh_image(&self) -> Result<(), ReadFailure> {
+        match self.caller.fresh_metadata().await {
+            Some(_) => Ok(()),
+            None => Err(self.failure(unavailable(), None)),
+        }
+    }
+
+    /// Turns the leader's error into a failure. If an unclean election has caused it, the failure reports that instead.
+    async fn explain(&self, mut error: ErrorInfo, position: Position) -> ReadFailure {
+        if matches!(
+            error.code,
+            ErrorCode::DataLoss | ErrorCode::OffsetOutOfRange
+        ) {
+            let check = async {
+                self.refresh_image().await?;
+                self.gap_ahead(position).await
+            };
+            if let Err(failure) = check.await {
+                return failure;
+            }
+        }
+
+        let log_start = error.log().map(|log| log.start);
+        let log_start = log_start.filter(|start| *start > position.offset);
+        let resume = log_start.map(|start| Position::new(start, position.epoch));
+        error
+            .metadata
+            .insert("offset".to_owned(), position.offset.to_string());
+        self.failure(error.into(), resume)
+    }
+
+    fn gap_failure(&self, gap: Gap) -> ReadFailure {
+        let cause = match gap.cause {
+            GapCause::UncleanElection => "may have been lost in an unclean election or a recovery",
+            GapCause::GivenUp => "were given up, because their object in the store is unreadable",
+        };
+        let message = format!(
+            "records of partition {} from offset {} on {cause}; to continue at offset {}, use the cursor in this error",
+            self.id.partition, gap.from, gap.resume.offset
+        );
+
+        let mut problem =
+            Problem::new(ErrorCode::DataLoss, message).with_member("lost_from", gap.from.get());
+        if let Some(to) = gap.to {
+            problem = problem.with_member("lost_to", to.get());
+        }
+        self.failure(problem, Some(gap.resume))
+    }
+
+    fn failure(&self, problem: Problem, resume: Option<Position>) -> ReadFailure {
+        ReadFailure {
+            index: self.index,
+            problem: problem.with_member("partition", self.id.partition.get()),
+            resume,
+        }
+    }
+}
+
+pub(super) struct PartitionFeed {
+    pub(super) source: FeedSource,
+    reader: PartitionReader,
+    /// The gap at which the last fetch was cut off. `reader` has already passed it.
+    gap: Option<Gap>,
+}
+
+impl PartitionFeed {
+    pub(super) fn new(source: FeedSource, reader: PartitionReader) -> Box<Self> {
+        Box::new(Self {
+            source,
+            reader,
+            gap: None,
+        })
+    }
+
+    /// Fetches the records after `position`, which must be where the previous result ended.
+    pub(super) async fn fetch(
+        &mut self,
+        position: Position,
+    ) -> Result<FetchedRecords, ReadFailure> {
+        let source = &self.source;
+        if let Some(gap) = self.gap {
+            return Err(source.gap_failure(gap));
+        }
+        source.gap_ahead(position).await?;
+
+        let ready = match self.reader.next_fetch().await {
+            Ok(Some(ready)) => ready,
+            Ok(None) => return Err(source.failure(unavailable(), None)),
+            // Boxed, because it is rare and would enlarge the future of every idle partition.
+            Err(error) => return Err(Box::pin(source.explain(error, position)).await),
+        };
+        let response = ready.response;
+        let mut records = VecDeque::from(response.records);
+        let mut end = Offset::from_signed(response.next_offset).unwrap_or_default();
+
+        // The leader may know of an unclean election or a given-up object that this node's image lacks.
+        let image = source.caller.metadata();
+        let is_newer_leader = image.partition(&source.id).is_some_and(|registration| {
+            registration.leader_epoch.to_signed() < response.leader_epoch
+        });
+        let is_uploaded = image
+            .remote_log(&source.id)
+            .is_some_and(|log| position.offset < log.end());
+        let has_holes = (records.len() as u64) < end.since(position.offset);
+        drop(image);
+        if is_newer_leader || (is_uploaded && has_holes) {
+            source.refresh_image().await?;
+        }
+
+        let (history, gap) = source.gap_ahead(position).await?;
+        if let Some(gap) = gap.filter(|gap| gap.from < end) {
+            records.retain(|record| record.offset < gap.from.to_signed());
+            end = gap.from;
+            self.gap = Some(gap);
+        }
+        Ok(FetchedRecords {
+            records,
+            end,
+            high_watermark: Offset::from_signed(response.high_watermark).ok(),
+            history,
+            _permits: ready.permits,
+        })
+    }
+}
