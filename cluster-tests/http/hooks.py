@@ -70,6 +70,7 @@ def before_call(context, case, kwargs):
     if choices.random() < 0.8:
         remove_conflicts(case, query, choices)
         query.pop("access_token", None)
+        query.pop("position_events", None)
         for name in ("Authorization", "Last-Event-ID"):
             case.headers.pop(name, None)
     if choices.random() < 0.5:

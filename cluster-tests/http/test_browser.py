@@ -1,4 +1,4 @@
-"""Runs the page in proto/examples/browser in Chromium. `.ci/http` installs the tools and then runs these tests."""
+"""Runs the page in proto/examples/browser and that of the manual in Chromium. `.ci/http` installs the tools and then runs these tests."""
 
 import base64
 import contextlib
@@ -6,6 +6,7 @@ import functools
 import http.server
 import json
 import random
+import re
 import subprocess
 import tempfile
 import threading
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 from chromium import Chromium
 from harness import wait_until
-from proxy import Proxy
+from proxy import Proxy, run_nginx
 from tiers import by_tier
 
 HERE = Path(__file__).resolve().parent
@@ -191,6 +192,57 @@ def test_the_page_shows_every_record_once_and_in_order_while_nodes_are_killed(cl
     browser.save_screenshot(Path(tempfile.gettempdir(), "quorate-http.png"))
     streams = f"{len(proxy.stream_nodes)} connections to {len(set(proxy.stream_nodes))} nodes"
     print(f"{count} records once and in order, over {seconds:.0f} s, {kills} kills and {streams}")
+
+
+def example_page(browser, directory, url):
+    """Opens the example. Returns the expressions for the values that it has shown, and for its error."""
+    (directory / "index.html").write_text((HERE.parents[1] / "proto/examples/browser/index.html").read_text())
+    follow(browser, url, node=url, topic="orders")
+    wait_until("the stream to open", lambda: "Following" in status(browser))
+    return "shown.map((row) => row[3])", "document.querySelector('#read-status').textContent"
+
+
+def manual_page(browser, directory, url):
+    """Like `example_page`, for the code in the manual."""
+    manual = (HERE.parents[1] / "deploy/http-api.md").read_text()
+    code = re.search(r"```text\n(const url = .*?)```", manual, re.DOTALL)[1].replace("https://quorate.example.com", "")
+    capture = "var shown = [], error = ''; console.log = (v) => shown.push(v); console.error = (e) => (error = e);"
+    (directory / "index.html").write_text(f"<script>{capture}{code}</script>")
+    browser.open(f"{url}/")
+    wait_until("the stream to open", lambda: browser.evaluate("url.searchParams.has('cursor')"))
+    return "shown", "error"
+
+
+@pytest.mark.parametrize("open_page", [example_page, manual_page])
+def test_a_page_behind_nginx_survives_an_outage_and_reports_a_gap(start_cluster, browser, tmp_path, open_page):
+    cluster = start_cluster(nodes=1)
+    cluster.run("topic", "create", "orders", "--partitions", 1)
+
+    def outage():
+        log = tmp_path / "access.log"
+        count = log.read_text().count('" 502 ')
+        cluster.kill(1)
+        wait_until("a 502 from nginx", lambda: log.read_text().count('" 502 ') > count)
+
+    with run_nginx(tmp_path, cluster.addresses) as url:
+        values, error = open_page(browser, tmp_path, url)
+
+        # The first outage comes before the first record.
+        for expected in (["first"], ["first", "second"]):
+            outage()
+            cluster.start(1)
+            cluster.run("produce", "orders", stdin=expected[-1] + "\n")
+            wait_until(f"the page to show {expected}", lambda: browser.evaluate(values) == expected)
+
+        # The page must not reconnect before the topic has been replaced.
+        browser.call("Network.enable")
+        browser.call("Network.setBlockedURLs", urls=["*/records*"])
+        cluster.kill(1)
+        cluster.start(1)
+        cluster.run("topic", "delete", "orders", "--yes")
+        cluster.run("topic", "create", "orders", "--partitions", 1)
+        browser.call("Network.setBlockedURLs", urls=[])
+        wait_until("the page to report the gap", lambda: "created again" in browser.evaluate(error))
 
 
 def attempt(browser, cluster, origin, topic, headers=None):

@@ -14,8 +14,9 @@ position=from=earliest
 while true; do
     page=$(curl --silent --show-error --fail --retry 10 --retry-connrefused "$url&$position")
     value=$(jq --raw-output --arg value "$value" '.records[-1].value // $value' <<<"$page")
-    end=$(jq '.partitions[0].next_offset' <<<"$page")
-    position=offset=$end
+    # The ETag of a page is its cursor in quotes.
+    cursor=$(jq --raw-output .cursor <<<"$page")
+    position=cursor=$cursor
     if jq --exit-status --arg key "$writer-$written" 'any(.records[]; .key == $key)' <<<"$page" >/dev/null; then
         written=$((written + 1))
     fi
@@ -26,10 +27,10 @@ while true; do
     # The value comes from the topic, so jq adds to it. The shell's arithmetic would run commands that it contains.
     next=$(jq --null-input --arg value "$value" '$value | tonumber + 1')
     status=$(curl --silent --output /dev/null --write-out '%{http_code}' \
-        --header "If-Match: \"$end\"" --data-binary "$next" "$url&key=$writer-$written") || true
+        --header "If-Match: \"$cursor\"" --data-binary "$next" "$url&key=$writer-$written") || true
     case $status in
-    200 | 412) ;;                       # The write has succeeded, or another writer was faster.
-    000 | 429 | 503 | 504) sleep 0.2 ;; # The outcome may be unknown. The next read shows it.
+    200 | 412) ;;                     # The write has succeeded, or another writer was faster.
+    000 | 429 | 50[234]) sleep 0.2 ;; # The outcome may be unknown. The next read shows it.
     *)
         echo "the write failed with status $status" >&2
         exit 1
