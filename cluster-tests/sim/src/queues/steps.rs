@@ -544,8 +544,10 @@ impl QueueRun {
         };
         let company = [Company::Alone, Company::Shared][self.rng.random_range(0..2)];
         let is_reserved = self.rng.random_bool(0.8);
+        let mut is_alone = false;
         let acquisition = self.with_queue(node, |queue, cx| {
             if is_reserved && queue.has_ready_suspects() {
+                is_alone = company == Company::Alone;
                 queue.acquire_suspect(cx, demand.session, company)
             } else {
                 Some(queue.acquire(cx, demand))
@@ -566,7 +568,7 @@ impl QueueRun {
                 continue;
             };
             leader.holders.insert(offset, demand.session);
-            if acquisition.is_isolated && company == Company::Alone {
+            if is_alone {
                 leader.blamable.insert(offset);
             } else {
                 leader.blamable.remove(&offset);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cluster_tests::Cluster;
 use cluster_tests::queues::{Queue, WorkAction, WorkCall, Workers, number_of};
 use quorate_client::{QueueStart, WorkerOptions};
+use quorate_proto::v1::QueueStatus;
 use quorate_proto::v1::work_request::{Message as Request, Outcome};
 use tokio::time::{Instant, timeout_at};
 
@@ -119,6 +120,33 @@ async fn poison_records_take_no_others_with_them() {
         one_worker_with_records_from_all_nodes(&cluster),
         many_workers_and_poison_in_every_partition(&cluster)
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits until locks expire"]
+async fn a_worker_that_hangs_gives_up_none_of_its_other_records() {
+    let cluster = calm_cluster().await;
+    let queue = spread_queue(&cluster, "hanging").await;
+    let settings = [
+        ("share.delivery.count.limit", "2"),
+        ("share.record.lock.duration.ms", "500"),
+    ];
+    queue.configure(&settings).await;
+    queue.produce(0..3).await;
+
+    let hang = |_, _| (WorkAction::Keep, Duration::ZERO);
+    let mut hanging = Workers::start(&queue, 1, 10, hang).await;
+    for number in 0..3 {
+        hanging.attempt(number, 1).await;
+    }
+    let is_idle = |status: &QueueStatus| status.in_progress == 0;
+    queue.wait_for_status("the locks expire", is_idle).await;
+    // The first worker has been waiting for longer, and would be asked first.
+    let mut working = Workers::accepting(&queue, 1, 10).await;
+
+    assert_eq!(queue.finished().await, 0);
+    working.settle(3).await;
+    working.stop().await.assert_accepted(0..3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,6 +8,9 @@ use quorate_metadata::OpenRecord;
 /// With each delivery that brings a record closer to being a suspect, the groups that contain it shrink by this factor.
 const GROUP_SIZE_FACTOR: usize = 10;
 
+/// However low the delivery limit is, a record is not given up for fewer closes.
+const MIN_CLOSE_LIMIT: u16 = 5;
+
 /// How a worker's session has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEnd {
@@ -82,7 +85,11 @@ pub(super) fn count_delivery(
         (DeliveryEnd::Abandoned | DeliveryEnd::Closed, Company::Shared) => return Verdict::Return,
     };
     *counter = counter.saturating_add(1);
-    if *counter < delivery_limit {
+    let limit = match end {
+        DeliveryEnd::Closed => delivery_limit.max(MIN_CLOSE_LIMIT),
+        DeliveryEnd::Released | DeliveryEnd::Abandoned => delivery_limit,
+    };
+    if *counter < limit {
         Verdict::Retry(*counter)
     } else {
         Verdict::GiveUp

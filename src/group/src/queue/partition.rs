@@ -85,8 +85,6 @@ pub struct Demand {
 pub struct Acquisition {
     /// Their offsets in ascending order, each with the number of this delivery, counted from 1.
     pub records: Vec<(Offset, u16)>,
-    /// Whether this is a suspect, which the worker should have without any other record (Q14).
-    pub is_isolated: bool,
 }
 
 /// The outcome that a worker reports for a record.
@@ -162,6 +160,7 @@ pub struct SharePartition {
     has_outcomes: bool,
     stored_updates: u64,
     discarded: Vec<(Offset, DiscardCause)>,
+    expired_locks: Vec<(WorkerSession, Offset)>,
     /// The stored number of held-back records when the queue was loaded. The rescan has to find them again.
     loaded_held: u64,
     given_up: u64,
@@ -215,6 +214,7 @@ impl SharePartition {
             has_outcomes: false,
             stored_updates: 0,
             discarded: Vec::new(),
+            expired_locks: Vec::new(),
             loaded_held: counts.held,
             given_up: counts.given_up,
             finished: 0,
@@ -313,7 +313,6 @@ impl SharePartition {
             .map(|offset| self.lock(cx, demand.session, offset));
         Acquisition {
             records: records.collect(),
-            is_isolated: false,
         }
     }
 
@@ -332,7 +331,6 @@ impl SharePartition {
         }
         Some(Acquisition {
             records: vec![record],
-            is_isolated: true,
         })
     }
 
@@ -481,6 +479,9 @@ impl SharePartition {
         while let Some((expires_at, offset)) = self.locks.next_expiry()
             && expires_at <= cx.now
         {
+            let holder = self.locks.holder(offset);
+            self.expired_locks
+                .extend(holder.map(|session| (session, offset)));
             self.end_delivery(cx, offset, DeliveryEnd::Abandoned, None);
         }
         self.release_due(cx);
@@ -589,6 +590,12 @@ impl SharePartition {
     /// The records that were given up or found deleted since the last call. The caller must take them regularly.
     pub fn take_discarded(&mut self) -> Vec<(Offset, DiscardCause)> {
         std::mem::take(&mut self.discarded)
+    }
+
+    /// The locks that have expired since the last call. Their workers may still be busy with these records (Q14). The
+    /// caller must take them regularly.
+    pub fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
+        std::mem::take(&mut self.expired_locks)
     }
 
     /// The update to propose, if there is one (Q2). It stays the same until the image shows it, and must be proposed

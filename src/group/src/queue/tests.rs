@@ -217,6 +217,7 @@ fn a_record_that_ends_its_workers_is_given_up_alone() {
         (SessionEnd::Lost, 2, 2),
         (SessionEnd::Lost, 1, 2),
         (SessionEnd::Closed, 5, 8),
+        (SessionEnd::Closed, 1, 6),
     ] {
         let settings = QueueSettings {
             delivery_limit,

@@ -565,6 +565,22 @@ impl QueuePartition {
         self.loaded.as_ref().map(|loaded| &loaded.share)
     }
 
+    /// The suspect that would be delivered now.
+    pub(super) fn next_suspect(
+        &self,
+        shared: &SharedState,
+        config: &QueueConfig,
+    ) -> Option<Offset> {
+        let loaded = self.loaded.as_ref()?;
+        let cx = loaded.context(shared, config);
+        loaded.share.deliverable_suspects(&cx).next()
+    }
+
+    pub(super) fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
+        let loaded = self.loaded.as_mut();
+        loaded.map_or_else(Vec::new, |loaded| loaded.share.take_expired_locks())
+    }
+
     pub(super) fn end_isolation(&mut self, offset: Offset) {
         if let Some(loaded) = &mut self.loaded {
             loaded.share.end_isolation(offset);
