@@ -241,7 +241,10 @@ impl Completion {
         }
 
         let has_assignment = std::mem::take(&mut self.owes_assignment) || has_changed;
-        self.has_unconfirmed_assignment = has_assignment && answer.epoch == self.request_epoch;
+        // A client that has reported no partitions loses nothing with a response that has none.
+        let is_redundant = self.has_reported && self.owned.is_empty();
+        self.has_unconfirmed_assignment =
+            has_assignment && !is_redundant && answer.epoch == self.request_epoch;
         has_assignment
     }
 

@@ -194,7 +194,7 @@ impl Probe<'_> {
             (ApiKey::OffsetCommit, 1) => (vec![&group, &none[..4], &zeros[..2], &partition, &zeros], partition.len(), commits),
             (ApiKey::OffsetFetch, 0) => (vec![&group, &partition], partition.len() + 10, actor.has(Topic, Describe) && actor.has(Group, Describe)),
             (ApiKey::CreateTopics, ..2) => (vec![&one, &topic, &one, &[0, 1], &zeros[..12 + since(version > 0, 1)]], 4 + topic.len(), actor.may_create()),
-            (ApiKey::DeleteTopics, 0) => (vec![&one, b"\0\x08rights-0", &one], 14, actor.has(Topic, Delete)),
+            (ApiKey::DeleteTopics, 0) => (vec![&one, b"\0\x08rights-0", &one], 14, actor.has(Topic, Describe)),
             _ => return false,
         };
         let mut request = Vec::new();
@@ -313,8 +313,15 @@ impl Probe<'_> {
                 self.ask(with!(m::CreateTopicsRequest { topics: [topic] }), actor.may_create()).await;
             }
             ApiKey::DeleteTopics => {
-                let topics = since(version >= 6, vec![with!(m::delete_topics_request::DeleteTopicState { name: missing() })]);
-                self.ask(with!(m::DeleteTopicsRequest { topics: topics, topic_names: since(version < 6, vec![missing()]) }), may(Delete)).await;
+                let delete = |name: TopicName| {
+                    let topics = since(version >= 6, vec![with!(m::delete_topics_request::DeleteTopicState { name: name.clone() })]);
+                    with!(m::DeleteTopicsRequest { topics: topics, topic_names: since(version < 6, vec![name]) })
+                };
+                // Describe is enough to learn that there is nothing to delete.
+                self.ask(delete(missing()), may(Describe)).await;
+                if !may(Delete) {
+                    self.ask(delete(name()), false).await;
+                }
             }
             ApiKey::CreatePartitions => {
                 let topic = with!(m::create_partitions_request::CreatePartitionsTopic { name: name(), count: 1, assignments: None });

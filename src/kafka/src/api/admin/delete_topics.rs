@@ -78,10 +78,21 @@ async fn delete(
 ) -> Result<Topic, RequestError> {
     let topics = session.caller.topics();
     match (name, id) {
-        (Some(name), None) => topics
-            .delete(TopicKey::Name(name))
-            .await
-            .map_err(unknown_topic_error),
+        (Some(name), None) => {
+            let key = TopicKey::Name(name);
+            let error = match topics.delete(key).await {
+                Ok(topic) => return Ok(topic),
+                // As in Kafka, a caller that may describe the topic learns that there is nothing to delete.
+                Err(denial) if denial.code == ErrorCode::TopicAuthorizationFailed => {
+                    match topics.find_cached(key) {
+                        Err(error) if error.code == ErrorCode::UnknownTopicOrPartition => error,
+                        _ => denial,
+                    }
+                }
+                Err(error) => error,
+            };
+            Err(unknown_topic_error(error))
+        }
         (None, Some(id)) => topics.delete(TopicKey::Id(id)).await,
         _ => {
             let why = "specify either the topic's name or its id";

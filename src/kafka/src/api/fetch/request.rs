@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_broker::{FetchLimits, FetchPosition};
-use quorate_types::{Isolation, Offset};
+use quorate_types::{Isolation, Offset, TopicId};
 
 use crate::api::{isolation, leader_epoch};
 use crate::reader::{Decoded, Reader};
@@ -98,9 +98,9 @@ fn decode_topic(version: i16, request: &mut Reader<'_>) -> Decoded<TopicRef> {
         return Ok(TopicRef::Name(request.string()?.into()));
     }
 
-    // No topic has the all-zero ID, and none has the empty name.
+    // No topic has the all-zero ID.
     let id = request.topic_id()?;
-    Ok(id.map_or_else(|| TopicRef::Name("".into()), TopicRef::Id))
+    Ok(TopicRef::Id(id.unwrap_or(TopicId::from_bytes([0; 16]))))
 }
 
 fn decode_partition(

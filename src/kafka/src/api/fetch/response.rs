@@ -6,10 +6,10 @@ use quorate_auth::QuotaKind;
 use quorate_broker::Fetched;
 use quorate_gateway::Caller;
 use quorate_record::AbortedTransaction;
-use quorate_types::{ErrorCode, LeaderEpoch, NodeId, Offset, RequestError, TopicId};
+use quorate_types::{ErrorCode, LeaderEpoch, NodeId, Offset, RequestError};
 
 use crate::api::fetch::racks::Redirect;
-use crate::api::fetch::request::{SESSIONS_FROM, TOPIC_IDS_FROM, TRANSACTIONS_FROM};
+use crate::api::fetch::request::{SESSIONS_FROM, TRANSACTIONS_FROM};
 use crate::api::produce::{current_leader, node_endpoints, throttle_time};
 use crate::errors::{self, ApiFamily, NONE};
 use crate::session::fetches::{
@@ -161,8 +161,7 @@ impl FetchResponse<'_> {
     fn begin_topic(&self, out: &mut Writer, topic: &TopicRef, partitions: usize) {
         match topic {
             TopicRef::Id(id) => out.topic_id(*id),
-            TopicRef::Name(name) if self.version < TOPIC_IDS_FROM => out.string(name),
-            TopicRef::Name(_) => out.topic_id(TopicId::from_bytes([0; 16])),
+            TopicRef::Name(name) => out.string(name),
         }
         out.count(Some(partitions));
     }

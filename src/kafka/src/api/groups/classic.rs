@@ -8,6 +8,7 @@ use kafka_protocol::messages::leave_group_response::MemberResponse;
 use kafka_protocol::messages::{
     HeartbeatResponse, JoinGroupResponse, LeaveGroupResponse, SyncGroupResponse,
 };
+use quorate_auth::Operation;
 use quorate_gateway::Caller;
 use quorate_group::{ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined};
 use quorate_metadata::{Assignment, ClassicMember};
@@ -195,7 +196,7 @@ pub(crate) async fn join(
     let new_id = join.as_ref().ok().map(|join| join.new_id.clone());
     let answer = match join {
         Ok(join) => join_or_leave(session, join, closed).await,
-        Err(error) => Err(error),
+        Err(error) => Err(reject(session, request.group, error).await),
     };
 
     let response = match answer {
@@ -246,11 +247,18 @@ pub(crate) fn generation(epoch: GroupEpoch) -> i32 {
 }
 
 /// Reads the group, generation and member of a SyncGroup or Heartbeat request.
+/// Returns the error for an invalid request. As in Kafka, a missing permission comes first.
+async fn reject(session: &Session, group: &str, error: RequestError) -> RequestError {
+    let authorization = session.caller.groups().authorize(Operation::Read, group);
+    authorization.await.err().unwrap_or(error)
+}
+
+/// Reads the fields that follow the group ID.
 fn read_caller(
     version: i16,
+    group: &str,
     request: &mut Reader<'_>,
 ) -> Decoded<Result<ClassicCaller, RequestError>> {
-    let group = request.string()?;
     let generation = request.i32()?;
     let member = request.string()?;
     let instance = match version {
@@ -276,7 +284,8 @@ pub(crate) async fn sync(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let caller = read_caller(version, &mut request)?;
+    let group = request.string()?;
+    let caller = read_caller(version, group, &mut request)?;
     let (expected_type, expected_name) = match version {
         ..5 => (None, None),
         _ => (request.nullable_string()?, request.nullable_string()?),
@@ -300,7 +309,7 @@ pub(crate) async fn sync(
     });
     let answer = match sync {
         Ok(sync) => session.caller.groups().handle_classic_request(sync).await,
-        Err(error) => Err(error),
+        Err(error) => Err(reject(session, group, error).await),
     };
 
     let synced = |protocol_type: &str, name: &str, assignment: Bytes| {
@@ -347,7 +356,8 @@ pub(crate) async fn heartbeat(
     version: i16,
     mut request: Reader<'_>,
 ) -> Decoded<Body> {
-    let caller = read_caller(version, &mut request)?;
+    let group = request.string()?;
+    let caller = read_caller(version, group, &mut request)?;
     request.tags()?;
 
     let answer = match caller {
@@ -359,7 +369,7 @@ pub(crate) async fn heartbeat(
                 .handle_classic_request(heartbeat)
                 .await
         }
-        Err(error) => Err(error),
+        Err(error) => Err(reject(session, group, error).await),
     };
 
     let code = answer.err().map_or(NONE, |error| code(&error));
@@ -396,7 +406,7 @@ pub(crate) async fn leave(
         };
         let answer = match leave_request() {
             Ok(leave) => session.caller.groups().handle_classic_request(leave).await,
-            Err(error) => Err(error),
+            Err(error) => Err(reject(session, group, error).await),
         };
 
         let code = answer.err().map_or(NONE, |error| code(&error));
