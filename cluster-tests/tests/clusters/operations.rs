@@ -3,6 +3,7 @@
 mod certificates;
 mod expired_records;
 mod monitoring;
+mod node_zero;
 mod queue_monitoring;
 mod recorded_data;
 mod recovery;
