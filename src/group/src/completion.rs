@@ -103,7 +103,7 @@ pub struct Completion {
     owned: BTreeSet<TopicPartition>,
     answer_epoch: GroupEpoch,
     answer_assignment: Vec<TopicPartition>,
-    /// Whether the last answer had an assignment but no new epoch, so that only a report shows that it has arrived.
+    /// Whether the last answer had a new assignment but no new epoch, so that only a report shows that it has arrived.
     has_unconfirmed_assignment: bool,
 }
 
@@ -231,6 +231,8 @@ impl Completion {
     /// Records the coordinator's answer to a member that stays, and returns whether the response must carry the
     /// assignment (G3).
     pub fn on_answer(&mut self, answer: &Answer) -> bool {
+        // A client loses nothing with a response that repeats what it has reported.
+        let is_redundant = self.has_reported && self.owned.iter().eq(&answer.assigned);
         let has_changed = answer.epoch != self.answer_epoch
             || answer.epoch != self.request_epoch
             || answer.assigned != self.answer_assignment;
@@ -241,8 +243,6 @@ impl Completion {
         }
 
         let has_assignment = std::mem::take(&mut self.owes_assignment) || has_changed;
-        // A client that has reported no partitions loses nothing with a response that has none.
-        let is_redundant = self.has_reported && self.owned.is_empty();
         self.has_unconfirmed_assignment =
             has_assignment && !is_redundant && answer.epoch == self.request_epoch;
         has_assignment

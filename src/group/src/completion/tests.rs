@@ -163,3 +163,21 @@ fn a_new_connection_accepts_a_leave_but_no_join_without_a_subscription() {
     let result = Completion::default().on_request(join);
     assert!(matches!(result, Err(GroupError::Invalid(_))), "{result:?}");
 }
+
+#[test]
+fn another_connection_continues_only_if_the_client_knows_its_last_assignment() {
+    let mut completion = Completion::default();
+    complete(&mut completion, full(1, &[0]));
+    completion.on_answer(&answer(1, &[0]));
+    assert!(completion.is_continued_by(&partial(1)));
+
+    complete(&mut completion, partial(1));
+    completion.on_answer(&answer(2, &[0, 1]));
+    assert!(completion.is_continued_by(&partial(2)));
+    assert!(!completion.is_continued_by(&partial(1)));
+
+    complete(&mut completion, partial(2));
+    completion.on_answer(&answer(2, &[1]));
+    assert!(completion.is_continued_by(&report(2, &[1])));
+    assert!(!completion.is_continued_by(&partial(2)));
+}

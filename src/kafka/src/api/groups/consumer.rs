@@ -183,10 +183,19 @@ async fn respond(
         ConsumerGroupHeartbeatResponse::default().with_member_id(Some(text(member.as_str())));
     // The partitions in the request can be checked only against the coordinator's image.
     caller.groups().coordinator(&group)?;
+    let mut partial = request.check(&caller.metadata())?;
+    if request.epoch > 0 && partial.rebalance_timeout.is_some() && partial.assignor.is_none() {
+        // Even in a full heartbeat, a null assignor is unchanged (G1).
+        let image = caller.metadata();
+        let members = image.consumer_members(&group);
+        let current = members.and_then(|members| members.members.get(&member));
+        partial.assignor = current.map(|member| member.profile.assignor);
+    }
+
     let heartbeat = MemberHeartbeat {
         group,
         member,
-        partial: request.check(&caller.metadata())?,
+        partial,
         is_worker: false,
     };
     let reply = pass_heartbeat(session, heartbeat).await?;

@@ -38,11 +38,13 @@ pub(crate) async fn delete_offsets(
     };
 
     let translate = |code| errors::code(ApiFamily::GroupAdmin, code).number();
-    let top_level_code = outcome
-        .as_ref()
-        .err()
-        .map_or(NONE, |error| translate(error.code));
-    let rejections = outcome.unwrap_or_default();
+    let rejections = match outcome {
+        Ok(rejections) => rejections,
+        Err(error) => {
+            let response = OffsetDeleteResponse::default().with_error_code(translate(error.code));
+            return Ok(Body::of(&response, version));
+        }
+    };
 
     let mut index = 0;
     let topics = topics.iter().map(|(name, numbers)| {
@@ -57,9 +59,7 @@ pub(crate) async fn delete_offsets(
             .with_name(topic_name(name))
             .with_partitions(partitions.collect())
     });
-    let response = OffsetDeleteResponse::default()
-        .with_error_code(top_level_code)
-        .with_topics(topics.collect());
+    let response = OffsetDeleteResponse::default().with_topics(topics.collect());
     Ok(Body::of(&response, version))
 }
 
