@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use cluster_tests::eventually;
 use cluster_tests::queues::{Queue, WorkAction, Workers, restart_node};
 use cluster_tests::store::TieredCluster;
 use quorate_types::NodeId;
@@ -92,5 +93,9 @@ async fn an_unreadable_record_is_set_aside_and_reported() {
         "only the first worker has had it"
     );
     assert_eq!(queue.finished().await, 0);
-    assert!(!cluster.status().await.contains(texts[0]));
+    eventually("the end of the finding", || async {
+        let status = cluster.status().await;
+        (!status.contains(texts[0])).then_some(()).ok_or(status)
+    })
+    .await;
 }

@@ -23,7 +23,13 @@ impl Cluster {
         self.unfence(id);
     }
 
-    fn report_loss(&mut self, id: u32, epoch: LeaderEpoch, from: u64, to: Option<u64>) -> Outcome {
+    pub(super) fn report_loss(
+        &mut self,
+        id: u32,
+        epoch: LeaderEpoch,
+        from: u64,
+        to: Option<u64>,
+    ) -> Outcome {
         let broker_epoch = self.epoch(id);
         self.run(Command::ReportDataLoss(ReportDataLoss {
             partition: P0,

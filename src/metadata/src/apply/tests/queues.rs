@@ -144,6 +144,29 @@ fn a_start_never_replaces_a_position_and_newer_partitions_start_at_their_beginni
 }
 
 #[test]
+fn a_loss_moves_a_queue_back_even_if_its_position_has_no_leader_epoch() {
+    for has_state in [false, true] {
+        let mut cluster = Cluster::of_three();
+        cluster.run(Command::StartQueue(start(&cluster.image, 50)));
+        if has_state {
+            advance(&mut cluster, 60, &[55]);
+        }
+
+        let mut registration = cluster.p0();
+        let epoch = registration.leader_epoch.next();
+        registration.leader_epoch = epoch;
+        registration.unclean_epoch = Some(epoch);
+        cluster.image.partitions.insert(P0, registration.into());
+        let of_old_state = update(&cluster.image, 60, &[]);
+        cluster.report_loss(1, epoch, 20, None);
+
+        assert_eq!(committed_offset(&cluster), 20);
+        let refusal = propose(&mut cluster, of_old_state);
+        assert_eq!(refusal, Some(ErrorCode::InvalidUpdateVersion));
+    }
+}
+
+#[test]
 fn an_update_needs_the_current_leader_epoch_and_version() {
     let mut cluster = with_queue();
     let first = update(&cluster.image, 5, &[]);
