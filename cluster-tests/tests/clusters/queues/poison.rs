@@ -10,7 +10,7 @@ use quorate_proto::v1::QueueStatus;
 use quorate_proto::v1::work_request::{Message as Request, Outcome};
 use tokio::time::{Instant, timeout_at};
 
-use crate::queues::setup::calm_cluster;
+use crate::queues::setup::{LONG_LOCKS, calm_cluster};
 
 /// A queue with a partition on each node.
 async fn spread_queue(cluster: &Cluster, name: &str) -> Queue {
@@ -129,16 +129,17 @@ async fn a_worker_that_hangs_gives_up_none_of_its_other_records() {
     let queue = spread_queue(&cluster, "hanging").await;
     let settings = [
         ("share.delivery.count.limit", "2"),
-        ("share.record.lock.duration.ms", "500"),
+        ("share.record.lock.duration.ms", "3000"),
     ];
     queue.configure(&settings).await;
-    queue.produce(0..3).await;
 
     let hang = |_, _| (WorkAction::Keep, Duration::ZERO);
     let mut hanging = Workers::start(&queue, 1, 10, hang).await;
+    queue.produce(0..3).await;
     for number in 0..3 {
         hanging.attempt(number, 1).await;
     }
+    queue.configure(&[LONG_LOCKS]).await;
     let is_idle = |status: &QueueStatus| status.in_progress == 0;
     queue.wait_for_status("the locks expire", is_idle).await;
     // The first worker has been waiting for longer, and would be asked first.
