@@ -117,7 +117,7 @@ fn describe_member(
         .with_client_id(text(&profile.client_id))
         .with_client_host(text(&format!("/{}", profile.client_host)))
         .with_subscribed_topic_names(names.map(topic_name).collect())
-        .with_subscribed_topic_regex(profile.pattern.as_deref().map(text))
+        .with_subscribed_topic_regex(Some(text(profile.pattern.as_deref().unwrap_or_default())))
         // The target assignment is not stored (M22).
         .with_target_assignment(assignment.clone())
         .with_assignment(assignment);

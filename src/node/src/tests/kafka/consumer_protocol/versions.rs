@@ -78,7 +78,8 @@ async fn describe_in_each_version(
         assert_eq!(member.instance_id, join.instance_id);
         assert_eq!(&*member.client_id, client.client_id);
         assert_eq!(member.subscribed_topic_names, [name("t")]);
-        assert_eq!(member.subscribed_topic_regex, join.subscribed_topic_regex);
+        let pattern = join.subscribed_topic_regex.clone().unwrap_or_default();
+        assert_eq!(member.subscribed_topic_regex, Some(pattern));
         assert_eq!(member.target_assignment, member.assignment);
         let topic = &member.assignment.topic_partitions[0];
         assert_eq!((topic.topic_id, &topic.topic_name), (id, &name("t")));
