@@ -209,9 +209,12 @@ async fn begin_request<R: AsyncRead + Unpin>(
         if api.key != ApiKey::ApiVersions {
             return Err(CloseReason::Unsupported { key, version });
         }
-        frames.rest().await?;
+        let position = frames.position();
+        let bytes = frames.rest().await?;
         let _receive_permit = end_request(frames, session)?;
-        let reply = Reply::Response(api_versions::unsupported());
+        let flexible = true;
+        let request = Reader::new(&bytes, position, flexible);
+        let reply = Reply::Response(api_versions::unsupported(session, request));
         return Ok(in_flight(ready(reply).boxed(), Instant::now()));
     }
 

@@ -28,16 +28,25 @@ pub(crate) fn handle(
     if version >= 3 {
         let software = request.string()?;
         let _software_version = request.string()?;
-        session.software = ClientSoftware::from_name(software);
-        session.refresh = RefreshPrompt::for_client(session.software, &session.caller.metadata());
+        set_software(session, software);
     }
     request.tags()?;
     Ok(encode(NONE, version))
 }
 
 /// Returns the response to an unknown request version. It is encoded as version 0, which every client can read.
-pub(crate) fn unsupported() -> Body {
+/// `request` begins with the tagged fields of the header.
+pub(crate) fn unsupported(session: &mut Session, mut request: Reader<'_>) -> Body {
+    // franz-go does not ask again, so this is the only request that names it. Newer versions also begin with the name.
+    if let Ok(software) = request.tags().and_then(|()| request.string()) {
+        set_software(session, software);
+    }
     encode(ErrorCode::UnsupportedVersion.number(), 0)
+}
+
+fn set_software(session: &mut Session, name: &str) {
+    session.software = ClientSoftware::from_name(name);
+    session.refresh = RefreshPrompt::for_client(session.software, &session.caller.metadata());
 }
 
 fn encode(error: i16, version: i16) -> Body {

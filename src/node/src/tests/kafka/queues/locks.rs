@@ -20,7 +20,7 @@ use uuid::Uuid;
 use crate::tests::kafka::acls::{create_acl, grant};
 use crate::tests::kafka::logins::{SecureNode, TestIssuer, bearer, is_closed, set_issuer, token};
 use crate::tests::kafka::queues::workers::{
-    GrpcWorker, KafkaWorker, SESSION_NOT_FOUND, acquired, configure_queue, name_software, write,
+    GrpcWorker, KafkaWorker, SESSION_NOT_FOUND, acquired, configure_queue, write,
 };
 use crate::tests::kafka::{KafkaClient, fetch, start_kafka_with, text};
 use crate::tests::{Running, eventually, finish};
@@ -313,7 +313,9 @@ async fn a_session_outlasts_a_connection_that_its_client_has_closed_as_idle() {
     let mut workers = Vec::new();
     for member in ["alive", "gone"] {
         let mut client = node.connect().await;
-        name_software(&mut client, "kgo").await;
+        // franz-go names itself in a newer version of ApiVersions than a node knows.
+        client.send_body::<ApiVersionsRequest>(99, b"\x04kgo").await;
+        client.receive::<ApiVersionsRequest>(0, 1).await;
         let mut worker = KafkaWorker::new(member, node.topic);
         worker.join(&mut client).await;
         worker.fetch(&mut client).await;
