@@ -46,6 +46,10 @@ public final class Hooks {
         Cluster.current().awaitMetadata();
     }
 
+    public static void awaitFencing() {
+        Cluster.current().awaitFencing();
+    }
+
     /** Lets the tests that go through the permissions of all APIs check those that Quorate has. */
     public static void removeUnsupportedApis(scala.collection.mutable.Map<ApiKeys, ?> requests) {
         UNSUPPORTED_APIS.forEach(requests::remove);

@@ -61,6 +61,7 @@ public final class Patches {
         replace(SHARE_CONSUMER_TEST, "verifyYammerMetricCount", "return;");
         replace("kafka.api.TransactionsTest", "verifyLogStartOffsets", "return;");
         replace("kafka.api.PlaintextAdminIntegrationTest", "disableEligibleLeaderReplicas", "return;");
+        find(TEST_UTILS).getDeclaredMethod("waitForOnlineBroker").insertAfter("quorate.adapter.Hooks.awaitFencing();");
         find("kafka.api.AuthorizerIntegrationTest").getDeclaredMethod("sendRequests")
             .insertBefore("quorate.adapter.Hooks.removeUnsupportedApis($1);");
         replaceCalls("kafka.server.ConsumerGroupHeartbeatRequestTest", "connectAndReceive",

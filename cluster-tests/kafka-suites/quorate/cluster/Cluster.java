@@ -11,6 +11,9 @@ import java.util.Map;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.stream.Collectors;
 import org.apache.kafka.clients.admin.Admin;
+import org.apache.kafka.common.message.DescribeClusterRequestData;
+import org.apache.kafka.common.requests.DescribeClusterRequest;
+import org.apache.kafka.common.requests.DescribeClusterResponse;
 import org.apache.kafka.common.requests.MetadataRequest;
 import org.apache.kafka.common.requests.MetadataResponse;
 import org.apache.kafka.common.utils.Utils;
@@ -100,6 +103,16 @@ public final class Cluster implements AutoCloseable {
         for (var node : runningNodes()) {
             Wait.until("node " + node.id() + " to apply entry " + index, () -> node == voter || node.appliedIndex() >= index);
         }
+    }
+
+    /** Waits until the nodes that have been stopped are fenced, which takes `broker-session-timeout`. */
+    public void awaitFencing() {
+        var request = new DescribeClusterRequest.Builder(new DescribeClusterRequestData()).build();
+        Wait.until("the stopped nodes to be fenced", () -> {
+            DescribeClusterResponse response = anyRunningNode().send(request);
+            return response.nodes().keySet().stream().allMatch(id -> nodes.get(id).isRunning());
+        });
+        awaitMetadata();
     }
 
     /** Returns the metadata of all topics as this node knows it, or as another does if this one is stopped. */

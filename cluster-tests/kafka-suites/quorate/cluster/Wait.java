@@ -4,13 +4,13 @@ import java.time.Duration;
 import java.util.function.BooleanSupplier;
 
 /** Waits for conditions, with a deadline that suits a debug build on a busy machine. */
-public final class Wait {
+final class Wait {
     private static final Duration TIMEOUT = Duration.ofSeconds(90);
     private static final long INTERVAL_MS = 50;
 
     private Wait() {}
 
-    public static void until(String description, BooleanSupplier condition) {
+    static void until(String description, BooleanSupplier condition) {
         long deadline = System.nanoTime() + TIMEOUT.toNanos();
         while (!condition.getAsBoolean()) {
             if (System.nanoTime() - deadline > 0) {
