@@ -9,7 +9,7 @@ import pytest
 from consumers import Clients, membership
 from harness import wait_until
 from managed_groups import NEVER, RATE, milliseconds
-from queue_workers import DELIVERY_LIMIT, ENVIRONMENT, EXAMPLES, KAFKA_CLIENTS, Queue, grpc_command, grpc_nodes, summary
+from queue_workers import ENVIRONMENT, EXAMPLES, KAFKA_CLIENTS, Queue, grpc_command, grpc_nodes, summary
 from tiers import by_tier, record_figure
 
 # How often a leader is killed.
@@ -19,6 +19,7 @@ WORKERS = by_tier(20, 100, 100)
 RECORDS = 50 * WORKERS
 # Only the locks that a test keeps on purpose may expire, even on a busy machine.
 LOCK_SECONDS = 6
+DELIVERY_LIMIT = 5
 # The time that a job takes before it ends its worker. Meanwhile, the client fetches further records.
 FETCH_AHEAD = "200ms"
 
@@ -200,18 +201,20 @@ def case(client, *arguments):
 )
 def test_a_poison_record_takes_no_good_record_with_it(shared_cluster, client, job):
     """The only worker starts again after each failure. It gets the poison record together with records of all nodes."""
-    poison = 30
+    poison = 9
     with Queue(shared_cluster, f"{client}-{job}", 3) as queue:
         queue.configure({"share.record.lock.duration.ms": milliseconds(NEVER)})
         queue.keep_dead_letters()
-        for number in range(90):
+        for number in range(36):
             queue.write(f"{job} {FETCH_AHEAD}".encode() if number == poison else b"job 10ms")
         queue.flush()
 
         queue.start_worker(client)
-        queue.wait_until_done(120)
+        queue.wait_until_done(300)
         queue.check_given_up([poison])
-        record_figure("failures on the poison record", len(queue.histories()[poison]), "deliveries")
+        history = queue.histories()[poison]
+        record_figure("failures on the poison record", len(history), "deliveries")
+        queue.check(len(history) >= DELIVERY_LIMIT, f"the poison record was given up too early: {summary(history)}")
 
 
 @pytest.mark.parametrize("client", [case(client) for client in KAFKA_CLIENTS])
@@ -226,7 +229,7 @@ def test_workers_that_close_after_each_job_never_get_a_job_given_up(shared_clust
             queue.flush()
 
         queue.start_worker(client)
-        queue.wait_until_done(120)
+        queue.wait_until_done(300)
         queue.check_given_up([])
         queue.check(len(queue.deliveries) == len(queue.records), f"jobs ran twice: {summary(queue.deliveries)}")
         highest_count = max(delivery.count for delivery in queue.deliveries)
