@@ -21,6 +21,12 @@ impl Coordinator {
         let change = self
             .ensure_is_coordinator(cx, id)
             .and_then(|coordinator_epoch| {
+                // The image shows the first members of a classic group only when their rebalance has ended.
+                let joining = self.rebalancing_members(cx, id);
+                if joining.is_some_and(|members| !members.is_empty()) {
+                    return Err(GroupError::NonEmpty);
+                }
+
                 let group = self
                     .image
                     .group(id)

@@ -549,3 +549,19 @@ fn the_new_session_timeout_of_a_static_member_survives_its_coordinator() {
     world.pass(SESSION * 3);
     assert_eq!(world.heartbeat("a2", 1), None);
 }
+
+#[test]
+fn a_group_cannot_be_deleted_while_its_first_members_join() {
+    let mut world = World::new(4, GroupTiming::default());
+    world.joins(join("a", false));
+
+    world.requests += 1;
+    let request = RequestId(world.requests);
+    let node = world.coordinator();
+    world.with(node, |coordinator, cx, out| {
+        coordinator.delete(cx, request, &group(), out);
+    });
+
+    let answer = world.answers.remove(&request);
+    assert_eq!(answer, Some(Err(GroupError::NonEmpty)));
+}
