@@ -114,10 +114,13 @@ impl PendingImage<'_> {
             if group.awaited_topics.contains(&create.name) {
                 let mut group = Group::clone(group);
                 group.awaited_topics.remove(&create.name);
-                let _no_room = self
-                    .image
-                    .store_group(id, group, None)
-                    .and_then(|()| self.store_positions(id, &start));
+                // Without this check, each of a tenant's queues could insert thousands of positions and discard them.
+                let count = create.partitions as usize;
+                if self.image.store_group(id, group, None).is_ok()
+                    && self.image.edit_offsets(id).has_room_for(count)
+                {
+                    let _no_room = self.store_positions(id, &start);
+                }
             }
         }
     }
