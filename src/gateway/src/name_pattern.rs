@@ -12,24 +12,18 @@ use std::collections::BTreeSet;
 use quorate_types::{ErrorCode, RequestError};
 use regex::bytes::{Regex, RegexBuilder};
 
+pub use crate::name_pattern::classes::Alphabet;
 use crate::name_pattern::classes::NamedClass;
 
 /// The maximum length of a pattern in bytes after it has been rewritten. Parsing takes memory in proportion to it, which
 /// [`MAX_COMPILED_BYTES`] does not count.
 const MAX_REWRITTEN_BYTES: usize = 64 << 10;
+/// The same limit for [`Alphabet::Unicode`], whose patterns take about 200 bytes of memory per byte.
+const MAX_REWRITTEN_UNICODE_BYTES: usize = 8 << 10;
 /// The maximum size of a compiled pattern in bytes.
 const MAX_COMPILED_BYTES: usize = 1 << 20;
 /// RE2's highest count in a repetition such as `a{2,5}`.
 const MAX_REPETITIONS: u32 = 1_000;
-
-/// The characters that the names can have. Patterns for ASCII names compile to much smaller programs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Alphabet {
-    /// Topic names.
-    Ascii,
-    /// Transactional IDs. Other characters than ASCII belong to no named class, such as `\pL`, and have no case.
-    Unicode,
-}
 
 /// A pattern that must match a whole name. Names have no control characters, and therefore no line breaks.
 #[derive(Debug)]
@@ -49,6 +43,7 @@ impl NamePattern {
             ignores_case: false,
             open_groups: Vec::new(),
             group_names: BTreeSet::new(),
+            may_have_posix_class: true,
         };
         let regex = rewriter.rewrite().and_then(|rewritten| {
             let mut builder = RegexBuilder::new(&format!("^(?:{rewritten})$"));
@@ -115,6 +110,8 @@ struct Rewriter<'a> {
     /// For each open group, the value of `ignores_case` outside of it.
     open_groups: Vec<bool>,
     group_names: BTreeSet<&'a str>,
+    /// Cleared when a search for `:]` has failed. Repeating it for every `[:` would take quadratic time.
+    may_have_posix_class: bool,
 }
 
 impl<'a> Rewriter<'a> {
@@ -132,7 +129,11 @@ impl<'a> Rewriter<'a> {
     }
 
     fn check_size(&self) -> Parsed<()> {
-        if self.output.len() > MAX_REWRITTEN_BYTES {
+        let limit = match self.alphabet {
+            Alphabet::Ascii => MAX_REWRITTEN_BYTES,
+            Alphabet::Unicode => MAX_REWRITTEN_UNICODE_BYTES,
+        };
+        if self.output.len() > limit {
             return Err(PatternError::TooLarge);
         }
         Ok(())
@@ -322,12 +323,13 @@ impl<'a> Rewriter<'a> {
     }
 
     fn class_item(&mut self) -> Parsed<String> {
-        if self.rest.starts_with("[:")
-            && let Some(text) = self.take_until(":]")
-        {
-            let name = text.strip_prefix("[:").unwrap_or_default();
-            let class = NamedClass::posix(name).ok_or(PatternError::UnknownClass)?;
-            return Ok(class.to_regex(self.ignores_case));
+        if self.may_have_posix_class && self.rest.starts_with("[:") {
+            if let Some(text) = self.take_until(":]") {
+                let name = text.strip_prefix("[:").unwrap_or_default();
+                let class = NamedClass::posix(name).ok_or(PatternError::UnknownClass)?;
+                return Ok(class.to_regex(self.ignores_case));
+            }
+            self.may_have_posix_class = false;
         }
         if let Some(class) = self.class_escape()? {
             return Ok(class.to_regex(self.ignores_case));
