@@ -165,6 +165,7 @@ impl OpenConnections {
     /// Returns whether a tenant may have one more connection (SEC-31). If the tenant has used up its share, this makes
     /// room by closing the newest connection of the principal that has the most connections. That principal must have
     /// at least two more connections than the tenant, so that the two cannot keep closing each other's connections.
+    /// A principal whose connections are all protected is passed over.
     fn make_room_for_tenant(&mut self, tenant: &Tenant) -> bool {
         let count = self.by_tenant.get(tenant).map_or(0, BTreeMap::len);
         if tenant.headroom(self.limit as u64, self.tenants.len() as u64, count as u64) > 0 {
@@ -178,12 +179,13 @@ impl OpenConnections {
             .filter(|(other, connections)| {
                 **other != Tenant::Privileged && connections.len() > count + 1
             })
-            .max_by_key(|(_, connections)| connections.len())
-            .and_then(|(_, connections)| {
-                let mut connections = connections.iter();
-                connections.rfind(|(number, _)| !self.is_protected(**number, now))
-            });
-        let Some((&number, &address)) = newest_of_largest else {
+            .filter_map(|(_, connections)| {
+                let mut entries = connections.iter();
+                let newest = entries.rfind(|(number, _)| !self.is_protected(**number, now))?;
+                Some((connections.len(), newest))
+            })
+            .max_by_key(|(count, _)| *count);
+        let Some((_, (&number, &address))) = newest_of_largest else {
             return false;
         };
 
