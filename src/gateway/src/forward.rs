@@ -55,7 +55,7 @@ pub trait Forward: LoadSource {
         to: &Endpoint,
     ) -> Result<Vec<PartitionTransaction>, ForwardError>;
 
-    /// Has the partition's leader [append dead letters](crate::Gateway::append_dead_letters), which takes up to `timeout`.
+    /// Has the partition's leader [append dead letters](crate::QueuePeerHandler::append_dead_letters), which takes up to `timeout`.
     async fn append_dead_letters(
         &self,
         to: &Endpoint,

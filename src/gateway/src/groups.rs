@@ -1,5 +1,6 @@
 //! Routes consumer group requests to the group's coordinator, which it finds in this node's image.
 
+pub(crate) mod offsets;
 pub(crate) mod patterns;
 pub(crate) mod queues;
 mod settings;

@@ -5,6 +5,7 @@ pub(crate) mod layout;
 pub(crate) mod members;
 pub(crate) mod shares;
 pub(crate) mod software;
+mod workers;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

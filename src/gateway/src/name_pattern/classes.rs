@@ -3,8 +3,6 @@
 
 use std::ops::RangeInclusive;
 
-use super::Alphabet;
-
 /// A class without any character, which has no syntax of its own.
 const NOTHING: &str = "[a&&b]";
 
@@ -18,6 +16,15 @@ const NON_ASCII_CLASSES: &str = "\
     Mongolian Myanmar New_Tai_Lue Nko Ogham Ol_Chiki Old_Italic Old_Persian Old_South_Arabian Old_Turkic Oriya Osmanya \
     Phags_Pa Phoenician Rejang Runic Samaritan Saurashtra Shavian Sinhala Sundanese Syloti_Nagri Syriac Tagalog Tagbanwa \
     Tai_Le Tai_Tham Tai_Viet Tamil Telugu Thaana Thai Tibetan Tifinagh Ugaritic Unknown Vai Yi";
+
+/// The characters that the names can have. Patterns for ASCII names compile to much smaller programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Alphabet {
+    /// Topic names.
+    Ascii,
+    /// Transactional IDs. Other characters than ASCII belong to no named class, such as `\pL`, and have no case.
+    Unicode,
+}
 
 /// A class such as `\d`, `[:alpha:]` or `\p{Lu}`.
 #[derive(Debug, Clone, Copy)]

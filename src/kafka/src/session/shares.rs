@@ -8,21 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_auth::{Operation, Principal, Resource};
+use quorate_auth::Principal;
 use quorate_gateway::Worker;
-use quorate_group::SessionEnd;
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, GroupId, MemberId, RequestError};
-use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::session::Session;
 
 /// The session epochs with which a request opens and closes its session.
 pub(crate) const OPEN_EPOCH: i32 = 0;
 pub(crate) const CLOSE_EPOCH: i32 = -1;
-/// How often the sessions of a closed connection are checked while their workers may return.
-const RETURN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Identifies a session. Member IDs are no secret, so the principal keeps others from using or ending it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,7 +64,7 @@ pub(crate) struct ShareSessions {
 
 impl ShareSessions {
     /// Adds a session whose next request has epoch 0. It replaces one that a concurrent request has just opened.
-    pub(crate) fn open(&mut self, key: ShareKey, worker: Worker, connection: &Session) {
+    pub(crate) fn open(&mut self, key: ShareKey, worker: Worker, connection: u64, peer: &Peer) {
         self.remove(&key);
         let session = ShareSession {
             key,
@@ -80,8 +74,8 @@ impl ShareSessions {
         self.insert(ShareEntry {
             session: Arc::new(session),
             next_epoch: OPEN_EPOCH,
-            connection: connection.connection.number(),
-            peer: connection.peer.clone(),
+            connection,
+            peer: peer.clone(),
             last_fetch: None,
         });
     }
@@ -125,15 +119,15 @@ impl ShareSessions {
     pub(crate) fn begin_fetch(
         &mut self,
         key: &ShareKey,
-        connection: &Session,
+        connection: u64,
+        peer: &Peer,
     ) -> CancellationToken {
-        let number = connection.connection.number();
         let entry = self.entries.get(key);
-        if entry.is_some_and(|entry| entry.connection != number)
+        if entry.is_some_and(|entry| entry.connection != connection)
             && let Some(mut entry) = self.remove_entry(key)
         {
-            entry.connection = number;
-            entry.peer = connection.peer.clone();
+            entry.connection = connection;
+            entry.peer = peer.clone();
             let worker = &entry.session.worker;
             if worker.has_locks() {
                 entry.peer.protect_for(worker.lock_duration());
@@ -178,60 +172,9 @@ impl ShareSessions {
         Some(entry)
     }
 
-    fn of_connection(&self, connection: u64) -> Vec<Arc<ShareSession>> {
+    pub(super) fn of_connection(&self, connection: u64) -> Vec<Arc<ShareSession>> {
         let keys = self.by_connection.get(&connection).into_iter().flatten();
         keys.map(|key| Arc::clone(&self.entries[key].session))
             .collect()
-    }
-}
-
-impl Session {
-    fn share_sessions(&self) -> Vec<Arc<ShareSession>> {
-        let sessions = self.shared.share_sessions.lock();
-        sessions.of_connection(self.connection.number())
-    }
-
-    /// Whether a session that belongs to this connection has locks.
-    pub(crate) fn has_locks(&self) -> bool {
-        let sessions = self.share_sessions();
-        sessions.iter().any(|share| share.worker.has_locks())
-    }
-
-    /// Ends the sessions that belong to this connection.
-    pub(crate) fn end_share_sessions(&self, end: SessionEnd) {
-        let mut sessions = self.shared.share_sessions.lock();
-        let ended = sessions.of_connection(self.connection.number());
-        for share in &ended {
-            sessions.remove(&share.key);
-        }
-        drop(sessions);
-
-        for share in ended {
-            // No record is to blame if the worker has lost its login (Q16).
-            let group = Resource::group(share.key.group.as_str());
-            if end == SessionEnd::Closed || !self.caller.may(Operation::Read, group) {
-                share.worker.announce_close();
-            }
-        }
-    }
-
-    /// Waits while this closed connection has a session with locks whose worker is still a member of its queue. A fetch on
-    /// another connection takes the session over (Q16).
-    pub(crate) async fn wait_for_returning_workers(&self) {
-        let may_return = |share: &Arc<ShareSession>| {
-            let image = self.caller.metadata();
-            let members = image.consumer_members(&share.key.group);
-            members.is_some_and(|members| members.members.contains_key(&share.key.member))
-                && share.worker.has_locks()
-        };
-        while self.share_sessions().iter().any(may_return) {
-            sleep(RETURN_CHECK_INTERVAL).await;
-        }
-    }
-}
-
-impl Drop for Session {
-    fn drop(&mut self) {
-        self.end_share_sessions(SessionEnd::Lost);
     }
 }

@@ -1,7 +1,7 @@
 //! The internal `Queues` service, which other nodes call.
 
 use futures::StreamExt;
-use quorate_gateway::{QueueInspector, batch_error};
+use quorate_gateway::{QueueInspector, QueuePeerHandler, batch_error};
 use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
@@ -54,7 +54,8 @@ impl Queues for GrpcServices {
         let workers = workers.collect::<Result<_, _>>().map_err(into_status)?;
 
         let node = NodeId::new(request.node_id);
-        let busy = self.gateway().reserve_workers(&group, node, workers);
+        let handler = QueuePeerHandler::new(self.gateway());
+        let busy = handler.reserve_workers(&group, node, workers);
         let busy_member_ids = busy.iter().map(MemberId::to_string).collect();
         Ok(Response::new(ReserveWorkersResponse { busy_member_ids }))
     }
@@ -69,7 +70,8 @@ impl Queues for GrpcServices {
         let batch = Batch::parse_produced(request.batch);
         let batch = batch.map_err(|error| into_status(batch_error(&error)))?;
 
-        let result = self.gateway().append_dead_letters(partition, batch).await;
+        let handler = QueuePeerHandler::new(self.gateway());
+        let result = handler.append_dead_letters(partition, batch).await;
         result.map_err(into_status)?;
         Ok(Response::new(AppendDeadLettersResponse {}))
     }
@@ -82,7 +84,8 @@ impl Queues for GrpcServices {
         let group = quorate_wire::group_id_from_proto(&request.group).map_err(into_status)?;
         let member = quorate_wire::member_id_from_proto(&request.member_id).map_err(into_status)?;
 
-        let has_records = self.gateway().wait_for_records(&group, &member).await;
+        let handler = QueuePeerHandler::new(self.gateway());
+        let has_records = handler.wait_for_records(&group, &member).await;
         Ok(Response::new(WaitForRecordsResponse { has_records }))
     }
 

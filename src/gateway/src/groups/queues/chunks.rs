@@ -238,6 +238,13 @@ pub(crate) struct ChunkReader {
     pub(super) decodes: WorkQueue,
 }
 
+/// The parameters with which a partition reads further records for a worker.
+pub(super) struct Reading {
+    pub(super) max_bytes: usize,
+    /// A chunk that has just been read, which the cache may already have evicted.
+    pub(super) fresh: Option<Arc<Chunk>>,
+}
+
 impl ChunkReader {
     pub(crate) fn new(broker: Broker) -> Self {
         Self {

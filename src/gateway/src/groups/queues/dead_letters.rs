@@ -8,7 +8,6 @@ use std::time::Duration;
 use quorate_auth::{Login, Operation, Resource};
 use quorate_broker::{AccountedBy, FirstSequence, ProduceCall, SizeLimit};
 use quorate_config::{ACCEPTS_DEAD_LETTERS, MAX_BATCH_BYTES};
-use quorate_macros::boxed;
 use quorate_metadata::{MetadataImage, OpenRecord, Topic};
 use quorate_record::{
     Batch, BatchBuilder, Compression, HEADER_LEN, Headers, ProducerTag, Record, RecordHeader,
@@ -377,23 +376,7 @@ impl DeadLetterWriter<'_> {
     }
 }
 
-impl Gateway {
-    /// Appends a batch of dead letters for another node. This node must lead the partition.
-    ///
-    /// # Errors
-    /// Those of a produce request.
-    #[boxed]
-    pub async fn append_dead_letters(
-        &self,
-        id: TopicPartition,
-        batch: Batch,
-    ) -> Result<(), RequestError> {
-        let may_forward = false;
-        write_batch(&self.caller(Login::node(), may_forward), id, batch).await
-    }
-}
-
-async fn write_batch(
+pub(super) async fn write_batch(
     writer: &Caller,
     id: TopicPartition,
     batch: Batch,

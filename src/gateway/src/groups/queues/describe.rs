@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::caller::Groups;
 use crate::gateway::Gateway;
+use crate::groups::queues::positions::known_position;
 use crate::groups::queues::shared::dead_reason;
-use crate::groups::queues::starts::known_position;
 
 const MAX_STATUSES: usize = 100_000;
 const MAX_PROBLEMS: usize = 100;

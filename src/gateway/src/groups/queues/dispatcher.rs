@@ -17,12 +17,13 @@ use tokio::time::Instant;
 
 use crate::groups::queues::chunks::ChunkReader;
 use crate::groups::queues::jobs::{JobResult, LoadId};
-use crate::groups::queues::other_leaders::MAX_WAITING_REQUESTS;
 use crate::groups::queues::partition::QueuePartition;
 use crate::groups::queues::queue::Queue;
 use crate::groups::queues::shared::{QueueConfig, SharedState};
-use crate::groups::queues::starts::StartTurns;
+use crate::groups::queues::start_turns::StartTurns;
 
+/// The maximum number of requests that a node has waiting at other leaders.
+const MAX_WAITING_REQUESTS: usize = 512;
 /// The polling interval while the node lacks its lease.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// A proposal takes no further updates once it has this size.

@@ -5,20 +5,15 @@ use std::future::pending;
 use std::time::Duration;
 
 use quorate_auth::Tenant;
-use quorate_macros::boxed;
 use quorate_types::{GroupId, MemberId, NodeId};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::gateway::Gateway;
 
-/// The maximum number of requests that a node has waiting at other leaders.
-pub(super) const MAX_WAITING_REQUESTS: usize = 512;
-/// The longest wait of a request at another leader.
-const MAX_WAIT: Duration = Duration::from_secs(4);
 /// The pause before a leader is asked again if it has failed, or has no session of the worker.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long a fetch waits if [`MAX_WAITING_REQUESTS`] keeps it from asking all leaders.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long a fetch waits if the node's limit on waiting requests keeps it from asking all leaders.
 const BLIND_WAIT: Duration = Duration::from_millis(100);
 /// How long the list of leaders is used, because making it takes time for each partition.
 const LIST_LIFETIME: Duration = Duration::from_secs(1);
@@ -74,7 +69,7 @@ impl OtherLeaders {
     /// Sends a request to each leader that has none. Returns `false` if the node's limit prevents that.
     fn ask_all(&mut self, gateway: &Gateway, group: &GroupId, tenant: &Tenant) -> bool {
         if self.listed_at.is_none_or(|at| at.elapsed() > LIST_LIFETIME) {
-            self.leaders = gateway.other_leaders(group);
+            self.leaders = other_leaders(gateway, group);
             self.listed_at = Some(Instant::now());
         }
 
@@ -108,33 +103,10 @@ async fn ask(gateway: Gateway, node: NodeId, group: GroupId, member: MemberId) -
     false
 }
 
-impl Gateway {
-    /// The other nodes that lead a partition in which a queue has a position.
-    pub(super) fn other_leaders(&self, group: &GroupId) -> BTreeSet<NodeId> {
-        let image = self.image();
-        let offsets = image.offsets(group);
-        let leaders = offsets.keys().filter_map(|id| image.partition(id)?.leader);
-        leaders.filter(|node| *node != self.me()).collect()
-    }
-
-    /// Waits up to 4 s until this node has records for a worker, and returns whether it has (Q17). Only other nodes may
-    /// call this.
-    #[boxed]
-    pub async fn wait_for_records(&self, group: &GroupId, member: &MemberId) -> bool {
-        let deadline = Instant::now() + MAX_WAIT;
-        loop {
-            let state = self.queues().with_queue(group, |queue, _| {
-                let session = queue.session_of(member)?;
-                Some((queue.has_work_for(session), queue.watch_work()))
-            });
-            let Some((has_work, mut changes)) = state.flatten() else {
-                sleep(RETRY_DELAY).await;
-                return false;
-            };
-
-            if has_work || timeout_at(deadline, changes.changed()).await.is_err() {
-                return has_work;
-            }
-        }
-    }
+/// The other nodes that lead a partition in which a queue has a position.
+pub(super) fn other_leaders(gateway: &Gateway, group: &GroupId) -> BTreeSet<NodeId> {
+    let image = gateway.image();
+    let offsets = image.offsets(group);
+    let leaders = offsets.keys().filter_map(|id| image.partition(id)?.leader);
+    leaders.filter(|node| *node != gateway.me()).collect()
 }

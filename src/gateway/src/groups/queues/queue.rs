@@ -1,5 +1,6 @@
 //! One queue on one node: its sessions, its partitions, and the order in which workers are served (Q5).
 
+mod members;
 mod suspects;
 
 use std::borrow::Cow;
@@ -18,8 +19,9 @@ use quorate_group::{
 use quorate_types::{ErrorCode, MemberId, NodeId, Offset, RequestError, TopicPartition};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::groups::queues::chunks::{Chunk, ChunkReader, Source};
-use crate::groups::queues::partition::{QueuePartition, Reading};
+use crate::groups::queues::chunks::{Chunk, ChunkReader, Reading, Source};
+use crate::groups::queues::partition::QueuePartition;
+use crate::groups::queues::queue::members::MemberSessions;
 use crate::groups::queues::shared::{QueueConfig, SharedState};
 
 /// The most records that a session gets in its first fetch if there are other workers. The limit doubles with each fetch
@@ -79,8 +81,7 @@ pub(super) struct Queue {
     sessions: BTreeMap<WorkerSession, SessionState>,
     /// The sessions whose fetches wait for records, oldest first.
     waiting: VecDeque<WorkerSession>,
-    /// The sessions of each worker, oldest first. There are several while an earlier one has not ended yet.
-    members: BTreeMap<MemberId, Vec<WorkerSession>>,
+    members: MemberSessions,
     /// The partitions in which suspects wait for a worker (Q14).
     with_suspects: BTreeSet<TopicPartition>,
     /// Notified when [`Self::has_work_for`] may have become true for any session.
@@ -119,7 +120,7 @@ impl Queue {
             active: BTreeSet::new(),
             sessions: BTreeMap::new(),
             waiting: VecDeque::new(),
-            members: BTreeMap::new(),
+            members: MemberSessions::default(),
             with_suspects: BTreeSet::new(),
             new_work: watch::Sender::new(()),
             reservations: Reservations::new(me),
@@ -261,7 +262,7 @@ impl Queue {
     }
 
     pub(super) fn session_of(&self, member: &MemberId) -> Option<WorkerSession> {
-        self.members.get(member)?.last().copied()
+        self.members.sessions_of(member).last().copied()
     }
 
     /// Whether a session has records from this node.
@@ -396,7 +397,7 @@ impl Queue {
         let Some(state) = self.sessions.remove(&session) else {
             return;
         };
-        self.remove_worker(&state.member, session);
+        self.members.remove(&state.member, session);
         for id in state.partitions.union(&state.served_from) {
             self.change(shared, *id, |partition, shared, config| {
                 partition.sessions -= usize::from(state.partitions.contains(id));

@@ -3,8 +3,8 @@
 //! The start must never lie above a record that is written after the worker has joined. Where the exact offset is unknown,
 //! the queue starts earlier.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
@@ -15,11 +15,9 @@ use quorate_config::QueueStart;
 use quorate_group::{Heartbeat, Leave};
 use quorate_macros::boxed;
 use quorate_metadata::{
-    Command, CommittedOffset, CommittedPosition, DeferredStart, MetadataImage, PartitionStart,
-    StartQueue, TopicStart,
+    Command, CommittedPosition, DeferredStart, MetadataImage, PartitionStart, StartQueue,
+    TopicStart,
 };
-use quorate_net::SharedLimit;
-use quorate_replication::ReadView;
 use quorate_types::{
     ErrorCode, GroupEpoch, GroupId, Isolation, LeaderEpoch, NodeId, Offset, PartitionId,
     RequestError, Timestamp, TopicName, TopicPartition,
@@ -28,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::{Caller, Groups};
 use crate::calls::{OffsetLookup, PartitionMetadata};
+use crate::groups::queues::positions::time_before;
 
 /// How long a lookup is repeated. That is long enough for a failed leader to be replaced.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,38 +35,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A proposal takes no further topics once it has this size.
 const PROPOSAL_BYTES: usize = 256 << 10;
-/// The maximum number of queues that a node starts at a time, and of concurrent lookups for each.
-const MAX_STARTING_QUEUES: usize = 64;
+/// The maximum number of concurrent lookups for one queue.
 const MAX_LOOKUPS: usize = 32;
 /// If a leader does not respond, timestamps have to show which of its records are new. A producer's clock may be this far behind.
 const CLOCK_MARGIN: Duration = Duration::from_secs(60);
-
-/// Limits the lookups of a node. Many workers of a new queue often join at once, and only one of them has to do them.
-pub(super) struct StartTurns {
-    by_queue: Mutex<BTreeMap<GroupId, Weak<tokio::sync::Mutex<()>>>>,
-    by_tenant: SharedLimit,
-}
-
-impl Default for StartTurns {
-    fn default() -> Self {
-        Self {
-            by_queue: Mutex::default(),
-            by_tenant: SharedLimit::new(MAX_STARTING_QUEUES),
-        }
-    }
-}
-
-impl StartTurns {
-    fn lock_of(&self, group: &GroupId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.by_queue.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-
-        let entry = locks.entry(group.clone()).or_default();
-        let lock = entry.upgrade().unwrap_or_default();
-        *entry = Arc::downgrade(&lock);
-        lock
-    }
-}
 
 /// The topics of a worker that joins or changes its subscription with this heartbeat.
 pub(crate) fn new_topics(
@@ -84,35 +55,6 @@ pub(crate) fn new_topics(
     let is_new = heartbeat.epoch == GroupEpoch::ZERO
         || member.is_some_and(|member| member.profile.topics != profile.topics);
     is_new.then(|| profile.topics.clone())
-}
-
-/// The position of a queue that has no state yet, as far as it is known without a search by time. `common_end` is
-/// [`ReadView::common_end`].
-pub(super) fn known_position(
-    committed: &CommittedOffset,
-    view: &ReadView,
-    common_end: impl Fn(LeaderEpoch) -> Offset,
-) -> CommittedPosition {
-    let limit = match (&committed.deferred, committed.leader_epoch) {
-        (Some(deferred), _) => match common_end(deferred.last_epoch) {
-            // The local log cannot tell where the epoch ends.
-            end if end <= view.local_start => end.min(deferred.uploaded_end).max(view.log_start),
-            end => end,
-        },
-        (None, Some(epoch)) => common_end(epoch),
-        (None, None) => return committed.offset,
-    };
-    committed
-        .offset
-        .next_in(&(view.log_start..limit))
-        .min(limit)
-        .into()
-}
-
-/// The time that lies `age` before `now`.
-pub(super) fn time_before(now: Timestamp, age: Duration) -> Timestamp {
-    let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-    Timestamp::from_millis(now.millis().saturating_sub(age).max(0))
 }
 
 /// Why a lookup has no result.

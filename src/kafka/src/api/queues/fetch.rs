@@ -199,7 +199,8 @@ async fn continue_session(
     let opening = groups.open_worker(key.group.clone(), key.member.clone());
     let worker = opening.await?;
     let mut sessions = sessions.lock();
-    sessions.open(key.clone(), worker, session);
+    let connection = session.connection.number();
+    sessions.open(key.clone(), worker, connection, &session.peer);
     sessions.advance(&key, OPEN_EPOCH)
 }
 
@@ -373,7 +374,10 @@ async fn respond_to_fetch(
     let may_open = true;
     let share = continue_session(session, request, may_open).await?;
     let sessions = &session.shared.share_sessions;
-    let interruption = sessions.lock().begin_fetch(&share.key, session);
+    let connection = session.connection.number();
+    let interruption = sessions
+        .lock()
+        .begin_fetch(&share.key, connection, &session.peer);
 
     // New records are locked only after the quorum has stored the outcomes, which would use up the time of their locks.
     let mut response = begin_acknowledgments(session, &share, request).await.await;

@@ -16,9 +16,8 @@ impl Queue {
         member: &MemberId,
         session: WorkerSession,
     ) {
-        let sessions = self.members.entry(member.clone()).or_default();
-        sessions.push(session);
-        if sessions.len() > 1 {
+        self.members.add(member, session);
+        if self.members.sessions_of(member).len() > 1 {
             return;
         }
 
@@ -30,15 +29,6 @@ impl Queue {
         });
         if has_remote_suspects {
             self.reservations.pause_new_worker(member, shared.now);
-        }
-    }
-
-    pub(super) fn remove_worker(&mut self, member: &MemberId, session: WorkerSession) {
-        if let Some(sessions) = self.members.get_mut(member) {
-            sessions.retain(|other| *other != session);
-            if sessions.is_empty() {
-                self.members.remove(member);
-            }
         }
     }
 
@@ -83,7 +73,7 @@ impl Queue {
             if self.suspect_of(&member).is_some() {
                 continue;
             }
-            let mut sessions = self.sessions_of(&member).iter().rev();
+            let mut sessions = self.members.sessions_of(&member).iter().rev();
             let next =
                 sessions.find_map(|session| Some((*session, self.next_suspect(shared, *session)?)));
             let Some((session, (id, offset))) = next else {
@@ -149,10 +139,6 @@ impl Queue {
         is_granted
     }
 
-    fn sessions_of(&self, member: &MemberId) -> &[WorkerSession] {
-        self.members.get(member).map_or(&[], Vec::as_slice)
-    }
-
     /// The first suspect that a session could get.
     fn next_suspect(
         &self,
@@ -166,7 +152,7 @@ impl Queue {
 
     /// The suspect that a worker has now.
     fn suspect_of(&self, member: &MemberId) -> Option<(TopicPartition, Offset)> {
-        self.sessions_of(member).iter().find_map(|session| {
+        self.members.sessions_of(member).iter().find_map(|session| {
             let (id, offset) = self.sessions[session].suspect?;
             let holder = self.partitions.get(&id)?.share()?.holder(offset);
             (holder == Some(*session)).then_some((id, offset))
@@ -176,7 +162,7 @@ impl Queue {
     /// Whether a worker has records from this node, or may hang on another record than `suspect`. A client that fetches
     /// ahead continues to do so while its application hangs.
     fn is_busy(&mut self, member: &MemberId, suspect: Option<(TopicPartition, Offset)>) -> bool {
-        let sessions = self.sessions_of(member).to_vec();
+        let sessions = self.members.sessions_of(member).to_vec();
         sessions.into_iter().any(|session| {
             let mut overdue = self.sessions[&session].overdue.iter();
             overdue.any(|record| Some(*record) != suspect) || self.has_locks(session)

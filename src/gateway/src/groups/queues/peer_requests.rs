@@ -1,0 +1,81 @@
+//! Handles the requests that other nodes send about queues. Nothing here is authorized, so clients must never reach it.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_auth::Login;
+use quorate_macros::boxed;
+use quorate_record::Batch;
+use quorate_types::{GroupId, MemberId, NodeId, RequestError, TopicPartition};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::gateway::Gateway;
+use crate::groups::queues::dead_letters::write_batch;
+use crate::groups::queues::driver::QueueDriver;
+use crate::groups::queues::other_leaders::RETRY_DELAY;
+
+/// The longest wait of a request for records.
+const MAX_WAIT: Duration = Duration::from_secs(4);
+
+/// Handles the queue requests of other nodes. Only they may call its methods.
+pub struct QueuePeerHandler<'a> {
+    gateway: &'a Gateway,
+}
+
+impl<'a> QueuePeerHandler<'a> {
+    /// Handles requests with the queues of this gateway's node.
+    pub fn new(gateway: &'a Gateway) -> Self {
+        Self { gateway }
+    }
+
+    /// Gives these workers of a queue no records for a short time, because `node` has reserved them, and ends that node's
+    /// other reservations (Q14). Returns those that are not available to it yet.
+    pub fn reserve_workers(
+        &self,
+        group: &GroupId,
+        node: NodeId,
+        workers: BTreeSet<MemberId>,
+    ) -> BTreeSet<MemberId> {
+        self.gateway.queues().with(|dispatcher| {
+            let busy = dispatcher.with_new_queue(group, |queue, shared| {
+                queue.on_foreign_round(shared, node, workers)
+            });
+            QueueDriver::start(self.gateway, dispatcher);
+            busy
+        })
+    }
+
+    /// Waits up to 4 s until this node has records for a worker, and returns whether it has (Q17).
+    #[boxed]
+    pub async fn wait_for_records(&self, group: &GroupId, member: &MemberId) -> bool {
+        let deadline = Instant::now() + MAX_WAIT;
+        loop {
+            let state = self.gateway.queues().with_queue(group, |queue, _| {
+                let session = queue.session_of(member)?;
+                Some((queue.has_work_for(session), queue.watch_work()))
+            });
+            let Some((has_work, mut changes)) = state.flatten() else {
+                sleep(RETRY_DELAY).await;
+                return false;
+            };
+
+            if has_work || timeout_at(deadline, changes.changed()).await.is_err() {
+                return has_work;
+            }
+        }
+    }
+
+    /// Appends a batch of dead letters for another node. This node must lead the partition.
+    ///
+    /// # Errors
+    /// Those of a produce request.
+    #[boxed]
+    pub async fn append_dead_letters(
+        &self,
+        id: TopicPartition,
+        batch: Batch,
+    ) -> Result<(), RequestError> {
+        let may_forward = false;
+        write_batch(&self.gateway.caller(Login::node(), may_forward), id, batch).await
+    }
+}
