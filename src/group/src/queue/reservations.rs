@@ -276,6 +276,9 @@ mod tests {
 
     const NODES: usize = 3;
 
+    /// A round's workers, the nodes that have not received it yet, and the workers that the others have reported as busy.
+    type SentRound = (BTreeSet<MemberId>, Vec<usize>, BTreeSet<MemberId>);
+
     /// Three leaders and one worker.
     struct Leaders {
         worker: MemberId,
@@ -283,8 +286,7 @@ mod tests {
         nodes: [Reservations; NODES],
         /// The company of the record that the worker has from each node.
         locks: [Option<Company>; NODES],
-        /// Each node's round, with the nodes that have not received it yet and the responses so far.
-        rounds: [Option<(BTreeSet<MemberId>, Vec<usize>, BTreeSet<MemberId>)>; NODES],
+        rounds: [Option<SentRound>; NODES],
     }
 
     fn id(node: usize) -> NodeId {

@@ -25,6 +25,7 @@ impl PendingImage<'_> {
                 }
                 group.members = GroupMembers::Classic(generation.clone().into());
                 group.is_queue = false;
+                group.awaited_topics.clear();
                 bump_epoch(group)
             }
             ClassicChange::Assignments(assignments) => classic_mut(group)?.assign(assignments),

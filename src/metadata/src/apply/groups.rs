@@ -648,6 +648,9 @@ fn set_group_type(group: &mut Group, alter: &AlterGroup) -> Result<(), ErrorCode
         return Err(ErrorCode::InvalidRequest);
     }
     group.is_queue = alter.is_queue;
+    if !group.is_queue {
+        group.awaited_topics.clear();
+    }
     group.has_had_members = true;
     Ok(())
 }

@@ -255,8 +255,10 @@ impl DeadLetterWriter<'_> {
             let mut original = None;
             if job.copies_records || is_own_topic {
                 let chunks = &self.gateway.queues().chunks;
+                // A store that hangs must not hold up the letters that are ready.
+                let max_wait = (!letters.offsets.is_empty()).then_some(READ_TIMEOUT);
                 match chunks
-                    .get(job.source, *offset, job.tenant.clone(), None)
+                    .get(job.source, *offset, job.tenant.clone(), max_wait)
                     .await
                 {
                     Ok(chunk) => {

@@ -45,6 +45,8 @@ const MAX_ERRORS: usize = 1_000;
 /// How long a fetch waits for the work that this node seems to have before it asks other leaders. Otherwise a worker would
 /// leave during a read, or go back and forth between two leaders whose records it cannot get.
 const LOCAL_WORK_WAIT: Duration = Duration::from_millis(50);
+/// The shortest wait of such a fetch, because a client that asks several leaders at once would otherwise spin.
+const MIN_WAIT: Duration = Duration::from_millis(5);
 
 /// How much a worker fetches, and how long it waits for records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -358,9 +360,7 @@ impl Worker {
             if !fetch.asks_one_leader {
                 return pending().await;
             }
-            if had_work {
-                sleep(LOCAL_WORK_WAIT).await;
-            }
+            sleep(if had_work { LOCAL_WORK_WAIT } else { MIN_WAIT }).await;
             let tenant = caller.tenant();
             let mut leaders = self.other_leaders.lock().await;
             leaders.wait(&self.gateway, &self.group, &tenant).await;

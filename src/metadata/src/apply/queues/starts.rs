@@ -62,14 +62,18 @@ impl PendingImage<'_> {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
 
-        for topic in &start.topics {
+        let mut topics = start.topics.clone();
+        for topic in &mut topics {
             if self.image.topic_by_name(&topic.name).is_none() {
                 group.awaited_topics.insert(topic.name.clone());
+            } else if group.awaited_topics.remove(&topic.name) {
+                // There was no room for the positions when the topic was created.
+                *topic = TopicStart::unseen(topic.name.clone());
             }
         }
         self.store_used_group(&start.group, group, Some(&start.claim))?;
 
-        let mut topics = start.topics.iter();
+        let mut topics = topics.iter();
         topics.try_for_each(|topic| self.store_positions(&start.group, topic))
     }
 
@@ -106,21 +110,20 @@ impl PendingImage<'_> {
         Ok(())
     }
 
-    /// Starts the queues that wait for a new topic at its beginning. One whose tenant has no room for that is skipped,
-    /// because it could otherwise block the topic's owner.
+    /// Starts the queues that wait for a new topic at its beginning. One whose tenant has no room for that keeps waiting
+    /// until a worker joins, because it could otherwise block the topic's owner.
     pub(crate) fn start_awaiting_queues(&mut self, create: &CreateTopic) {
         let start = TopicStart::unseen(create.name.clone());
+        let count = create.partitions as usize;
         for (id, group) in &self.image.groups.clone() {
-            if group.awaited_topics.contains(&create.name) {
-                let mut group = Group::clone(group);
+            // Without the check for room, each of a tenant's queues could insert thousands of positions and discard them.
+            if group.awaited_topics.contains(&create.name)
+                && self.image.edit_offsets(id).has_room_for(count)
+                && self.store_positions(id, &start).is_ok()
+            {
+                let mut group = Group::clone(self.image.group(id).unwrap_or(group));
                 group.awaited_topics.remove(&create.name);
-                // Without this check, each of a tenant's queues could insert thousands of positions and discard them.
-                let count = create.partitions as usize;
-                if self.image.store_group(id, group, None).is_ok()
-                    && self.image.edit_offsets(id).has_room_for(count)
-                {
-                    let _no_room = self.store_positions(id, &start);
-                }
+                let _is_smaller = self.image.store_group(id, group, None);
             }
         }
     }

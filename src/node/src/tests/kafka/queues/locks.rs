@@ -269,8 +269,8 @@ async fn a_busy_worker_may_renew_its_token_after_it_has_expired() {
     issuer.publish(&key);
     set_issuer(&node, &issuer.url, None).await;
 
-    let mut client = bearer(&node.kafka, &token(&key, 5)).await.unwrap();
-    let witness = bearer(&node.kafka, &token(&key, 6)).await.unwrap();
+    let mut client = bearer(&node.kafka, &token(&key, 12)).await.unwrap();
+    let witness = bearer(&node.kafka, &token(&key, 13)).await.unwrap();
     let mut worker = busy_worker(&mut client, topic).await;
     assert!(is_closed(&witness).await);
 
