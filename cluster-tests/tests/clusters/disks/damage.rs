@@ -275,7 +275,8 @@ impl Test {
     async fn let_it_lead(&mut self, what: &str) {
         let leader = self.cluster.leader(TOPIC, self.partition).await;
         if leader != VICTIM {
-            self.cluster.processes.kill(leader).unwrap();
+            // After each further kill, the controller would keep that node fenced for a second longer (M14).
+            self.stop(leader).await;
             eventually(
                 "the node that was damaged leads, or has given way",
                 || async {
