@@ -66,7 +66,7 @@ impl PendingImage<'_> {
         for topic in &mut topics {
             if self.image.topic_by_name(&topic.name).is_none() {
                 group.awaited_topics.insert(topic.name.clone());
-            } else if group.awaited_topics.remove(&topic.name) {
+            } else if group.awaited_topics.remove(&topic.name).is_some() {
                 // There was no room for the positions when the topic was created.
                 *topic = TopicStart::unseen(topic.name.clone());
             }
