@@ -61,6 +61,8 @@ pub const DECODERS: &[super::Target] = decoders! {
         FollowerMessage, LeaderMessage, Heartbeat, HeartbeatAnswer,
         CopyRequest, CopyResponse, FetchSnapshotRequest, FetchSnapshotReply,
         WorkerSessionRequest, WorkerSessionResponse, DescribeQueueRequest, DescribeQueueResponse,
+        ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest, WaitForRecordsResponse,
+        AppendDeadLettersRequest, AppendDeadLettersResponse,
     }
 };
 
