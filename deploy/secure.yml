@@ -1,4 +1,4 @@
-# Adds TLS, authentication and ACLs to the cluster in docker-compose.yml. See deploy/security.md for details.
+# Adds TLS, authentication and ACLs to the cluster in docker-compose.yml. See deploy/manual/security.md for details.
 #
 # Start the cluster from the root directory of the repository:
 #   export COMPOSE_FILE=docker-compose.yml:deploy/secure.yml

@@ -77,7 +77,7 @@ PAGES = [
     "README.md",
     "ARCHITECTURE.md",
     "SECURITY.md",
-    "deploy/*.md",
+    "deploy/manual/*.md",
     "proto/examples/README.md",
     "proto/examples/python/README.md",
 ]

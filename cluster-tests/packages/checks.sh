@@ -2,7 +2,7 @@
 # The checks that `.ci/packages` runs inside its containers. The argument names one of the functions below.
 #
 # The working directory holds the files of the release, and $VERSION is their version. /test has a copy of the
-# repository, the commands of deploy/install.md, and the clients that the README's tour uses.
+# repository, the commands of deploy/manual/install.md, and the clients that the README's tour uses.
 # Not in /tmp, which systemd empties while it starts.
 SCRATCH=$(mktemp --directory --tmpdir=/var/tmp)
 source "$(dirname "$0")/../docs/session.sh"

@@ -1,4 +1,4 @@
-# The values of the Quorate chart. deploy/kubernetes.md explains how to install and operate it.
+# The values of the Quorate chart. deploy/manual/kubernetes.md explains how to install and operate it.
 
 image:
   # No image is published yet. Build deploy/Dockerfile, and push the image to a registry of your own.
@@ -23,7 +23,7 @@ disk:
   # Defaults to the default storage class. Choose one with SSDs.
   storageClass: ""
 
-# The memory fits the limits in `settings` below, so change the two together (see deploy/sizing.md). There is no CPU
+# The memory fits the limits in `settings` below, so change the two together (see deploy/manual/sizing.md). There is no CPU
 # limit, because a node that is throttled for half a second is considered failed.
 resources:
   requests:
@@ -32,13 +32,13 @@ resources:
   limits:
     memory: 2Gi
 
-# Node settings and defaults for topics, as in the configuration file (see deploy/configuration.md).
+# Node settings and defaults for topics, as in the configuration file (see deploy/manual/configuration.md).
 settings:
   memory: 512MiB
   max-connections: 2000
   max-streams: 1024
 
-# The object store for topics with remote.storage.enable and for backups of the metadata (see deploy/object-store.md).
+# The object store for topics with remote.storage.enable and for backups of the metadata (see deploy/manual/object-store.md).
 store:
   # s3://BUCKET/PREFIX. Without it, the cluster has no store.
   location: ""

@@ -13,7 +13,7 @@ groups:
           severity: critical
         annotations:
           summary: Prometheus cannot scrape any node of the cluster, so the other alerts cannot fire.
-          runbook: deploy/troubleshooting.md#a-node-is-down
+          runbook: deploy/manual/troubleshooting.md#a-node-is-down
 
       - alert: QuorateNoActiveController
         expr: max by (job) (quorate_raft_leader_known) == 0
@@ -22,7 +22,7 @@ groups:
           severity: critical
         annotations:
           summary: The metadata quorum has no leader, so partitions cannot fail over and groups cannot commit offsets.
-          runbook: deploy/troubleshooting.md#there-is-no-active-controller
+          runbook: deploy/manual/troubleshooting.md#there-is-no-active-controller
 
       - alert: QuoratePartitionsOffline
         expr: max by (job) (quorate_partitions_offline) > 0
@@ -31,7 +31,7 @@ groups:
           severity: critical
         annotations:
           summary: "Partitions without a leader, which can be neither read nor written: {{ $value }}."
-          runbook: deploy/troubleshooting.md#a-partition-is-offline
+          runbook: deploy/manual/troubleshooting.md#a-partition-is-offline
 
       - alert: QuoratePartitionsRejectWrites
         expr: sum by (job) (quorate_partitions_under_min_isr) > 0
@@ -40,7 +40,7 @@ groups:
           severity: critical
         annotations:
           summary: "Partitions that reject acks=all because too few replicas are in sync: {{ $value }}."
-          runbook: deploy/troubleshooting.md#a-client-receives-an-error-code
+          runbook: deploy/manual/troubleshooting.md#a-client-receives-an-error-code
 
       # A node that is starting may report zero until it has read its metadata, which must not look like an increase.
       - alert: QuorateRecordsLost
@@ -54,7 +54,7 @@ groups:
           severity: critical
         annotations:
           summary: An unclean leader election in the last hour has lost acknowledged records, or may have.
-          runbook: deploy/troubleshooting.md#records-were-lost
+          runbook: deploy/manual/troubleshooting.md#records-were-lost
 
       # The two rules for findings cover everything that `quorate cluster status` reports, including full disks, expiring
       # certificates and long transactions. The durations leave time for a node to restart and to catch up.
@@ -65,7 +65,7 @@ groups:
           severity: critical
         annotations:
           summary: A {{ $labels.subject }} has a critical problem. Run `quorate cluster status` for the cause and advice.
-          runbook: deploy/troubleshooting.md#where-to-start
+          runbook: deploy/manual/troubleshooting.md#where-to-start
 
       - alert: QuorateWarningFinding
         expr: max by (job, subject) (quorate_findings{severity="warning"}) > 0
@@ -74,7 +74,7 @@ groups:
           severity: warning
         annotations:
           summary: A {{ $labels.subject }} needs attention. Run `quorate cluster status` for the cause and advice.
-          runbook: deploy/troubleshooting.md#where-to-start
+          runbook: deploy/manual/troubleshooting.md#where-to-start
 
       - alert: QuorateNodeDown
         expr: up{job=~"quorate.*"} == 0
@@ -83,7 +83,7 @@ groups:
           severity: warning
         annotations:
           summary: The node at {{ $labels.instance }} does not respond to Prometheus, or rejects its credentials.
-          runbook: deploy/troubleshooting.md#a-node-is-down
+          runbook: deploy/manual/troubleshooting.md#a-node-is-down
 
       - alert: QuorateNodeNotReady
         expr: quorate_ready == 0
@@ -92,7 +92,7 @@ groups:
           severity: warning
         annotations:
           summary: The node at {{ $labels.instance }} is running but is not ready. Its /readyz endpoint gives the reason.
-          runbook: deploy/monitoring.md#health-checks
+          runbook: deploy/manual/monitoring.md#health-checks
 
       # Adjust the threshold to your workload.
       - alert: QuorateConsumerLagGrowing
@@ -105,7 +105,7 @@ groups:
           severity: warning
         annotations:
           summary: Group {{ $labels.group }} is {{ $value }} records behind in {{ $labels.topic }}, and its lag is growing.
-          runbook: deploy/operations.md#consumer-groups
+          runbook: deploy/manual/operations.md#consumer-groups
 
       # A group has no series until its first loss, so the second part treats a missing value as 0.
       - alert: QuorateRecordsExpiredUnread
@@ -120,7 +120,7 @@ groups:
           severity: warning
         annotations:
           summary: Records of {{ $labels.topic }} were deleted before group {{ $labels.group }} had processed them.
-          runbook: deploy/troubleshooting.md#records-expired-unread
+          runbook: deploy/manual/troubleshooting.md#records-expired-unread
 
       - alert: QuorateUploadsBehind
         expr: max by (job, topic) (quorate_upload_lag_seconds >= on (job, instance) group_left quorate_upload_lag_limit_seconds)
@@ -129,7 +129,7 @@ groups:
           severity: warning
         annotations:
           summary: Records of {{ $labels.topic }} have waited {{ $value | humanizeDuration }} for their upload to the object store.
-          runbook: deploy/object-store.md#when-the-store-fails
+          runbook: deploy/manual/object-store.md#when-the-store-fails
 
       - alert: QuorateStoreRequestsFailing
         expr: max by (job, operation) (quorate_store_failing_seconds) > 0
@@ -138,4 +138,4 @@ groups:
           severity: warning
         annotations:
           summary: Requests to the object store ({{ $labels.operation }}) have kept failing for {{ $value | humanizeDuration }}.
-          runbook: deploy/object-store.md#when-the-store-fails
+          runbook: deploy/manual/object-store.md#when-the-store-fails

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.nightly
 MEGABYTES = by_tier(60, 60, 2_048)
 # The `memory` setting of the nodes whose memory is checked.
 MEMORY_MIB = 128
-# What deploy/sizing.md allows a node with few connections in addition to that setting.
+# What deploy/manual/sizing.md allows a node with few connections in addition to that setting.
 FIXED_MEMORY_MIB = 352
 MIB = 1 << 20
 COMPACTED = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.05", "delete.retention.ms": "1000"}

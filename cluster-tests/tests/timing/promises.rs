@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use cluster_tests::Tier;
 
-/// The speed of a shared or virtual machine can vary this much from one hour to the next (`deploy/performance.md`).
+/// The speed of a shared or virtual machine can vary this much from one hour to the next (`deploy/manual/performance.md`).
 const TIME_TOLERANCE: u32 = 2;
 /// Memory does not depend on the machine's speed, but on its number of cores and on the size of its pages.
 const MEMORY_TOLERANCE: f64 = 1.25;

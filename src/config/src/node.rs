@@ -300,7 +300,7 @@ mod tests {
         );
     }
 
-    /// The figures are those in `deploy/install.md`.
+    /// The figures are those in `deploy/manual/install.md`.
     #[test]
     fn the_memory_bounds_are_as_documented() {
         let small = [

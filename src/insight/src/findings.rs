@@ -46,7 +46,7 @@ const MAX_LATE_EXAMINED: usize = 200;
 const MAX_LATE_REPORTED: usize = 10;
 /// The last resort when the metadata quorum has no majority (OPS-31).
 const RECOVERY_ADVICE: &str = "If most controllers have lost their data for good, `quorate recover` rebuilds the \
-    cluster from the remaining nodes; see deploy/recovery.md in the manual.";
+    cluster from the remaining nodes; see deploy/manual/recovery.md in the manual.";
 
 pub use self::disks::count_repairs;
 

@@ -89,7 +89,7 @@ async fn after_two_of_three_disks_are_wiped_the_status_leads_to_a_recovery_of_al
     .await;
     println!("{status}");
     assert!(status.contains("`quorate recover`"), "{status}");
-    assert!(status.contains("deploy/recovery.md"), "{status}");
+    assert!(status.contains("deploy/manual/recovery.md"), "{status}");
 
     // The wiped nodes keep running. They belong to no cluster, so they do not prevent the recovery.
     machines.kill(3).await;

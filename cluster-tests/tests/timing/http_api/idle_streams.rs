@@ -10,7 +10,7 @@ use super::setup::{PARTITIONS, TOPIC, start};
 use crate::resources::{measure_cpu, mebibytes, memory, raise_open_file_limit};
 
 const STREAMS: usize = 2_000;
-/// The budget of a stream and of its connection in bytes (`deploy/sizing.md`).
+/// The budget of a stream and of its connection in bytes (`deploy/manual/sizing.md`).
 const STREAM_BUDGET: u64 = (320 + 48) << 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

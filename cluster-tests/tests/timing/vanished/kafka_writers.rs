@@ -19,7 +19,7 @@ use crate::steady::{self, Figures, LOST_NODES, PARTITIONS, longest};
 
 const TOPIC: &str = "kafka-clients";
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients/kafka");
-/// The settings that `deploy/failover.md` recommends (M31).
+/// The settings that `deploy/manual/failover.md` recommends (M31).
 const LIBRDKAFKA_SETTING: &str = "socket.timeout.ms=2000";
 const JAVA_SETTINGS: [&str; 2] = [
     "request.timeout.ms=2000",

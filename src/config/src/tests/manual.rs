@@ -3,7 +3,7 @@
 use crate::topic_setting::NEVER;
 use crate::{GROUP_SETTINGS, GroupDefault, KEYS, TOPIC_SETTINGS};
 
-const MANUAL: &str = include_str!("../../../../deploy/configuration.md");
+const MANUAL: &str = include_str!("../../../../deploy/manual/configuration.md");
 
 /// Node settings that only tests and `quorate dev` use.
 const UNDOCUMENTED: [&str; 3] = ["test-fsync-delay-ms", "test-next-level", "dev-socket"];
@@ -16,7 +16,7 @@ fn assert_listed(name: &str, default: Option<&str>) {
     };
     assert!(
         MANUAL.lines().any(|line| line.starts_with(&row)),
-        "deploy/configuration.md has no row that begins with {row}"
+        "deploy/manual/configuration.md has no row that begins with {row}"
     );
 }
 

@@ -226,14 +226,14 @@ fn rival_finding(severity: Severity, rival: Rival) -> Finding {
             "One of the two was started from a copy of the other's data directories, such as volume snapshots or a \
              cold backup.",
             "If this is a copy, stop it, or give it an ID of its own with `quorate recover --new-quorum`, out of reach \
-             of the original's nodes. \"A second cluster with the same ID\" in deploy/object-store.md has the steps \
+             of the original's nodes. \"A second cluster with the same ID\" in deploy/manual/object-store.md has the steps \
              for that, and for an original or its replacement.",
         ),
         Rival::Successor(successor) => (
             format!("Cluster {successor} has taken over this cluster's objects in the store"),
             "It was recovered from this cluster with `quorate recover`.",
             "Export the records that you need, and stop this cluster. To return to it instead, see \"A second cluster \
-             with the same ID\" in deploy/object-store.md.",
+             with the same ID\" in deploy/manual/object-store.md.",
         ),
     };
     Finding {

@@ -213,7 +213,7 @@ fn numbers_on_survivors(machines: &Machines) -> BTreeSet<u64> {
     numbers
 }
 
-/// The steps of "Recovering a cluster" in deploy/recovery.md.
+/// The steps of "Recovering a cluster" in deploy/manual/recovery.md.
 async fn recover(machines: &mut Machines) {
     let mut last_entries = Vec::new();
     for node in SURVIVORS {

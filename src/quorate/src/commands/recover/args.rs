@@ -32,7 +32,7 @@ const SETTINGS_HEADING: &str = "Node settings (the same as for `quorate server`)
     quorate recover --from-store               # list the clusters in the object store\n  \
     quorate recover --new-quorum --from-store CLUSTER_ID --take-over\n\n\
     A recovery can lose acknowledged data and cannot be undone. If the lost controllers can be \
-    started with their data, do that instead. See deploy/recovery.md in the manual."
+    started with their data, do that instead. See deploy/manual/recovery.md in the manual."
 )]
 pub struct RecoverArgs {
     /// Form a new metadata quorum from this node's metadata, with this node as its only voter
