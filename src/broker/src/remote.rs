@@ -1,4 +1,4 @@
-//! The broker's use of the object store. The TS rules are in the README of `quorate-store`.
+//! The broker's use of the object store. The TS rules are in `src/replication/src/remote/README.md`.
 //!
 //! Each partition with a remote log that this node leads has a task, which uploads and deletes its objects. Reads go
 //! through one cache for all partitions. The replica loop takes no part in either, and nothing waits for the store in line.

@@ -211,7 +211,7 @@ impl Claims {
     }
 }
 
-/// Decides about a candidate from the results of the probes. The README of `quorate-metadata` has the same rules (M32).
+/// Decides about a candidate from the results of the probes. The README of `quorate-quorum` has the same rules (M32).
 fn judge(candidate: &Candidate, sightings: &[(Location, Sighting)], is_leader: bool) -> Admission {
     // A restart with the node's own address and directory takes precedence over other processes that are still checking in.
     let is_ordinary_restart = sightings.iter().any(|(location, _)| {

@@ -2,8 +2,7 @@
 //! partitions return to their preferred leaders. The heartbeats also establish the cluster time ([`ClockSurvey`]).
 //!
 //! The crate performs no I/O. It receives events and the current time, and returns commands to propose and addresses to
-//! probe. Every node runs [`Pulses`], and the active controller runs [`Liveness`]. The rules (M) are specified in the README
-//! of `quorate-metadata`.
+//! probe. Every node runs [`Pulses`], and the active controller runs [`Liveness`]. The rules (M) are in the crate's README.
 //!
 //! Terms:
 //! - A *pulse* is a small heartbeat that nodes send directly to each other. The nodes that monitor a broker's pulses are

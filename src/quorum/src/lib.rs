@@ -1,6 +1,6 @@
 //! The metadata quorum: one Raft group that replicates the cluster's metadata. It uses openraft and stores its log in
 //! sled. Other crates use [`QuorumHandle`] to propose commands, read the image and find the leader, and do not depend
-//! on openraft. The rules (M) are in the README of `quorate-metadata`.
+//! on openraft. The rules (M) are in the crate's README.
 //!
 //! Invariants:
 //! - A vote or entry is on disk before any member relies on it.

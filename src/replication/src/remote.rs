@@ -1,4 +1,4 @@
-//! Moves a partition's history to the object store, and finds it there. The TS rules are in the README of `quorate-store`.
+//! Moves a partition's history to the object store, and finds it there. The TS rules are in `remote/README.md`.
 //!
 //! The code here is `async`, but uses no runtime, clock or socket: it reaches everything through [`ObjectStore`] and
 //! [`RemoteHost`]. The broker implements them with real I/O, and the simulator with simulated I/O.

@@ -1,5 +1,5 @@
-//! The client of the object store, which is an S3 bucket or a directory that all nodes share. This crate's README.md
-//! specifies how the cluster uses it (the TS rules).
+//! The client of the object store, which is an S3 bucket or a directory that all nodes share.
+//! `src/replication/src/remote/README.md` specifies how the cluster uses it (the TS rules).
 //!
 //! No other crate depends on `object_store`. Requests run on threads of their own with a low priority, so that hashing and
 //! copying large objects never delays a client, and each of them ends soon after it stops making progress (TS-3).
