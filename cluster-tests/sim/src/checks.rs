@@ -7,13 +7,13 @@ mod latest_values;
 pub(crate) mod monitor;
 pub(crate) mod observation;
 pub(crate) mod observed_batch;
-mod originals;
+mod original_batches;
 
 use quorate_metadata::{Delta, MetadataImage};
 use quorate_types::{NodeId, TopicPartition};
 
-use super::invariants::i27_settings_protect;
-use super::trace::note;
+use super::invariants::i27_retention_safety;
+use super::trace::trace;
 use super::world::World;
 use crate::environment::clock::true_time;
 use monitor::PartitionMonitor;
@@ -43,10 +43,10 @@ impl World {
             let entry = self.partitions.entry(*id);
             let monitor = entry
                 .or_insert_with(|| PartitionMonitor::new(compacts, self.transactions.is_some()));
-            monitor.protection.time_lag_ms = time_lag_ms;
+            monitor.retention_safety.time_lag_ms = time_lag_ms;
             for topic in old.topic(id.topic_id).into_iter().chain(topic) {
                 monitor
-                    .protection
+                    .retention_safety
                     .allow(&topic.settings, true_time(self.now));
             }
             monitor.page_cache = !registration.fsync_established;
@@ -57,12 +57,12 @@ impl World {
                 && monitor.unclean.map(|unclean| unclean.epoch) < Some(epoch)
             {
                 monitor.on_unclean_election(epoch);
-                self.counts.unclean += 1;
+                self.counts.unclean_elections += 1;
             }
             if before.is_some_and(|former| former.leader_epoch != registration.leader_epoch) {
                 self.counts.elections += 1;
             }
-            note!(
+            trace!(
                 self,
                 Some(*id),
                 "registration: {:?} copies {:?} leader {:?} epoch {} isr {:?} elr {:?} partition epoch {}{}",
@@ -118,8 +118,9 @@ impl World {
         let generation = replica.generation;
         // The quorum hears of what the disk lost by the node's registration (R9).
         let unreported = UnreportedLoss {
-            cache: process.epoch.is_none() || state.disk_failed,
-            damage: state.replaced || process.damaged.iter().any(|damage| damage.partition == id),
+            cache: process.epoch.is_none() || state.has_failed_sync,
+            damage: state.has_replaced_disk
+                || process.damaged.iter().any(|damage| damage.partition == id),
         };
         let registration = self.quorum.latest().partition(&id);
         let horizon = registration.map_or(0, |known| known.tombstone_horizon.get());
@@ -128,7 +129,7 @@ impl World {
             .as_mut()
             .map(|originals| (originals, horizon));
         let observe = || replica.observe(hosted, unreported, &state.disk, originals);
-        let unexplained = state.disk.without_rot(observe);
+        let unexplained = state.disk.without_bit_rot(observe);
         let truncations = u64::from(replica.generation > generation);
         let positions = replica.log_end << 20 ^ replica.high_watermark << 10 ^ replica.flushed;
         monitor.highest_log_start = monitor.highest_log_start.max(replica.log_start);
@@ -167,14 +168,14 @@ impl World {
         };
 
         let now = true_time(self.now);
-        monitor.protection.time_lag_ms = time_lag_ms;
+        monitor.retention_safety.time_lag_ms = time_lag_ms;
         let check = || {
             monitor
-                .protection
+                .retention_safety
                 .check(node, &replica.core, &topic.settings, now)
         };
-        if let Err(why) = state.disk.without_rot(check) {
-            self.report_violation(Some(id), format!("{}: {why}", i27_settings_protect::NAME));
+        if let Err(why) = state.disk.without_bit_rot(check) {
+            self.report_violation(Some(id), format!("{}: {why}", i27_retention_safety::NAME));
         }
     }
 

@@ -8,34 +8,34 @@ use quorate_types::{NodeId, TopicPartition};
 
 use super::events::SimEvent;
 use super::invariants::Violation;
-use super::plan::{LastingFault, Plan};
-use super::trace::note;
+use super::plan::{PermanentFault, Plan};
+use super::trace::trace;
 use super::world::World;
 use crate::environment::clock::ms;
-use crate::environment::network::{Rule, Traffic};
-use crate::invariants::groups::g02_groups_converge as groups_converge;
+use crate::environment::network::{BlockRule, Traffic};
+use crate::invariants::groups::convergence as groups_converge;
 use crate::invariants::i09_liveness as liveness;
-use crate::invariants::remote::i54_uploads_and_deletions_end::pending_upload;
+use crate::invariants::remote::i54_liveness::pending_upload;
 
 /// The cluster must converge within this time.
-const SETTLE: Duration = ms(20_000);
+const CONVERGENCE_TIMEOUT: Duration = ms(20_000);
 /// Events between two checks for convergence.
 const LOOK: u64 = 24;
 
 impl World {
     /// Ends all faults but the lasting one, and runs until the cluster has converged.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn converge(&mut self) {
         if self.violation.is_some() {
             return;
         }
-        self.settling = true;
+        self.is_converging = true;
         // Else the lasting fault could take the last intact copy of a damaged segment.
-        self.nodes.values().for_each(|node| node.disk.heal_rot());
-        note!(
+        self.nodes
+            .values()
+            .for_each(|node| node.disk.undo_bit_rot());
+        trace!(
             self,
-            None,
-            "faults are over, but for {:?}",
-            self.plan.lasting_fault
+            None, "faults are over, but for {:?}", self.plan.permanent_fault
         );
         self.network.heal();
         self.quorum.available_at = self.now;
@@ -43,20 +43,20 @@ impl World {
             self.node_mut(node).stalled_until = self.now;
             self.node(node).disk.set_full(false);
             self.release_streams_of(node);
-            self.after(ms(1), SimEvent::Start { node });
+            self.schedule(ms(1), SimEvent::Start { node });
         }
         self.lift_produce_limits();
-        self.settle_wrong_clock();
+        self.correct_wrong_clock();
         self.restart_where_nothing_else_helps();
         self.begin_lasting_fault();
         self.send_last_batches();
-        self.settle_groups();
-        let end = self.now + SETTLE;
+        self.end_group_faults();
+        let end = self.now + CONVERGENCE_TIMEOUT;
         let mut looks = 0;
         while self.violation.is_none() {
             looks += 1;
             if looks % LOOK == 0 {
-                if self.unsettled().is_none() {
+                if self.why_not_converged().is_none() {
                     return;
                 }
                 // A late command may have changed a topic's durability.
@@ -68,22 +68,22 @@ impl World {
             }
         }
         if self.violation.is_none()
-            && let Some((partition, why)) = self.unsettled()
+            && let Some((partition, why)) = self.why_not_converged()
         {
             self.report_violation(partition, why);
         }
     }
 
     /// The first reason why the cluster has not converged yet.
-    fn unsettled(&self) -> Option<Violation> {
-        let unsettled = liveness::unsettled(self);
-        let here = unsettled.map(|(id, why)| (id, format!("{}: {why}", liveness::NAME)));
-        let moving = here.or_else(|| self.unsettled_moves());
+    fn why_not_converged(&self) -> Option<Violation> {
+        let why_not_converged = liveness::why_not_converged(self);
+        let here = why_not_converged.map(|(id, why)| (id, format!("{}: {why}", liveness::NAME)));
+        let moving = here.or_else(|| self.pending_move());
         let uploading = moving
             .or_else(|| self.open_transaction())
             .or_else(|| pending_upload(self));
         uploading.or_else(|| {
-            let why = groups_converge::unsettled(self)?;
+            let why = groups_converge::why_not_converged(self)?;
             Some((None, format!("{}: {why}", groups_converge::NAME)))
         })
     }
@@ -91,13 +91,13 @@ impl World {
     /// Restarts nodes with a failed or corrupt disk, as an operator would, if they do not recover without it.
     fn restart_where_nothing_else_helps(&mut self) {
         for node in self.node_ids() {
-            let in_vain = self.is_blocked_for_good(node);
+            let in_vain = self.is_permanently_blocked(node);
             let state = self.node(node);
-            let needs_restart = (state.disk_failed && self.needs_a_restart(node))
-                || (state.flipped && self.has_damaged_replica(node));
+            let needs_restart = (state.has_failed_sync && self.needs_a_restart(node))
+                || (state.has_flipped_bit && self.has_damaged_replica(node));
             if needs_restart && !in_vain {
                 self.kill(node);
-                self.after(ms(1), SimEvent::Start { node });
+                self.schedule(ms(1), SimEvent::Start { node });
             }
         }
     }
@@ -116,7 +116,7 @@ impl World {
             return true;
         };
         // A replica notices a hanging disk when it writes, and this one may have nothing to write.
-        let hangs = self.plan.lasting_fault == LastingFault::Stalled(node);
+        let hangs = self.plan.permanent_fault == PermanentFault::DiskStalled(node);
         let image = self.quorum.latest();
         let here = |id: &TopicPartition| {
             image
@@ -133,16 +133,18 @@ impl World {
     }
 
     fn begin_lasting_fault(&mut self) {
-        match self.plan.lasting_fault {
-            LastingFault::Nothing => {}
-            LastingFault::Down(node) => {
-                self.node_mut(node).lost = true;
+        match self.plan.permanent_fault {
+            PermanentFault::None => {}
+            PermanentFault::Down(node) => {
+                self.node_mut(node).is_lost = true;
                 self.kill(node);
             }
-            LastingFault::Stalled(node) => self.node_mut(node).stalled_until = Plan::FOREVER,
-            LastingFault::Unfollowed(node) => self.cut_off(node, Some(Traffic::Replication)),
-            LastingFault::Blocked(node) => self.block_replica_loop(node),
-            LastingFault::CutOff(node) => {
+            PermanentFault::DiskStalled(node) => self.node_mut(node).stalled_until = Plan::FOREVER,
+            PermanentFault::ReplicationCutOff(node) => {
+                self.cut_off(node, Some(Traffic::Replication))
+            }
+            PermanentFault::ReplicaLoopBlocked(node) => self.block_replica_loop(node),
+            PermanentFault::CutOff(node) => {
                 self.cut_off(node, None);
                 if self.quorum.election.leader == Some(node) {
                     self.schedule_election();
@@ -162,7 +164,7 @@ impl World {
         until: Duration,
     ) {
         for (from, to) in [(Some(node), None), (None, Some(node))] {
-            self.network.add(Rule {
+            self.network.add(BlockRule {
                 from,
                 to,
                 traffic,
@@ -174,11 +176,11 @@ impl World {
 
     /// Whether the lasting fault cuts off the node.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
-        self.settling && self.plan.lasting_fault == LastingFault::CutOff(node)
+        self.is_converging && self.plan.permanent_fault == PermanentFault::CutOff(node)
     }
 
     /// Whether the node runs and has no lasting fault.
     pub(super) fn is_healthy(&self, node: NodeId) -> bool {
-        self.plan.lasting_fault.node() != Some(node) && self.process(node).is_some()
+        self.plan.permanent_fault.node() != Some(node) && self.process(node).is_some()
     }
 }

@@ -7,7 +7,7 @@ pub struct Counts {
     /// Events that changed something, in all phases.
     pub steps: u64,
     /// Steps during which faults struck.
-    pub faulty: u64,
+    pub steps_with_faults: u64,
     pub events: u64,
     pub faults: u64,
     /// Batches acknowledged with `acks=all`.
@@ -23,7 +23,7 @@ pub struct Counts {
     /// Changes of a partition's leader epoch.
     pub elections: u64,
     /// Unclean elections.
-    pub unclean: u64,
+    pub unclean_elections: u64,
     /// Truncations of logs in running processes.
     pub truncations: u64,
     /// Processes started.
@@ -39,16 +39,16 @@ pub struct Counts {
     /// Checkpoints of journals.
     pub journal_checkpoints: u64,
     /// Topics deleted.
-    pub deleted: u64,
+    pub topics_deleted: u64,
     pub groups_deleted: u64,
     /// Offset commits with a known outcome.
     pub commits: u64,
     /// Partitions assigned to members of groups.
-    pub taken: u64,
+    pub assigned: u64,
     /// Those of them that members with Kafka's consumer protocol took.
-    pub taken_by_consumer_protocol: u64,
+    pub assigned_by_consumer_protocol: u64,
     /// Those of them that the coordinator assigned to classic consumers (G8).
-    pub taken_in_mixed_groups: u64,
+    pub assigned_in_mixed_groups: u64,
     /// Classic groups converted (G9).
     pub conversions: u64,
     /// Those of them in which a cooperative member still had to revoke a partition.
@@ -56,11 +56,11 @@ pub struct Counts {
     /// Static members that took the place of one that was away, in groups with Kafka consumers (G5).
     pub static_returns: u64,
     /// Restarts of Kafka consumers after the faults, for which I48 was checked.
-    pub calm_restarts: u64,
+    pub fault_free_restarts: u64,
     /// Answers that clients take as final, given after the quorum confirmed them (R18).
     pub final_answers: u64,
     /// Brokers fenced for silence (M28).
-    pub vanished: u64,
+    pub vanished_brokers: u64,
     /// Transactions committed.
     pub transactions: u64,
     /// Moves that have ended.
@@ -113,7 +113,7 @@ impl Counts {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.steps += other.steps;
-        self.faulty += other.faulty;
+        self.steps_with_faults += other.steps_with_faults;
         self.events += other.events;
         self.faults += other.faults;
         self.acked += other.acked;
@@ -122,7 +122,7 @@ impl Counts {
         self.conditional_refusals += other.conditional_refusals;
         self.follower_reads += other.follower_reads;
         self.elections += other.elections;
-        self.unclean += other.unclean;
+        self.unclean_elections += other.unclean_elections;
         self.truncations += other.truncations;
         self.starts += other.starts;
         self.duplicates += other.duplicates;
@@ -130,18 +130,18 @@ impl Counts {
         self.damaged += other.damaged;
         self.repaired += other.repaired;
         self.journal_checkpoints += other.journal_checkpoints;
-        self.deleted += other.deleted;
+        self.topics_deleted += other.topics_deleted;
         self.groups_deleted += other.groups_deleted;
         self.commits += other.commits;
-        self.taken += other.taken;
-        self.taken_by_consumer_protocol += other.taken_by_consumer_protocol;
-        self.taken_in_mixed_groups += other.taken_in_mixed_groups;
+        self.assigned += other.assigned;
+        self.assigned_by_consumer_protocol += other.assigned_by_consumer_protocol;
+        self.assigned_in_mixed_groups += other.assigned_in_mixed_groups;
         self.conversions += other.conversions;
         self.conversions_between_rounds += other.conversions_between_rounds;
         self.static_returns += other.static_returns;
-        self.calm_restarts += other.calm_restarts;
+        self.fault_free_restarts += other.fault_free_restarts;
         self.final_answers += other.final_answers;
-        self.vanished += other.vanished;
+        self.vanished_brokers += other.vanished_brokers;
         self.transactions += other.transactions;
         self.moves += other.moves;
         self.recoveries += other.recoveries;

@@ -17,69 +17,69 @@ use crate::checks::observation::UnconfirmedAnswer;
 use crate::cluster::quorum::Election;
 use crate::environment::disk::{NodeDisk, SimDisk};
 
-/// An event with a `life` is for the process of that number only.
+/// An event with a `process_id` is for the process of that number only.
 pub(super) enum SimEvent {
     Start {
         node: NodeId,
     },
     Register {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     Tick {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         number: u64,
     },
-    Settle {
+    EndTurn {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
     },
     Resume {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         pause: Duration,
     },
     UnblockReplicaLoop {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     RunFlush {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
         flush: u64,
     },
     Journal {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         step: JournalStep,
     },
     OpenLogs {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         logs: Vec<(TopicPartition, TopicName)>,
     },
     DeleteLogs {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         ids: BTreeSet<TopicPartition>,
     },
     RunDiskStep {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
     },
     RunRead {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
         ticket: ReadTicket<NodeDisk>,
     },
     RunCompaction {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
         ticket: CompactionTicket<NodeDisk>,
     },
@@ -89,25 +89,25 @@ pub(super) enum SimEvent {
     },
     RunRepair {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
         ticket: RepairTicket<NodeDisk>,
         sources: Vec<NodeId>,
     },
     RunFileWork {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         work: FileWork<NodeDisk>,
     },
     CompleteFlush {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         id: TopicPartition,
         flush: u64,
     },
     OpenStream {
         follower: NodeId,
-        life: u64,
+        process_id: u64,
         leader: NodeId,
     },
     FollowerMessageArrives {
@@ -130,11 +130,11 @@ pub(super) enum SimEvent {
     StreamWritable {
         stream: StreamId,
     },
-    PowerFails {
+    CutPower {
         node: NodeId,
     },
-    PowerFailsEverywhere,
-    DiskHasRoom {
+    CutPowerEverywhere,
+    FreeDiskSpace {
         node: NodeId,
     },
     ProposalArrives(Box<Envelope>),
@@ -146,16 +146,16 @@ pub(super) enum SimEvent {
     },
     ProposeIsrChanges {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     ProposalTimeout {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         sequence: u64,
     },
     ImageArrives {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         index: usize,
     },
     Elect {
@@ -163,43 +163,44 @@ pub(super) enum SimEvent {
     },
     ElectionLearned {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         election: Election,
     },
     SendHeartbeat {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     HeartbeatArrives {
         controller: NodeId,
-        life: u64,
+        process_id: u64,
         connection: ConnectionId,
         /// By the sender's clock.
         sent: Duration,
-        sender_life: u64,
+        sender_process_id: u64,
         beat: Heartbeat,
     },
     LeadershipConfirmed {
         controller: NodeId,
         term: Term,
         to: NodeId,
-        life: u64,
+        process_id: u64,
         sent: Duration,
         answer: HeartbeatAnswer,
     },
     SendPulses {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     PulseArrives {
         node: NodeId,
-        life: u64,
-        from: (NodeId, Incarnation),
+        process_id: u64,
+        from: NodeId,
+        incarnation: Incarnation,
         pulse: Box<Pulse>,
     },
     HeartbeatAnswered {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         sent: Duration,
         answer: HeartbeatAnswer,
         /// Index up to which the metadata log was committed when the quorum confirmed the controller.
@@ -207,26 +208,26 @@ pub(super) enum SimEvent {
     },
     ConnectionEnds {
         controller: NodeId,
-        life: u64,
+        process_id: u64,
         connection: ConnectionId,
         reset: bool,
     },
     ProbeArrives {
         controller: NodeId,
-        life: u64,
+        process_id: u64,
         term: Term,
         probe: Box<Probe>,
     },
     ProbeAnswered {
         controller: NodeId,
-        life: u64,
+        process_id: u64,
         term: Term,
         probe: Box<Probe>,
         result: ProbeResult,
     },
     ControllerTick {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         term: Term,
     },
     OperatorTurn,
@@ -239,7 +240,7 @@ pub(super) enum SimEvent {
     InterruptCompaction {
         node: NodeId,
     },
-    MoverTurn,
+    MoveOperatorTurn,
     ProducerTurn {
         client: usize,
     },
@@ -261,7 +262,7 @@ pub(super) enum SimEvent {
     /// The quorum has told a node its last index (`reached`), or has not answered in time.
     GiveFinalAnswer {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         reached: bool,
         unconfirmed: Box<UnconfirmedAnswer>,
     },

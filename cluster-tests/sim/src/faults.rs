@@ -16,14 +16,15 @@ use rand::seq::IndexedRandom;
 
 use super::events::SimEvent;
 use super::plan::Fault;
-use super::trace::note;
+use super::trace::trace;
 use super::world::World;
+use crate::cluster::quorum::Delivery;
 use crate::environment::clock::{ms, us};
-use crate::environment::network::{Rule, Traffic};
+use crate::environment::network::{BlockRule, Traffic};
 
 impl World {
     pub(super) fn inject_fault(&mut self) {
-        if let Some(fault) = self.plan.enabled.choose(&mut self.rng).copied() {
+        if let Some(fault) = self.plan.faults.choose(&mut self.rng).copied() {
             self.counts.faults += 1;
             self.inject(fault);
         }
@@ -59,13 +60,14 @@ impl World {
         let members = registration.isr.len();
         let lives = |node: &NodeId| {
             let process = self.process(*node);
-            process.is_some_and(|running| running.epoch.is_some()) && !self.node(*node).disk_failed
+            process.is_some_and(|running| running.epoch.is_some())
+                && !self.node(*node).has_failed_sync
         };
         members > 1 && members == registration.replicas.len() && registration.isr.iter().all(lives)
     }
 
     /// Whether each partition of a node has another member of the ISR that runs and is not damaged.
-    pub(super) fn others_hold_all(&self, node: NodeId) -> bool {
+    pub(super) fn has_redundant_replicas(&self, node: NodeId) -> bool {
         self.replicas_on(node).iter().all(|id| {
             let registration = self.quorum.latest().partition(id);
             let isr = registration.map_or(&[][..], |known| &known.isr);
@@ -73,7 +75,7 @@ impl World {
             let whole = |other: &NodeId| {
                 let process = self.process(*other);
                 process.is_some_and(|running| running.epoch.is_some())
-                    && !self.node(*other).flipped
+                    && !self.node(*other).has_flipped_bit
                     && !self.damage_marks.contains(&(*other, *id))
             };
             others.any(whole)
@@ -93,7 +95,7 @@ impl World {
                 self.kill(node);
                 self.start_later(node);
             }
-            Fault::KillAtDisk => self.kill_at_disk(node),
+            Fault::KillDuringWrite => self.kill_during_write(node),
             Fault::KillAll => {
                 for node in self.node_ids() {
                     self.kill(node);
@@ -101,7 +103,7 @@ impl World {
                 }
             }
             Fault::PowerLoss => self.schedule_power_loss(node),
-            Fault::PowerLossOfAll => self.power_fails_everywhere(),
+            Fault::PowerLossEverywhere => self.cut_power_everywhere(),
             Fault::Pause => self.pause(node, until - self.now),
             Fault::BlockReplicaLoop => self.block_replica_loop_for(node, until - self.now),
             Fault::Shutdown => self.begin_shutdown(node),
@@ -114,44 +116,44 @@ impl World {
             Fault::ElectPreferred => {
                 let partitions = self.partitions.keys().copied().collect();
                 let command = Command::ElectPreferredLeaders { partitions };
-                self.propose_from_outside(command, false);
+                self.propose_as_operator(command, Delivery::Prompt);
             }
             Fault::Disconnect => self.disconnect(node, until),
             Fault::FenceLiveBroker => self.fence_live_broker(node),
             Fault::NewTerm => self.elect(),
             Fault::QuorumUnavailable => {
-                note!(self, None, "the quorum is away");
+                trace!(self, None, "the quorum is away");
                 self.quorum.available_at = until;
             }
             Fault::StallDisk => self.stall(node, until),
             Fault::FailSync => self.fail_sync(node),
             Fault::FillDisk => {
-                note!(self, None, "node {node}: its disk is full");
+                trace!(self, None, "node {node}: its disk is full");
                 self.node(node).disk.set_full(true);
-                self.after(until - self.now, SimEvent::DiskHasRoom { node });
+                self.schedule(until - self.now, SimEvent::FreeDiskSpace { node });
             }
             Fault::CongestStream => {
                 if let Some(stream) = self.any_stream() {
                     self.streams.congested.insert(stream);
-                    self.after(until - self.now, SimEvent::StreamWritable { stream });
+                    self.schedule(until - self.now, SimEvent::StreamWritable { stream });
                 }
             }
             Fault::FlipBit => self.flip_bit(node),
             Fault::WipeDisk => self.replace_disk(node),
             Fault::RestoreBackup => self.back_up_or_restore(node),
-            Fault::WallClock if self.wrong_clock.is_some() => self.disturb_wrong_clock(),
-            Fault::WallClock => {
+            Fault::JumpWallClock if self.wrong_clock.is_some() => self.disturb_wrong_clock(),
+            Fault::JumpWallClock => {
                 let by = self.rng.random_range(-100_000..100_000);
-                note!(self, None, "node {node}: its wall clock jumps by {by} ms");
-                self.node_mut(node).clock.wall_off += by;
+                trace!(self, None, "node {node}: its wall clock jumps by {by} ms");
+                self.node_mut(node).clock.wall_error_ms += by;
             }
             Fault::Silence => self.silence(node),
-            Fault::DeleteBefore => self.delete_before(node),
+            Fault::DeleteRecords => self.delete_before(node),
         }
     }
 
     fn stall(&mut self, node: NodeId, until: Duration) {
-        note!(self, None, "node {node}: its disk stalls");
+        trace!(self, None, "node {node}: its disk stalls");
         let state = self.node_mut(node);
         state.stalled_until = state.stalled_until.max(until);
     }
@@ -161,7 +163,7 @@ impl World {
     fn schedule_power_loss(&mut self, node: NodeId) {
         let page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
         if !page_cache {
-            return self.power_fails(node);
+            return self.cut_power(node);
         }
         // The stalled disk keeps records in the page cache, where they can be lost.
         let soon = ms(self.rng.random_range(2..40));
@@ -170,7 +172,7 @@ impl World {
         // Without new batches, the lost records stay at the end of the log.
         let quiet = self.now + soon * 2 / 3;
         self.clients.quiet = quiet..quiet + ms(150);
-        self.after(soon, SimEvent::PowerFails { node });
+        self.schedule(soon, SimEvent::CutPower { node });
     }
 
     /// Whether a node may lose its page cache. If another replica is missing too, the two together may lose
@@ -184,10 +186,10 @@ impl World {
 
     fn fail_sync(&mut self, node: NodeId) {
         if self.process(node).is_some() && self.can_lose_page_cache(node) {
-            note!(self, None, "node {node}: its syncs fail");
+            trace!(self, None, "node {node}: its syncs fail");
             let state = self.node_mut(node);
-            state.disk_failed = true;
-            state.may_be_marked = true;
+            state.has_failed_sync = true;
+            state.may_have_damage_mark = true;
             state.disk.fail_syncs(1);
             for id in self.replicas_on(node) {
                 if let Some(monitor) = self.partitions.get_mut(&id) {
@@ -197,12 +199,12 @@ impl World {
         }
     }
 
-    pub(super) fn power_fails(&mut self, node: NodeId) {
-        if self.settling {
+    pub(super) fn cut_power(&mut self, node: NodeId) {
+        if self.is_converging {
             return;
         }
         // Recovery cannot tell a flipped bit from a write that the power loss tore (R9).
-        if self.can_lose_page_cache(node) && !self.node(node).flipped {
+        if self.can_lose_page_cache(node) && !self.node(node).has_flipped_bit {
             self.lose_power(node);
             self.start_later(node);
         } else {
@@ -211,10 +213,10 @@ impl World {
     }
 
     /// Cuts the power of all nodes, unless acknowledged records may be in page caches only.
-    pub(super) fn power_fails_everywhere(&mut self) {
+    pub(super) fn cut_power_everywhere(&mut self) {
         let page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
-        let flipped = self.nodes.values().any(|node| node.flipped);
-        if page_cache || flipped || self.settling {
+        let flipped = self.nodes.values().any(|node| node.has_flipped_bit);
+        if page_cache || flipped || self.is_converging {
             return;
         }
         for node in self.node_ids() {
@@ -238,13 +240,13 @@ impl World {
         };
         let (there, back) =
             [(true, true), (true, true), (true, false), (false, true)][self.rng.random_range(0..4)];
-        note!(
+        trace!(
             self,
             None,
             "nodes {node} and {other:?} are apart for {traffic:?}: there {there}, back {back}"
         );
         if there {
-            self.network.add(Rule {
+            self.network.add(BlockRule {
                 from: Some(node),
                 to: other,
                 traffic,
@@ -252,7 +254,7 @@ impl World {
             });
         }
         if back {
-            self.network.add(Rule {
+            self.network.add(BlockRule {
                 from: other,
                 to: Some(node),
                 traffic,

@@ -12,7 +12,6 @@
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
 
-mod bring_up;
 mod checks;
 mod cluster;
 mod convergence;
@@ -29,6 +28,7 @@ mod recovery;
 mod remote;
 mod run;
 mod seeds;
+mod startup;
 mod storage;
 mod trace;
 mod transactions;
@@ -47,3 +47,4 @@ pub use seeds::{
     seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
     seeds_with_transactions, with_wrong_clock,
 };
+pub use trace::TraceMode;

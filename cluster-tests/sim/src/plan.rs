@@ -12,39 +12,39 @@ use rand::{Rng, SeedableRng};
 use crate::environment::clock::{has_wrong_clock, ms, us};
 
 /// The controller fences a broker after this time without a heartbeat.
-pub(super) const SESSION: Duration = ms(150);
+pub(super) const SESSION_TIMEOUT: Duration = ms(150);
 /// Fewer pulses for a session than in a real cluster, which would be most events of a run.
-pub(super) const PULSES: PulseTiming = PulseTiming {
+pub(super) const PULSE_TIMING: PulseTiming = PulseTiming {
     interval: ms(8),
     silence: ms(40),
-    session: SESSION,
+    session: SESSION_TIMEOUT,
 };
 
 /// The settings of a topic to create.
 #[derive(Debug, Clone)]
 pub(super) struct TopicPlan {
     pub(super) partitions: u32,
-    pub(super) factor: u32,
+    pub(super) replication_factor: u32,
     pub(super) min_isr: u32,
     pub(super) page_cache: bool,
     pub(super) unclean: bool,
     /// Its records have keys, and only the last one of each stays.
     pub(super) compacts: bool,
     /// `delete.retention.ms`.
-    tombstones_ms: u64,
+    delete_retention_ms: u64,
 }
 
 impl TopicPlan {
     fn draw(rng: &mut StdRng, nodes: u32, small: bool) -> Self {
-        let factor = [3, 3, 3, 3, 2, 1][rng.random_range(0..6)];
+        let replication_factor = [3, 3, 3, 3, 2, 1][rng.random_range(0..6)];
         Self {
             partitions: if small { 1 } else { rng.random_range(1..=3) },
-            factor: factor.min(nodes),
+            replication_factor: replication_factor.min(nodes),
             min_isr: if rng.random_bool(0.75) { 2 } else { 1 },
             page_cache: rng.random_bool(0.35),
             unclean: rng.random_bool(0.2),
             compacts: false,
-            tombstones_ms: 0,
+            delete_retention_ms: 0,
         }
     }
 
@@ -62,7 +62,7 @@ impl TopicPlan {
 
     fn compact(&mut self, rng: &mut StdRng) {
         self.compacts = true;
-        self.tombstones_ms = rng.random_range(0..100);
+        self.delete_retention_ms = rng.random_range(0..100);
     }
 
     /// As Kafka's names and values.
@@ -79,7 +79,7 @@ impl TopicPlan {
             ("unclean.leader.election.enable", self.unclean.to_string()),
             ("cleanup.policy", policy.to_owned()),
             ("min.cleanable.dirty.ratio", "0.1".to_owned()),
-            ("delete.retention.ms", self.tombstones_ms.to_string()),
+            ("delete.retention.ms", self.delete_retention_ms.to_string()),
         ]
     }
 }
@@ -93,10 +93,10 @@ pub(super) struct SimTopic {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Kill,
-    KillAtDisk,
+    KillDuringWrite,
     KillAll,
     PowerLoss,
-    PowerLossOfAll,
+    PowerLossEverywhere,
     Pause,
     BlockReplicaLoop,
     Shutdown,
@@ -114,18 +114,18 @@ pub(super) enum Fault {
     FlipBit,
     WipeDisk,
     RestoreBackup,
-    WallClock,
-    DeleteBefore,
+    JumpWallClock,
+    DeleteRecords,
     /// Only in runs with pulses.
     Silence,
 }
 
 const FAULTS: [Fault; 24] = [
     Fault::Kill,
-    Fault::KillAtDisk,
+    Fault::KillDuringWrite,
     Fault::KillAll,
     Fault::PowerLoss,
-    Fault::PowerLossOfAll,
+    Fault::PowerLossEverywhere,
     Fault::Pause,
     Fault::BlockReplicaLoop,
     Fault::Shutdown,
@@ -143,46 +143,46 @@ const FAULTS: [Fault; 24] = [
     Fault::FlipBit,
     Fault::WipeDisk,
     Fault::RestoreBackup,
-    Fault::WallClock,
-    Fault::DeleteBefore,
+    Fault::JumpWallClock,
+    Fault::DeleteRecords,
 ];
 
 /// The one fault that stays when the others are over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LastingFault {
-    Nothing,
+pub(super) enum PermanentFault {
+    None,
     /// One node stays down.
     Down(NodeId),
     /// One node's disk never syncs again.
-    Stalled(NodeId),
+    DiskStalled(NodeId),
     /// One node reaches no other.
     CutOff(NodeId),
     /// One node's replicas are cut off from the others, but the node reaches the quorum.
-    Unfollowed(NodeId),
+    ReplicationCutOff(NodeId),
     /// One node's replica loop never moves again, but the node still sends heartbeats.
-    Blocked(NodeId),
+    ReplicaLoopBlocked(NodeId),
 }
 
-impl LastingFault {
+impl PermanentFault {
     fn draw(node: NodeId, rng: &mut StdRng) -> Self {
         match rng.random_range(0..12) {
-            0..5 => Self::Nothing,
+            0..5 => Self::None,
             5 | 6 => Self::Down(node),
-            7 | 8 => Self::Stalled(node),
-            9 => Self::Unfollowed(node),
+            7 | 8 => Self::DiskStalled(node),
+            9 => Self::ReplicationCutOff(node),
             10 => Self::CutOff(node),
-            _ => Self::Blocked(node),
+            _ => Self::ReplicaLoopBlocked(node),
         }
     }
 
     pub(super) fn node(self) -> Option<NodeId> {
         match self {
-            Self::Nothing => None,
+            Self::None => None,
             Self::Down(node)
-            | Self::Stalled(node)
+            | Self::DiskStalled(node)
             | Self::CutOff(node)
-            | Self::Unfollowed(node)
-            | Self::Blocked(node) => Some(node),
+            | Self::ReplicationCutOff(node)
+            | Self::ReplicaLoopBlocked(node) => Some(node),
         }
     }
 }
@@ -191,19 +191,19 @@ impl LastingFault {
 pub(super) struct Plan {
     pub(super) nodes: u32,
     pub(super) topics: Vec<TopicPlan>,
-    pub(super) enabled: Vec<Fault>,
+    pub(super) faults: Vec<Fault>,
     /// The longest gap between two faults, in steps.
-    pub(super) fault_gap: u64,
+    pub(super) max_fault_gap: u64,
     /// The longest pause of a producer, in microseconds.
-    pub(super) longest_pause: u64,
+    pub(super) max_pause_us: u64,
     /// Probability that a message on a stream is slow.
-    pub(super) slow_messages: f64,
+    pub(super) slow_message_rate: f64,
     /// Probability that a replica settles some time after an event instead of at once.
-    pub(super) late_settles: f64,
+    pub(super) late_turn_end_rate: f64,
     pub(super) segment_bytes: u64,
     pub(super) timing: Timing,
     pub(super) liveness: LivenessTiming,
-    pub(super) heartbeat: Duration,
+    pub(super) heartbeat_interval: Duration,
     /// Nodes send pulses. Otherwise only the session fences a broker and bounds its lease, as in a cluster of two.
     pub(super) has_pulses: bool,
     /// An operator moves partitions and marks brokers, and the controller runs the planner.
@@ -215,8 +215,8 @@ pub(super) struct Plan {
     /// Brokers register and are unfenced in simulated time. Otherwise the run begins with that done.
     pub(super) simulated_registration: bool,
     /// An operator changes settings, and deletes and recreates topics.
-    pub(super) operator_changes: bool,
-    pub(super) lasting_fault: LastingFault,
+    pub(super) has_operator: bool,
+    pub(super) permanent_fault: PermanentFault,
     /// Multiplies the steps during which faults strike.
     pub(super) step_factor: u64,
 }
@@ -225,20 +225,20 @@ impl Plan {
     fn draw_faults(rng: &mut StdRng, topics: &[TopicPlan], has_pulses: bool) -> Vec<Fault> {
         // Few kinds of faults reach states that many kinds would keep each other from.
         let often = [0.08, 0.2, 0.4][rng.random_range(0..3)];
-        let mut enabled: Vec<Fault> = FAULTS
+        let mut faults: Vec<Fault> = FAULTS
             .into_iter()
             .filter(|_| rng.random_bool(often))
             .collect();
         if topics.iter().any(|topic| topic.page_cache) {
-            enabled.extend([Fault::PowerLoss, Fault::StallDisk]);
+            faults.extend([Fault::PowerLoss, Fault::StallDisk]);
         }
-        if enabled.is_empty() {
-            enabled.push(Fault::Kill);
+        if faults.is_empty() {
+            faults.push(Fault::Kill);
         }
         if has_pulses && rng.random_bool(0.5) {
-            enabled = vec![enabled[0], Fault::Silence, Fault::Silence];
+            faults = vec![faults[0], Fault::Silence, Fault::Silence];
         }
-        enabled
+        faults
     }
 
     fn draw_nodes(rng: &mut StdRng, has_moves: bool) -> u32 {
@@ -255,13 +255,13 @@ impl Plan {
         let nodes = Self::draw_nodes(rng, has_moves);
         let small = rng.random_bool(0.65);
         let topics = TopicPlan::draw_all(rng, nodes, small);
-        let enabled = Self::draw_faults(rng, &topics, has_pulses);
-        let heartbeat = ms(rng.random_range(20..50));
+        let faults = Self::draw_faults(rng, &topics, has_pulses);
+        let heartbeat_interval = ms(rng.random_range(20..50));
         let timing = Timing {
             replica_lag_time_max: ms(rng.random_range(70..250)),
-            slow_flush: heartbeat * 2,
-            session_timeout: SESSION,
-            heartbeat_interval: heartbeat,
+            slow_flush: heartbeat_interval * 2,
+            session_timeout: SESSION_TIMEOUT,
+            heartbeat_interval,
             retry_min: ms(1),
             retry_max: ms(30),
             proposal_retry: ms(5),
@@ -272,45 +272,45 @@ impl Plan {
             ..Timing::default()
         };
         let liveness = LivenessTiming {
-            session_timeout: SESSION,
+            session_timeout: SESSION_TIMEOUT,
             probe_interval: ms(2),
             first_contact: ms(20),
             rebalance_interval: ms(rng.random_range(80..600)),
             rebalance_batch: 16,
-            rebalance_pause: SESSION * 2,
+            rebalance_pause: SESSION_TIMEOUT * 2,
         };
         let any = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));
         let lagging_node = rng.random_bool(0.3).then(|| any(rng));
-        let lasting_fault = LastingFault::draw(any(rng), rng);
+        let permanent_fault = PermanentFault::draw(any(rng), rng);
         Self {
             nodes,
             topics,
-            enabled,
-            fault_gap: [15, 40, 90][rng.random_range(0..3)],
-            longest_pause: [8_000, 8_000, 40_000][rng.random_range(0..3)],
-            slow_messages: [0.0, 0.005, 0.03][rng.random_range(0..3)],
-            late_settles: [0.0, 0.2, 0.6][rng.random_range(0..3)],
+            faults,
+            max_fault_gap: [15, 40, 90][rng.random_range(0..3)],
+            max_pause_us: [8_000, 8_000, 40_000][rng.random_range(0..3)],
+            slow_message_rate: [0.0, 0.005, 0.03][rng.random_range(0..3)],
+            late_turn_end_rate: [0.0, 0.2, 0.6][rng.random_range(0..3)],
             segment_bytes: rng.random_range(400..3_000),
             timing,
             liveness,
-            heartbeat,
+            heartbeat_interval,
             has_pulses,
             has_moves,
             lagging_node,
             drift: [0, 0, 30, 60][rng.random_range(0..4)],
             simulated_registration: rng.random_bool(0.1),
-            operator_changes: rng.random_bool(0.45),
-            lasting_fault,
+            has_operator: rng.random_bool(0.45),
+            permanent_fault,
             step_factor: 1,
         }
     }
 
     /// Groups need longer runs for sessions to end and coordinators to change, and more than one partition
     /// to share.
-    pub(super) fn make_room_for_groups(&mut self) {
+    pub(super) fn adapt_to_groups(&mut self) {
         self.step_factor = 2;
-        self.longest_pause *= 5;
-        self.fault_gap *= 3;
+        self.max_pause_us *= 5;
+        self.max_fault_gap *= 3;
         if let Some(topic) = self.topics.first_mut() {
             topic.partitions = topic.partitions.max(3);
         }
@@ -336,8 +336,8 @@ impl WrongClock {
             return None;
         }
 
-        plan.enabled
-            .extend([Fault::WallClock, Fault::Kill, Fault::Pause]);
+        plan.faults
+            .extend([Fault::JumpWallClock, Fault::Kill, Fault::Pause]);
         // Ages are checked to the millisecond, and a node with a wrong clock advances the time by its monotonic one.
         plan.drift = 0;
         let mut rng = StdRng::seed_from_u64(seed ^ 0x636c_6f63);

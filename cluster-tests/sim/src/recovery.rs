@@ -17,12 +17,13 @@ use quorate_types::{ClusterId, NodeId, Timestamp, TopicPartition};
 use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use crate::cluster::controller::CONTROLLERS;
+use crate::cluster::controller::VOTER_COUNT;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::ms;
-use crate::environment::network::{Rule, Traffic};
+use crate::environment::network::{BlockRule, Traffic};
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
+use crate::workload::clients::Load;
 use crate::world::World;
 
 /// The outage in runs with groups. It outlasts the session of every member, as a real one does (OPS-33).
@@ -30,7 +31,7 @@ const OUTAGE_WITH_GROUPS: Duration = ms(700);
 
 impl World {
     /// Gives the cluster an ID, and schedules one or two recoveries.
-    pub(crate) fn recoveries_begin(&mut self, faulty_steps: u64) {
+    pub(crate) fn schedule_recoveries(&mut self, faulty_steps: u64) {
         if self.recoveries.is_none() {
             return;
         }
@@ -92,12 +93,14 @@ impl World {
     pub(crate) fn accept_losses(&mut self) {
         let image = Arc::clone(self.quorum.latest());
         let mut nodes = self.nodes.iter();
-        if self.recoveries.is_none() || !nodes.all(|(id, node)| node.lost || image.is_active(*id)) {
+        if self.recoveries.is_none()
+            || !nodes.all(|(id, node)| node.is_lost || image.is_active(*id))
+        {
             return;
         }
 
         for (id, registration) in image.partitions() {
-            let is_lost = |node: &NodeId| self.node(*node).lost;
+            let is_lost = |node: &NodeId| self.node(*node).is_lost;
             let waits_in_vain = match &registration.election {
                 Some(election) => election.awaited.iter().all(is_lost),
                 None => registration.leader.is_none(),
@@ -110,8 +113,8 @@ impl World {
 
     fn destroy_and_recover(&mut self) {
         let mut others: Vec<NodeId> = self.node_ids();
-        others.retain(|node| !self.node(*node).lost);
-        let voters = others.iter().filter(|node| node.get() <= CONTROLLERS);
+        others.retain(|node| !self.node(*node).is_lost);
+        let voters = others.iter().filter(|node| node.get() <= VOTER_COUNT);
         let voters: Vec<NodeId> = voters.copied().collect();
         let survivor = *voters.choose(&mut self.rng).expect("a voter has survived");
         others.retain(|node| *node != survivor);
@@ -151,14 +154,14 @@ impl World {
         };
 
         let until = self.now + ms(25);
-        self.network.add(Rule {
+        self.network.add(BlockRule {
             from: Some(leader),
             to: None,
             traffic: Some(Traffic::Replication),
             until: until + ms(1),
         });
         self.run_until(until);
-        self.node_mut(leader).lost = true;
+        self.node_mut(leader).is_lost = true;
         self.kill(leader);
 
         let acked_count = |world: &Self| world.partitions.get(&id).map(|it| it.acked.len());
@@ -169,9 +172,9 @@ impl World {
 
     /// Stops every node for good. [`Self::join`] revives the survivors.
     fn stop_all_nodes(&mut self) {
-        note!(self, None, "the quorum is destroyed");
+        trace!(self, None, "the quorum is destroyed");
         for node in self.node_ids() {
-            self.node_mut(node).lost = true;
+            self.node_mut(node).is_lost = true;
             self.kill(node);
         }
 
@@ -181,7 +184,7 @@ impl World {
             // The clients' retries during the outage must not use up the run.
             self.counts.steps = steps;
         }
-        self.queue
+        self.events
             .retain(|event| !matches!(event, SimEvent::ProposalArrives(_)));
     }
 
@@ -192,7 +195,7 @@ impl World {
         let latest = self.quorum.index();
         let position = latest.saturating_sub(self.rng.random_range(0..=max_lost_entries));
         let old = Arc::clone(&self.quorum.images[position.max(earliest)]);
-        note!(
+        trace!(
             self,
             None,
             "node {survivor} recovers from entry {}; lost are {given_up:?}",
@@ -209,7 +212,7 @@ impl World {
             key: Secret::new("key"),
         };
         let image = old.recover(&recovery).expect("the recovery is valid");
-        self.transactions_recover(&old, &image);
+        self.recover_transactions(&old, &image);
         image
     }
 
@@ -217,7 +220,7 @@ impl World {
     fn join(&mut self, node: NodeId, image: &MetadataImage) {
         let former = image.former_clusters().last().expect("it was recovered");
         let state = self.node_mut(node);
-        state.lost = false;
+        state.is_lost = false;
         // A backup of the disk would belong to the former cluster.
         state.backup = None;
         state.disk.revive();
@@ -225,7 +228,7 @@ impl World {
 
         let keeps = |id: &TopicPartition| image.keeps_log(former, node, id);
         let moved = set_aside_logs(&state.disk, former.cluster_id, keeps).expect("the disk works");
-        note!(self, None, "node {node} joins, and sets aside {moved:?}");
+        trace!(self, None, "node {node} joins, and sets aside {moved:?}");
         self.start_later(node);
     }
 
@@ -262,14 +265,14 @@ impl World {
         for (id, mut monitor) in std::mem::take(&mut recoveries.deleted_monitors) {
             if image.partition(&id).is_some() {
                 monitor.replicas.clear();
-                monitor.has_lost_witness = true;
+                monitor.may_have_unreported_loss = true;
                 // Its replicas may have compacted records that were appended while nobody observed them.
                 if monitor.compacts {
                     monitor.originals = None;
                     monitor.checkers.clear();
                 }
                 self.partitions.insert(id, monitor);
-                self.add_producers(id, false);
+                self.add_producers(id, Load::Light);
             }
         }
     }

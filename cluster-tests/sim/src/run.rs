@@ -8,24 +8,24 @@ use quorate_types::NodeId;
 use rand::Rng;
 
 use super::events::SimEvent;
-use super::trace::note;
+use super::trace::trace;
 use super::world::World;
 use crate::cluster::quorum::concerns_only_groups;
 
 impl World {
     /// Runs until the cluster has converged or an invariant breaks. Faults strike during the first `steps`.
     pub(super) fn run(&mut self, steps: u64) {
-        note!(self, None, "{:?} {:?}", self.plan, self.journal);
+        trace!(self, None, "{:?} {:?}", self.plan, self.journal_options);
         self.set_wrong_clock();
-        self.bring_up();
+        self.start_cluster();
         let begun = self.counts.steps;
         let faulty_steps = steps * self.plan.step_factor;
-        self.next_fault = begun + 5;
-        self.recoveries_begin(faulty_steps);
+        self.next_fault_step = begun + 5;
+        self.schedule_recoveries(faulty_steps);
         while self.violation.is_none() && self.counts.steps < begun + faulty_steps {
-            if self.counts.steps >= self.next_fault {
-                let gap = self.plan.fault_gap;
-                self.next_fault = self.counts.steps + self.rng.random_range(3..=gap);
+            if self.counts.steps >= self.next_fault_step {
+                let gap = self.plan.max_fault_gap;
+                self.next_fault_step = self.counts.steps + self.rng.random_range(3..=gap);
                 self.inject_fault();
             }
             if !self.run_next_event(Duration::MAX) {
@@ -34,8 +34,8 @@ impl World {
             self.maybe_start_duplicate();
             self.recovery_turn();
         }
-        self.counts.faulty = self.counts.steps - begun;
-        self.settle();
+        self.counts.steps_with_faults = self.counts.steps - begun;
+        self.converge();
         if self.violation.is_none() {
             self.resume_consumers();
             self.check_latest_values();
@@ -49,7 +49,7 @@ impl World {
 
     /// Runs the next event; false if none is due by `end`.
     pub(super) fn run_next_event(&mut self, end: Duration) -> bool {
-        let Some((at, event)) = self.queue.pop(end) else {
+        let Some((at, event)) = self.events.pop(end) else {
             return false;
         };
         self.now = at;
@@ -68,42 +68,90 @@ impl World {
     }
 
     /// The node that an event is for, and the process number if only that process may take it.
-    fn addressee(&self, event: &SimEvent) -> Option<(NodeId, Option<u64>)> {
+    fn recipient(&self, event: &SimEvent) -> Option<(NodeId, Option<u64>)> {
         match event {
-            SimEvent::Register { node, life }
-            | SimEvent::Tick { node, life, .. }
-            | SimEvent::UnblockReplicaLoop { node, life }
-            | SimEvent::Settle { node, life, .. }
-            | SimEvent::RunFlush { node, life, .. }
-            | SimEvent::CompleteFlush { node, life, .. }
-            | SimEvent::Journal { node, life, .. }
-            | SimEvent::RunFileWork { node, life, .. }
-            | SimEvent::RunCompaction { node, life, .. }
-            | SimEvent::RunRepair { node, life, .. }
-            | SimEvent::RunRead { node, life, .. }
-            | SimEvent::RunDiskStep { node, life, .. }
-            | SimEvent::OpenLogs { node, life, .. }
-            | SimEvent::DeleteLogs { node, life, .. }
-            | SimEvent::ProposeIsrChanges { node, life }
-            | SimEvent::ProposalTimeout { node, life, .. }
-            | SimEvent::ImageArrives { node, life, .. }
-            | SimEvent::ElectionLearned { node, life, .. }
-            | SimEvent::SendHeartbeat { node, life }
-            | SimEvent::SendPulses { node, life }
-            | SimEvent::PulseArrives { node, life, .. }
-            | SimEvent::HeartbeatAnswered { node, life, .. }
-            | SimEvent::ControllerTick { node, life, .. }
-            | SimEvent::GiveFinalAnswer { node, life, .. } => Some((*node, Some(*life))),
+            SimEvent::Register { node, process_id }
+            | SimEvent::Tick {
+                node, process_id, ..
+            }
+            | SimEvent::UnblockReplicaLoop { node, process_id }
+            | SimEvent::EndTurn {
+                node, process_id, ..
+            }
+            | SimEvent::RunFlush {
+                node, process_id, ..
+            }
+            | SimEvent::CompleteFlush {
+                node, process_id, ..
+            }
+            | SimEvent::Journal {
+                node, process_id, ..
+            }
+            | SimEvent::RunFileWork {
+                node, process_id, ..
+            }
+            | SimEvent::RunCompaction {
+                node, process_id, ..
+            }
+            | SimEvent::RunRepair {
+                node, process_id, ..
+            }
+            | SimEvent::RunRead {
+                node, process_id, ..
+            }
+            | SimEvent::RunDiskStep {
+                node, process_id, ..
+            }
+            | SimEvent::OpenLogs {
+                node, process_id, ..
+            }
+            | SimEvent::DeleteLogs {
+                node, process_id, ..
+            }
+            | SimEvent::ProposeIsrChanges { node, process_id }
+            | SimEvent::ProposalTimeout {
+                node, process_id, ..
+            }
+            | SimEvent::ImageArrives {
+                node, process_id, ..
+            }
+            | SimEvent::ElectionLearned {
+                node, process_id, ..
+            }
+            | SimEvent::SendHeartbeat { node, process_id }
+            | SimEvent::SendPulses { node, process_id }
+            | SimEvent::PulseArrives {
+                node, process_id, ..
+            }
+            | SimEvent::HeartbeatAnswered {
+                node, process_id, ..
+            }
+            | SimEvent::ControllerTick {
+                node, process_id, ..
+            }
+            | SimEvent::GiveFinalAnswer {
+                node, process_id, ..
+            } => Some((*node, Some(*process_id))),
             SimEvent::HeartbeatArrives {
-                controller, life, ..
+                controller,
+                process_id,
+                ..
             }
             | SimEvent::ConnectionEnds {
-                controller, life, ..
+                controller,
+                process_id,
+                ..
             }
             | SimEvent::ProbeAnswered {
-                controller, life, ..
-            } => Some((*controller, Some(*life))),
-            SimEvent::OpenStream { follower, life, .. } => Some((*follower, Some(*life))),
+                controller,
+                process_id,
+                ..
+            } => Some((*controller, Some(*process_id))),
+            SimEvent::OpenStream {
+                follower,
+                process_id,
+                ..
+            } => Some((*follower, Some(*process_id))),
             SimEvent::ProposalAnswered { node, .. } => Some((*node, None)),
             SimEvent::FollowerMessageArrives { stream, .. }
             | SimEvent::HeldMessageArrives { stream }
@@ -112,19 +160,21 @@ impl World {
             SimEvent::LeaderMessageArrives { stream, .. } | SimEvent::BreakStream { stream } => {
                 Some((self.stream(*stream)?.0, None))
             }
-            SimEvent::RequestArrives { id } => Some((self.addressee_of(*id)?, None)),
-            SimEvent::Group(group_event) => self.addressee_in_groups(group_event),
-            SimEvent::Transaction(own) => Some((self.addressee_of_transaction(own)?, None)),
-            SimEvent::Remote(event) => Some((self.addressee_of_remote(event)?, None)),
+            SimEvent::RequestArrives { id } => Some((self.recipient_of_request(*id)?, None)),
+            SimEvent::Group(event) => self.recipient_of_group_event(event),
+            SimEvent::Transaction(event) => {
+                Some((self.recipient_of_transaction_event(event)?, None))
+            }
+            SimEvent::Remote(event) => Some((self.recipient_of_remote_event(event)?, None)),
             _ => None,
         }
     }
 
     /// Runs an event. Drops it if its process has ended, and defers it if its process is paused.
     pub(super) fn handle(&mut self, event: SimEvent) {
-        if let Some((node, life)) = self.addressee(&event) {
-            let now = self.life(node);
-            if life.is_some_and(|current| current != now) {
+        if let Some((node, process_id)) = self.recipient(&event) {
+            let now = self.process_id(node);
+            if process_id.is_some_and(|current| current != now) {
                 self.made_progress = false;
                 return;
             }
@@ -143,13 +193,17 @@ impl World {
                 let current = self.process(node).map(|process| process.tick_number);
                 self.made_progress = current == Some(number) && self.tick(node);
             }
-            SimEvent::Settle { node, id, .. } => {
+            SimEvent::EndTurn { node, id, .. } => {
                 let actions_taken = self.actions_taken;
                 self.run_replica(node, id, None);
                 self.made_progress = self.actions_taken != actions_taken;
             }
-            SimEvent::Resume { node, life, pause } if self.life(node) == life => {
-                self.silences.on_resumed(node, pause, self.now);
+            SimEvent::Resume {
+                node,
+                process_id,
+                pause,
+            } if self.process_id(node) == process_id => {
+                self.missed_pulses.on_resumed(node, pause, self.now);
                 self.resume(node);
             }
             SimEvent::Resume { .. } => {}
@@ -200,10 +254,10 @@ impl World {
             SimEvent::BreakStream { stream } => self.break_stream(stream),
             SimEvent::StreamEndReachesLeader { stream } => self.stream_end_reaches_leader(stream),
             SimEvent::StreamWritable { stream } => self.stream_writable(stream),
-            SimEvent::PowerFails { node } => self.power_fails(node),
-            SimEvent::PowerFailsEverywhere => self.power_fails_everywhere(),
-            SimEvent::DiskHasRoom { node } => {
-                note!(self, None, "node {node}: its disk has room again");
+            SimEvent::CutPower { node } => self.cut_power(node),
+            SimEvent::CutPowerEverywhere => self.cut_power_everywhere(),
+            SimEvent::FreeDiskSpace { node } => {
+                trace!(self, None, "node {node}: its disk has room again");
                 self.node(node).disk.set_full(false);
             }
             SimEvent::ProposalArrives(envelope) => {
@@ -241,18 +295,18 @@ impl World {
                 controller,
                 connection,
                 sent,
-                sender_life,
+                sender_process_id,
                 beat,
                 ..
-            } => self.heartbeat_arrives(controller, connection, sent, sender_life, &beat),
+            } => self.heartbeat_arrives(controller, connection, sent, sender_process_id, &beat),
             SimEvent::LeadershipConfirmed {
                 controller,
                 term,
                 to,
-                life,
+                process_id,
                 sent,
                 answer,
-            } => self.leadership_confirmed((controller, term), (to, life), sent, answer),
+            } => self.leadership_confirmed(controller, term, to, process_id, sent, answer),
             SimEvent::HeartbeatAnswered {
                 node,
                 sent,
@@ -266,10 +320,14 @@ impl World {
                 self.schedule_pulses(node);
             }
             SimEvent::PulseArrives {
-                node, from, pulse, ..
+                node,
+                from,
+                incarnation,
+                pulse,
+                ..
             } => {
                 self.made_progress = false;
-                self.pulse_arrives(node, from, *pulse);
+                self.pulse_arrives(node, from, incarnation, *pulse);
             }
             SimEvent::ConnectionEnds {
                 controller,
@@ -279,10 +337,10 @@ impl World {
             } => self.connection_ends(controller, connection, reset),
             SimEvent::ProbeArrives {
                 controller,
-                life,
+                process_id,
                 term,
                 probe,
-            } => self.probe_arrives(controller, life, term, probe),
+            } => self.probe_arrives(controller, process_id, term, probe),
             SimEvent::ProbeAnswered {
                 controller,
                 term,
@@ -290,14 +348,18 @@ impl World {
                 result,
                 ..
             } => self.probe_answered(controller, term, &probe, result),
-            SimEvent::ControllerTick { node, life, term } => {
-                self.made_progress = self.controller_tick(node, life, term);
+            SimEvent::ControllerTick {
+                node,
+                process_id,
+                term,
+            } => {
+                self.made_progress = self.controller_tick(node, process_id, term);
             }
             SimEvent::OperatorTurn => self.operator_turn(),
             SimEvent::ChangeSettings => self.change_settings(),
-            SimEvent::InterruptCompaction { node } => self.kill_for_a_while(node),
+            SimEvent::InterruptCompaction { node } => self.kill_temporarily(node),
             SimEvent::StopCompaction { topic_id } => self.stop_compaction(topic_id),
-            SimEvent::MoverTurn => self.mover_turn(),
+            SimEvent::MoveOperatorTurn => self.move_operator_turn(),
             SimEvent::ProducerTurn { client } => self.made_progress = self.producer_turn(client),
             SimEvent::ConsumerTurn => self.made_progress = self.consumer_turn(),
             SimEvent::RequestArrives { id } => self.request_arrives(id),
@@ -313,14 +375,14 @@ impl World {
                 self.made_progress = false;
                 self.give_final_answer(node, reached, &unconfirmed);
             }
-            SimEvent::Transaction(own) => {
+            SimEvent::Transaction(event) => {
                 self.made_progress = false;
-                self.transaction_event(own);
+                self.handle_transaction_event(event);
             }
-            SimEvent::Remote(event) => self.remote_event(*event),
-            SimEvent::Group(group_event) => {
+            SimEvent::Remote(event) => self.handle_remote_event(*event),
+            SimEvent::Group(event) => {
                 self.made_progress = false;
-                self.group_event(group_event);
+                self.handle_group_event(event);
             }
         }
     }

@@ -18,7 +18,7 @@ use super::queues::{QUEUE_SEEDS, QueueRun};
 use super::recovery::state::RECOVERY_SEEDS;
 use super::remote::state::REMOTE_SEEDS;
 use super::storage::{STORAGE_SEEDS, StorageRun};
-use super::trace::{Line, Trace, excerpt, short_name};
+use super::trace::{Line, Trace, TraceMode, excerpt, short_name};
 use super::transactions::has_transactions;
 use super::world::{World, has_duplicates};
 use crate::environment::clock::has_wrong_clock;
@@ -130,23 +130,22 @@ fn range_from_environment() -> Option<Range<u64>> {
     Some(range.unwrap_or_else(|| panic!("SEEDS={text}: expected FROM..TO, for example 0..1000")))
 }
 
-/// Runs one seed with `bug` injected, and keeps the lines of its trace if `traced`. A panic of the code
-/// under test counts as a violation.
-pub fn run(bug: Option<Bug>, seed: u64, traced: bool) -> Run {
+/// Runs one seed with `bug` injected. A panic in the code under test counts as a violation.
+pub fn run(bug: Option<Bug>, seed: u64, trace_mode: TraceMode) -> Run {
     let _bug_guard = bug.map(Bug::inject);
     if STORAGE_SEEDS.contains(&seed) {
-        let mut storage = StorageRun::new(seed, traced);
+        let mut storage = StorageRun::new(seed, trace_mode);
         let result = catch_panic(|| storage.run());
         return run_without_cluster(result, storage.trace);
     }
     if QUEUE_SEEDS.contains(&seed) {
-        let mut queue = QueueRun::new(seed, traced);
+        let mut queue = QueueRun::new(seed, trace_mode);
         let result = catch_panic(|| queue.run());
         return run_without_cluster(result, queue.trace);
     }
 
     let steps = number("STEPS").unwrap_or(STEPS);
-    let mut world = World::new(seed, traced);
+    let mut world = World::new(seed, trace_mode);
     if let Err(panic) = catch_panic(|| world.run(steps)) {
         world.report_violation(None, panic);
     }
@@ -180,7 +179,7 @@ fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
 
 /// Runs a failed seed again for its trace; the whole trace if `SIM_TRACE` is set.
 fn explain(bug: Option<Bug>, seed: u64) -> Failure {
-    let run = run(bug, seed, true);
+    let run = run(bug, seed, TraceMode::Full);
     let (partition, violation) = run.violation.unwrap_or_default();
     let trace = if std::env::var_os("SIM_TRACE").is_some() {
         let lines = run.lines.iter().map(|line| format!("{line}\n"));
@@ -220,7 +219,7 @@ pub fn seeds_with_slow_classic_groups() -> impl Iterator<Item = u64> {
 /// The seeds whose members often exceed their rebalance timeout, and whose faults delay the removal of these members.
 pub fn seeds_with_late_removals() -> impl Iterator<Item = u64> {
     let delays_proposals = |plan: &Plan| {
-        plan.enabled.contains(&Fault::Silence) || plan.enabled.contains(&Fault::QuorumUnavailable)
+        plan.faults.contains(&Fault::Silence) || plan.faults.contains(&Fault::QuorumUnavailable)
     };
     seeds_with(delays_proposals)
         .filter(|seed| has_groups_plan(*seed, GroupsPlan::has_overdue_members))
@@ -310,7 +309,7 @@ pub fn seeds_with_pulses() -> impl Iterator<Item = u64> {
 
 /// The seeds whose runs have controlled shutdowns.
 pub fn seeds_with_shutdowns() -> impl Iterator<Item = u64> {
-    seeds_with(|plan| plan.enabled.contains(&Fault::Shutdown))
+    seeds_with(|plan| plan.faults.contains(&Fault::Shutdown))
 }
 
 /// The seeds whose runs have moves.
@@ -357,7 +356,7 @@ pub fn first_failure(
                     else {
                         return;
                     };
-                    let run = run(bug, seed, false);
+                    let run = run(bug, seed, TraceMode::HashOnly);
                     if run.violation.is_some() {
                         failed.fetch_min(seed, Ordering::Relaxed);
                     } else if let Ok(mut sum) = totals.lock() {
@@ -388,7 +387,7 @@ impl std::fmt::Display for Totals {
         let each = |count: u64| count as f64 / seeds;
         let Counts {
             steps,
-            faulty,
+            steps_with_faults,
             events,
             faults,
             acked,
@@ -397,7 +396,7 @@ impl std::fmt::Display for Totals {
             conditional_refusals,
             follower_reads,
             elections,
-            unclean,
+            unclean_elections,
             truncations,
             starts,
             duplicates,
@@ -405,18 +404,18 @@ impl std::fmt::Display for Totals {
             damaged,
             repaired,
             journal_checkpoints,
-            deleted,
+            topics_deleted,
             commits,
-            taken,
-            taken_by_consumer_protocol,
-            taken_in_mixed_groups,
+            assigned,
+            assigned_by_consumer_protocol,
+            assigned_in_mixed_groups,
             conversions,
             conversions_between_rounds,
             static_returns,
-            calm_restarts,
+            fault_free_restarts,
             groups_deleted,
             final_answers,
-            vanished,
+            vanished_brokers,
             transactions,
             moves,
             recoveries,
@@ -434,14 +433,14 @@ impl std::fmt::Display for Totals {
              {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
              {:.2} recoveries, {:.1} conditional appends ({:.2} retries), {:.1} refused",
             self.seeds,
-            each(faulty),
+            each(steps_with_faults),
             each(steps),
             each(events),
             each(faults),
             each(acked),
             each(follower_reads),
             each(elections),
-            each(unclean),
+            each(unclean_elections),
             each(truncations),
             each(starts),
             each(duplicates),
@@ -449,18 +448,18 @@ impl std::fmt::Display for Totals {
             each(damaged),
             each(repaired),
             each(journal_checkpoints),
-            each(deleted),
+            each(topics_deleted),
             each(groups_deleted),
             each(commits),
-            each(taken),
-            each(taken_by_consumer_protocol),
-            each(taken_in_mixed_groups),
+            each(assigned),
+            each(assigned_by_consumer_protocol),
+            each(assigned_in_mixed_groups),
             each(conversions),
             each(conversions_between_rounds),
             each(static_returns),
-            each(calm_restarts),
+            each(fault_free_restarts),
             each(final_answers),
-            each(vanished),
+            each(vanished_brokers),
             each(transactions),
             each(moves),
             each(recoveries),

@@ -20,7 +20,7 @@ use crate::environment::disk::{NodeDisk, SimDisk, small_journal};
 use crate::storage::corruption::{Corruption, flip_bit};
 use crate::storage::files::{ExpectedFiles, folder_paths};
 use crate::storage::process::StorageProcess;
-use crate::trace::Trace;
+use crate::trace::{Trace, TraceMode};
 
 /// The runs of these seeds test the journal alone.
 pub(crate) const STORAGE_SEEDS: Range<u64> = 2_000_000_000..3_000_000_000;
@@ -36,7 +36,7 @@ pub(crate) struct StorageRun {
 }
 
 impl StorageRun {
-    pub(crate) fn new(seed: u64, traced: bool) -> Self {
+    pub(crate) fn new(seed: u64, trace_mode: TraceMode) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let disk = SimDisk::default();
         DirectoryState::begin(&disk).expect("the disk works");
@@ -48,7 +48,7 @@ impl StorageRun {
             rng,
             disk,
             expected: ExpectedFiles::default(),
-            trace: Trace::new(traced),
+            trace: Trace::new(trace_mode),
         }
     }
 
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_a_lost_frame_that_are_still_in_the_page_cache_become_durable() {
-        let mut run = StorageRun::new(0, false);
+        let mut run = StorageRun::new(0, TraceMode::HashOnly);
         run.options.max_copied_bytes = usize::MAX;
         let dir = run.start(None).expect("the disk is intact");
         let paths = folder_paths().map(|folder| format!("{folder}/checkpoint"));

@@ -18,15 +18,24 @@ pub struct Line {
     pub text: String,
 }
 
+/// What a run records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TraceMode {
+    /// Only the hash, which is much faster.
+    HashOnly,
+    /// The hash and a line for everything that happens.
+    Full,
+}
+
 pub struct Trace {
     lines: Option<Vec<Line>>,
     hash: u64,
 }
 
 impl Trace {
-    pub fn new(kept: bool) -> Self {
+    pub fn new(mode: TraceMode) -> Self {
         Self {
-            lines: kept.then(Vec::new),
+            lines: (mode == TraceMode::Full).then(Vec::new),
             hash: 0,
         }
     }
@@ -100,7 +109,7 @@ pub(super) fn short_name(id: TopicPartition) -> String {
 }
 
 /// Adds a line to a world's trace if lines are kept.
-macro_rules! note {
+macro_rules! trace {
     ($world:expr, $partition:expr, $($text:tt)+) => {
         if $world.trace.is_kept() {
             let text = format!($($text)+);
@@ -108,4 +117,4 @@ macro_rules! note {
         }
     };
 }
-pub(super) use note;
+pub(super) use trace;

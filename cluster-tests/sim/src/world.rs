@@ -13,11 +13,11 @@ use rand::{Rng, SeedableRng};
 use super::counts::Counts;
 use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
-use super::invariants::{self, EntryChecker, Silences, Violation};
+use super::invariants::{self, EntryChecker, MissedPulses, Violation};
 use super::plan::{Plan, SimTopic, WrongClock};
 use super::recovery::state::Recoveries;
 use super::remote::state::{REMOTE_SEEDS, RemoteRun};
-use super::trace::{Trace, note};
+use super::trace::{Trace, TraceMode, trace};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;
 use crate::checks::observation::StepEvent;
@@ -26,14 +26,14 @@ use crate::cluster::quorum::Quorum;
 use crate::environment::clock::{NodeClock, ms, us};
 use crate::environment::disk::{NodeDisk, small_journal};
 use crate::environment::network::{SimNetwork, Streams};
-use crate::invariants::rules::ops27_stops_wait::Shutdowns;
+use crate::invariants::rules::ops27_controlled_shutdowns::Shutdowns;
 use crate::workload::clients::Clients;
 use crate::workload::settings_plan::SettingChanges;
 
 pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) now: Duration,
-    pub(super) queue: EventQueue,
+    pub(super) events: EventQueue,
     pub(super) plan: Plan,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     pub(super) quorum: Quorum,
@@ -46,11 +46,11 @@ pub(super) struct World {
     pub(super) follower_reads_rng: StdRng,
     /// The limits of the nodes' journals. In half of the runs their capacity is 0, because a failed sync otherwise mostly
     /// stops the node (J7), which leaves the recovery of a single log untested (R13).
-    pub(super) journal: JournalOptions,
+    pub(super) journal_options: JournalOptions,
     /// The random numbers for the journals.
     pub(super) journal_rng: StdRng,
     pub(super) topics: Vec<SimTopic>,
-    pub(super) topics_made: u16,
+    pub(super) topics_created: u16,
     pub(super) partitions: BTreeMap<TopicPartition, PartitionMonitor>,
     /// Damaged replicas that the quorum has not heard of: a start may find them damaged again.
     pub(super) damage_marks: BTreeSet<(NodeId, TopicPartition)>,
@@ -69,21 +69,21 @@ pub(super) struct World {
     /// None in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
     /// Faults are over: the cluster must converge.
-    pub(super) settling: bool,
+    pub(super) is_converging: bool,
     pub(super) actions: Vec<Action<NodeDisk>>,
     /// Actions that replicas have decided on since the run began.
     pub(super) actions_taken: u64,
     /// Events of the current step that the checkers have not seen yet.
     pub(super) step_events: Vec<StepEvent>,
     pub(super) entry_checkers: Vec<Box<dyn EntryChecker>>,
-    pub(super) silences: Silences,
+    pub(super) missed_pulses: MissedPulses,
     pub(super) shutdowns: Shutdowns,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
     /// The current event changed something, so it counts as a step.
     pub(super) made_progress: bool,
-    pub(super) next_fault: u64,
+    pub(super) next_fault_step: u64,
 }
 
 /// Whether the run of a seed starts second processes of nodes.
@@ -98,7 +98,7 @@ fn duplicates_rng(seed: u64) -> Option<StdRng> {
 }
 
 impl World {
-    pub(super) fn new(seed: u64, traced: bool) -> Self {
+    pub(super) fn new(seed: u64, trace_mode: TraceMode) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
         // Runs with remote logs have no groups, and change settings of their own.
@@ -109,7 +109,7 @@ impl World {
             Groups::draw(seed)
         };
         if groups.is_some() {
-            plan.make_room_for_groups();
+            plan.adapt_to_groups();
         }
         let transactions = Transactions::draw(seed, &mut plan);
         let setting_changes = if has_remote_logs {
@@ -133,26 +133,26 @@ impl World {
         });
         let nodes = each.collect();
         let mut journal_rng = StdRng::seed_from_u64(seed ^ 0x6a6f_7572);
-        let mut journal = small_journal(&mut journal_rng, 1_500..8_000);
+        let mut journal_options = small_journal(&mut journal_rng, 1_500..8_000);
         if journal_rng.random_bool(0.5) {
-            journal.capacity_bytes = 0;
+            journal_options.capacity_bytes = 0;
         }
         Self {
             plan,
             rng,
             nodes,
             now: Duration::ZERO,
-            queue: EventQueue::default(),
+            events: EventQueue::default(),
             quorum: Quorum::new(),
             network: SimNetwork::default(),
             streams: Streams::default(),
             last_connection: 0,
             clients: Clients::new(seed),
             follower_reads_rng: StdRng::seed_from_u64(seed ^ 0x7261_636b),
-            journal,
+            journal_options,
             journal_rng,
             topics: Vec::new(),
-            topics_made: 0,
+            topics_created: 0,
             partitions: BTreeMap::new(),
             damage_marks: BTreeSet::new(),
             groups,
@@ -162,54 +162,56 @@ impl World {
             recoveries,
             remote,
             wrong_clock,
-            settling: false,
+            is_converging: false,
             actions: Vec::new(),
             actions_taken: 0,
             step_events: Vec::new(),
             entry_checkers: invariants::entries(),
-            silences: Silences::default(),
+            missed_pulses: MissedPulses::default(),
             shutdowns: Shutdowns::default(),
             violation: None,
-            trace: Trace::new(traced),
+            trace: Trace::new(trace_mode),
             counts: Counts::default(),
             made_progress: false,
-            next_fault: 0,
+            next_fault_step: 0,
         }
     }
 
     /// Schedules an event in `wait` from now.
-    pub(super) fn after(&mut self, wait: Duration, event: SimEvent) {
-        self.queue.push(self.now + wait, event);
+    pub(super) fn schedule(&mut self, wait: Duration, event: SimEvent) {
+        self.events.push(self.now + wait, event);
     }
 
     /// The simulated duration of a call.
-    pub(super) fn delay(&mut self) -> Duration {
+    pub(super) fn draw_delay(&mut self) -> Duration {
         us(self.rng.random_range(50..1_500))
     }
 
     /// The simulated delay of a message on a stream; rarely up to 120 ms.
-    pub(super) fn stream_delay(&mut self) -> Duration {
-        let slow_messages = self.plan.slow_messages;
-        let slow = !self.settling && slow_messages > 0.0 && self.rng.random_bool(slow_messages);
+    pub(super) fn draw_stream_delay(&mut self) -> Duration {
+        let slow_message_rate = self.plan.slow_message_rate;
+        let slow = !self.is_converging
+            && slow_message_rate > 0.0
+            && self.rng.random_bool(slow_message_rate);
         if slow {
             us(self.rng.random_range(1_000..120_000))
         } else {
-            self.delay()
+            self.draw_delay()
         }
     }
 
-    pub(super) fn image_lag(&mut self, node: NodeId) -> Duration {
+    pub(super) fn draw_image_lag(&mut self, node: NodeId) -> Duration {
         let often = self.plan.lagging_node == Some(node);
-        let slow = !self.settling && self.rng.random_bool(if often { 0.5 } else { 0.03 });
+        let slow = !self.is_converging && self.rng.random_bool(if often { 0.5 } else { 0.03 });
         if slow {
             us(self.rng.random_range(500..80_000))
         } else {
-            self.delay()
+            self.draw_delay()
         }
     }
 
     pub(super) fn report_violation(&mut self, partition: Option<TopicPartition>, what: String) {
-        note!(self, partition, "VIOLATION {what}");
+        trace!(self, partition, "VIOLATION {what}");
         self.violation.get_or_insert((partition, what));
     }
 
@@ -234,8 +236,8 @@ impl World {
     }
 
     /// The number of the running process; 0 if none runs.
-    pub(super) fn life(&self, node: NodeId) -> u64 {
-        self.process(node).map_or(0, |process| process.life)
+    pub(super) fn process_id(&self, node: NodeId) -> u64 {
+        self.process(node).map_or(0, |process| process.process_id)
     }
 
     /// The time by the node's monotonic clock.

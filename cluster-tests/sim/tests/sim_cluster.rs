@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::time::Instant;
 
-use quorate_sim::{SeedKind, Totals, first_failure, run, seeds_with_remote_logs};
+use quorate_sim::{SeedKind, Totals, TraceMode, first_failure, run, seeds_with_remote_logs};
 
 /// Runs the seeds of a kind, and panics if one of them breaks an invariant.
 fn run_seeds(kind: SeedKind, default: Range<u64>) -> Totals {
@@ -68,11 +68,11 @@ fn seeds_with_kafka_consumers_hold() {
     let totals = run_seeds(SeedKind::KafkaConsumers, 3_200..4_500);
 
     let counts = totals.counts;
-    assert!(counts.taken_by_consumer_protocol > totals.seeds);
-    assert!(counts.taken_in_mixed_groups > totals.seeds);
+    assert!(counts.assigned_by_consumer_protocol > totals.seeds);
+    assert!(counts.assigned_in_mixed_groups > totals.seeds);
     assert!(counts.conversions > totals.seeds / 4);
     assert!(counts.static_returns > totals.seeds / 10);
-    assert!(counts.calm_restarts > totals.seeds * 2);
+    assert!(counts.fault_free_restarts > totals.seeds * 2);
 }
 
 #[test]
@@ -95,12 +95,21 @@ fn clusters_use_the_journal_and_read_from_followers() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in (0..5).chain(seeds_with_remote_logs().take(2)) {
-        let (once, again) = (run(None, seed, true), run(None, seed, true));
+        let (once, again) = (
+            run(None, seed, TraceMode::Full),
+            run(None, seed, TraceMode::Full),
+        );
         assert_eq!(once, again, "seed {seed}");
         assert!(!once.lines.is_empty());
         // Keeping the trace does not change the run.
-        assert_eq!(run(None, seed, false).hash, once.hash, "seed {seed}");
+        assert_eq!(
+            run(None, seed, TraceMode::HashOnly).hash,
+            once.hash,
+            "seed {seed}"
+        );
     }
-    let (one, other) = (run(None, 1, false), run(None, 2, false));
+
+    let one = run(None, 1, TraceMode::HashOnly);
+    let other = run(None, 2, TraceMode::HashOnly);
     assert_ne!(one.hash, other.hash);
 }

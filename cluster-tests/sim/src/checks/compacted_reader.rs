@@ -47,9 +47,9 @@ impl LatestValues {
         if horizon > 0 {
             self.horizon = horizon;
         }
-        let exact_start = core.log().log_start().get();
-        self.log_start = self.log_start.max(exact_start);
-        let from = self.next.max(exact_start);
+        let client_log_start = core.log().log_start().get();
+        self.log_start = self.log_start.max(client_log_start);
+        let from = self.next.max(client_log_start);
         let (start, end) = (Offset::new(from), Offset::new(high_watermark));
         let Some(read) = (start < end)
             .then(|| core.log().reader().read(start, end, max).ok())

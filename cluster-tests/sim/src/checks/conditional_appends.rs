@@ -73,7 +73,7 @@ impl ConditionalAppends {
 
     /// Checks the replica that has stepped, and its refusal if it gave one.
     pub(crate) fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
 
@@ -133,7 +133,7 @@ impl ConditionalAppends {
             return Err(format!("refuses batch {batch_id}, but has appended it"));
         }
         // At or above the end, another request may have appended the batch while this refusal was waiting.
-        if (replica.exact_start..end).contains(&stored.base) {
+        if (replica.client_log_start..end).contains(&stored.base) {
             return Err(format!(
                 "refuses a retry of batch {batch_id}, which it has at {}",
                 stored.base

@@ -38,26 +38,28 @@ impl World {
         answer: FinalAnswer,
     ) {
         // While the run converges, an extra event could change when it ends.
-        if self.settling {
+        if self.is_converging {
             return;
         }
         let leader = self.quorum.election.leader;
-        let reached =
-            leader.is_some_and(|id| self.network.connects(node, id, Traffic::Control, self.now));
+        let reached = leader.is_some_and(|id| {
+            self.network
+                .can_connect(node, id, Traffic::Control, self.now)
+        });
         let wait = if reached {
             self.quorum_wait() + us(500)
         } else {
             ms(20)
         };
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         let unconfirmed = Box::new(UnconfirmedAnswer { tenure, answer });
         let confirmed = SimEvent::GiveFinalAnswer {
             node,
-            life,
+            process_id,
             reached,
             unconfirmed,
         };
-        self.after(wait, confirmed);
+        self.schedule(wait, confirmed);
     }
 
     /// Gives the answer if the node still holds its tenure, and checks that the client deserves it.

@@ -66,7 +66,7 @@ impl World {
         let state = self.nodes.get(&node)?;
         let replica = state.process.as_ref()?.replicas.get(&id)?;
         let all = || LatestValues::all(&replica.core, horizon, end);
-        (replica.core.log().log_end().get() >= end).then(|| state.disk.without_rot(all))
+        (replica.core.log().log_end().get() >= end).then(|| state.disk.without_bit_rot(all))
     }
 
     /// Compares the last values of the in-sync replicas of a compacted partition.

@@ -8,8 +8,8 @@ use quorate_types::{LeaderEpoch, NodeId};
 use crate::checks::compacted_reader::LatestValues;
 use crate::checks::conditional_appends::ConditionalAppends;
 use crate::checks::observation::{AckedBatch, ObservedReplica, UncleanElection};
-use crate::checks::originals::Originals;
-use crate::invariants::i27_settings_protect::SettingsProtect;
+use crate::checks::original_batches::OriginalBatches;
+use crate::invariants::i27_retention_safety::RetentionSafety;
 use crate::invariants::{self, Checker};
 
 pub(crate) struct PartitionMonitor {
@@ -39,15 +39,15 @@ pub(crate) struct PartitionMonitor {
     /// The last leader epoch in which each node was elected as a listed copy, other than by report (OPS-8).
     pub(crate) elected_copies: BTreeMap<NodeId, LeaderEpoch>,
     /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
-    pub(crate) has_lost_witness: bool,
+    pub(crate) may_have_unreported_loss: bool,
     /// The topic is compacted, or may be at some time.
     pub(crate) compacts: bool,
     /// Used only in runs that change all settings.
-    pub(crate) protection: SettingsProtect,
+    pub(crate) retention_safety: RetentionSafety,
     /// Empty in runs without conditional appends.
     pub(crate) conditions: ConditionalAppends,
     /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
-    pub(crate) originals: Option<Originals>,
+    pub(crate) originals: Option<OriginalBatches>,
     /// What a consumer has read of a compacted partition.
     pub(crate) latest_values: Option<LatestValues>,
     /// Where the partition's consumer reads on, and what it knows.
@@ -70,7 +70,7 @@ impl PartitionMonitor {
             unclean: None,
             doubtful: Vec::new(),
             compacts,
-            protection: SettingsProtect::default(),
+            retention_safety: RetentionSafety::default(),
             conditions: ConditionalAppends::default(),
             checkers: if compacts == is_explained {
                 invariants::all()
@@ -82,8 +82,8 @@ impl PartitionMonitor {
             highest_log_start: 0,
             copies: BTreeSet::new(),
             elected_copies: BTreeMap::new(),
-            has_lost_witness: false,
-            originals: is_explained.then(Originals::default),
+            may_have_unreported_loss: false,
+            originals: is_explained.then(OriginalBatches::default),
             latest_values: is_explained.then(LatestValues::default),
             reader: FetchPosition::default(),
             read_positions: Vec::new(),
@@ -123,7 +123,7 @@ impl PartitionMonitor {
             return;
         };
         let batch = replica.batches.iter().rfind(|batch| batch.end == end);
-        if let (Some(batch), Some(epoch)) = (batch, replica.leads_at())
+        if let (Some(batch), Some(epoch)) = (batch, replica.leading_epoch())
             && !self.may_lack_batches()
         {
             self.acknowledge(AckedBatch {
@@ -161,7 +161,7 @@ impl PartitionMonitor {
         let (Some(unclean), Some(replica)) = (&mut self.unclean, self.replicas.get(&node)) else {
             return;
         };
-        if unclean.lost_from.is_some() || replica.leads_at() < Some(unclean.epoch) {
+        if unclean.lost_from.is_some() || replica.leading_epoch() < Some(unclean.epoch) {
             return;
         }
         let started = match replica.status {

@@ -10,7 +10,7 @@ use quorate_replication::{FetchPosition, Status, Tenure};
 use quorate_types::{GroupId, LeaderEpoch, MemberId, NodeId, Offset, TopicPartition};
 
 use crate::checks::observed_batch::ObservedBatch;
-use crate::checks::originals::Originals;
+use crate::checks::original_batches::OriginalBatches;
 use crate::cluster::hosted_replica::HostedReplica;
 use crate::environment::disk::{NodeDisk, SimDisk};
 
@@ -33,7 +33,7 @@ pub struct UnreportedLoss {
 
 pub struct ObservedReplica {
     /// Changes with its process, and when a move gives the node a new log.
-    pub life: u64,
+    pub instance: u64,
     pub unreported: UnreportedLoss,
     pub status: Status,
     pub batches: Vec<ObservedBatch>,
@@ -43,7 +43,7 @@ pub struct ObservedReplica {
     /// Where its first batch begins.
     pub log_start: u64,
     /// Its log start for clients.
-    pub exact_start: u64,
+    pub client_log_start: u64,
     /// That log start, as far as it is on disk.
     pub flushed_start: u64,
     /// How far its log is compacted.
@@ -64,16 +64,16 @@ pub struct ObservedReplica {
 }
 
 impl ObservedReplica {
-    pub(crate) fn new(life: u64) -> Self {
+    pub(crate) fn new(instance: u64) -> Self {
         Self {
-            life,
+            instance,
             unreported: UnreportedLoss::default(),
             status: Status::Idle,
             batches: Vec::new(),
             known: 0,
             log_end: 0,
             log_start: 0,
-            exact_start: 0,
+            client_log_start: 0,
             flushed_start: 0,
             clean_end: 0,
             settled_start: None,
@@ -93,7 +93,7 @@ impl ObservedReplica {
         hosted: &HostedReplica,
         unreported: UnreportedLoss,
         disk: &SimDisk,
-        originals: Option<(&mut Originals, u64)>,
+        originals: Option<(&mut OriginalBatches, u64)>,
     ) -> Result<(), String> {
         let log = hosted.core.log();
         let (start, end) = (log.start().batch.get(), log.log_end().get());
@@ -144,7 +144,7 @@ impl ObservedReplica {
         self.unreported = unreported;
         self.status = hosted.core.status();
         self.log_start = start;
-        self.exact_start = log.log_start().get();
+        self.client_log_start = log.log_start().get();
         self.flushed_start = log.flushed_start().get();
         self.settled_start = hosted.core.settled_start().map(Offset::get);
         self.log_end = end;
@@ -162,7 +162,7 @@ impl ObservedReplica {
     }
 
     /// The leader epoch, if the replica leads.
-    pub fn leads_at(&self) -> Option<LeaderEpoch> {
+    pub fn leading_epoch(&self) -> Option<LeaderEpoch> {
         match self.status {
             Status::Leader { epoch, .. } => Some(epoch),
             _ => None,
@@ -219,7 +219,7 @@ impl DurablePrefix {
         if from.is_empty() {
             self.end = log_start;
         }
-        disk.look_at_durable_with_journal(folder, &from, |name, bytes| {
+        disk.visit_durable_files_with_journal(folder, &from, |name, bytes| {
             let Some(base) = name.strip_suffix(".log") else {
                 return;
             };
@@ -298,7 +298,7 @@ pub struct ProduceAck {
     pub node: NodeId,
     pub acked: AckedBatch,
     /// The leader epoch that the request named.
-    pub asked_epoch: Option<LeaderEpoch>,
+    pub requested_epoch: Option<LeaderEpoch>,
     /// The request asked for `acks=all`.
     pub all: bool,
 }
@@ -325,7 +325,7 @@ pub struct AcceptedSubscription {
     /// The leader.
     pub node: NodeId,
     /// The leader epoch that the follower subscribed at.
-    pub asked_epoch: LeaderEpoch,
+    pub requested_epoch: LeaderEpoch,
 }
 
 /// What happened in a step besides the change of a replica.
@@ -364,7 +364,7 @@ pub struct Observation<'a> {
 }
 
 impl Observation<'_> {
-    pub fn stepped(&self) -> Option<(NodeId, &ObservedReplica)> {
+    pub fn stepped_replica(&self) -> Option<(NodeId, &ObservedReplica)> {
         let node = self.changed?;
         Some((node, self.replicas.get(&node)?))
     }

@@ -14,15 +14,15 @@ use rand::seq::IndexedRandom;
 
 use crate::cluster::node::{ActiveController, ProposalPurpose};
 use crate::cluster::planning::Planning;
-use crate::cluster::quorum::Election;
+use crate::cluster::quorum::{Delivery, Election};
 use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// Nodes 1 to 3 can be elected leader of the quorum.
-pub(crate) const CONTROLLERS: u32 = 3;
+pub(crate) const VOTER_COUNT: u32 = 3;
 pub(crate) const TICK: Duration = ms(12);
 /// Timeout of a probe.
 const PROBE: Duration = ms(15);
@@ -34,7 +34,7 @@ impl World {
             let process = self.process(*node).filter(|process| !process.paused);
             process.is_some() && !self.is_cut_off(*node)
         };
-        let controllers = (1..=CONTROLLERS).map(NodeId::new);
+        let controllers = (1..=VOTER_COUNT).map(NodeId::new);
         let candidates: Vec<NodeId> = controllers.filter(up).collect();
         let Some(leader) = candidates.choose(&mut self.rng).copied() else {
             return self.schedule_election();
@@ -44,32 +44,30 @@ impl World {
             leader: Some(leader),
         };
         let election = self.quorum.election;
-        note!(
+        trace!(
             self,
-            None,
-            "the quorum's term {}: node {leader} leads",
-            election.term
+            None, "the quorum's term {}: node {leader} leads", election.term
         );
         let mut image = MetadataImage::clone(self.quorum.latest());
         image.apply_blank(self.quorum.next_log_id());
         self.publish(image);
         for node in self.node_ids() {
-            let life = self.life(node);
-            if life == 0 {
+            let process_id = self.process_id(node);
+            if process_id == 0 {
                 continue;
             }
             // A former leader may keep believing that it leads.
-            let late = !self.settling && self.rng.random_bool(0.25);
+            let late = !self.is_converging && self.rng.random_bool(0.25);
             let wait = if late {
                 ms(self.rng.random_range(1..120))
             } else {
-                self.delay()
+                self.draw_delay()
             };
-            self.after(
+            self.schedule(
                 wait,
                 SimEvent::ElectionLearned {
                     node,
-                    life,
+                    process_id,
                     election,
                 },
             );
@@ -80,7 +78,7 @@ impl World {
     pub(crate) fn schedule_election(&mut self) {
         let term = self.quorum.election.term;
         let wait = ms(self.rng.random_range(2..40));
-        self.after(wait, SimEvent::Elect { term });
+        self.schedule(wait, SimEvent::Elect { term });
     }
 
     /// A process hears of an election. The elected node becomes the active controller.
@@ -98,20 +96,19 @@ impl World {
         if election.leader != Some(node) {
             return self.send_heartbeat(node);
         }
-        let (life, index) = (process.life, process.image);
+        let (process_id, index) = (process.process_id, process.image);
         let image = Arc::clone(&self.quorum.images[index]);
         let mut liveness = Liveness::new(timing, Arc::clone(&image), clock);
         let mut actions = Vec::new();
         let term = election.term;
-        note!(
+        trace!(
             self,
-            None,
-            "node {node} is the active controller of term {term}"
+            None, "node {node} is the active controller of term {term}"
         );
         // The process of the former leader is gone: that is why there was an election.
         if let Some(gone) = before.leader.filter(|gone| *gone != node)
             && self.process(gone).is_none()
-            && !self.node(gone).powered_off
+            && !self.node(gone).is_powered_off
             && let Some(broker) = image.broker(gone)
         {
             liveness.on_process_gone(gone, broker.epoch, clock, &mut actions);
@@ -124,11 +121,18 @@ impl World {
             });
         }
         self.perform_liveness_actions(node, term, actions);
-        self.after(TICK, SimEvent::ControllerTick { node, life, term });
+        self.schedule(
+            TICK,
+            SimEvent::ControllerTick {
+                node,
+                process_id,
+                term,
+            },
+        );
         self.send_heartbeat(node);
     }
 
-    pub(crate) fn image_for_controller(&mut self, node: NodeId, image: &Arc<MetadataImage>) {
+    pub(crate) fn update_controller_image(&mut self, node: NodeId, image: &Arc<MetadataImage>) {
         let clock = self.clock_of(node);
         if let Some(active) = self.process_mut(node).and_then(|p| p.controller.as_mut()) {
             active.liveness.take_image(Arc::clone(image), clock);
@@ -141,7 +145,7 @@ impl World {
     }
 
     /// Returns whether `Liveness` decided on an action.
-    pub(crate) fn controller_tick(&mut self, node: NodeId, life: u64, term: Term) -> bool {
+    pub(crate) fn controller_tick(&mut self, node: NodeId, process_id: u64, term: Term) -> bool {
         let clock = self.clock_of(node);
         self.update_pulses(node);
         let image = self.process(node).map_or(0, |process| process.image);
@@ -169,7 +173,14 @@ impl World {
         if is_current && self.plan.has_moves {
             self.run_planner(node, term);
         }
-        self.after(TICK, SimEvent::ControllerTick { node, life, term });
+        self.schedule(
+            TICK,
+            SimEvent::ControllerTick {
+                node,
+                process_id,
+                term,
+            },
+        );
         acted
     }
 
@@ -178,7 +189,7 @@ impl World {
         controller: NodeId,
         connection: ConnectionId,
         sent: Duration,
-        sender_life: u64,
+        sender_process_id: u64,
         beat: &Heartbeat,
     ) {
         // An earlier fault may have held it back.
@@ -188,7 +199,7 @@ impl World {
         let clock = self.clock_of(controller);
         let image = self.process(controller).map_or(0, |process| process.image);
         let applied_term = self.quorum.images[image].applied().term;
-        let voters = (1..=CONTROLLERS).map(NodeId::new);
+        let voters = (1..=VOTER_COUNT).map(NodeId::new);
         let voters = voters
             .map(|node| (node, self.node(node).directory))
             .collect();
@@ -211,22 +222,24 @@ impl World {
             return;
         }
         // The answer is sent only if the quorum confirms that this controller still leads.
-        let wait = self.quorum_wait() + self.delay();
+        let wait = self.quorum_wait() + self.draw_delay();
         let confirmed = SimEvent::LeadershipConfirmed {
             controller,
             term,
             to: beat.node,
-            life: sender_life,
+            process_id: sender_process_id,
             sent,
             answer,
         };
-        self.after(wait, confirmed);
+        self.schedule(wait, confirmed);
     }
 
     pub(crate) fn leadership_confirmed(
         &mut self,
-        (controller, term): (NodeId, Term),
-        (to, life): (NodeId, u64),
+        controller: NodeId,
+        term: Term,
+        to: NodeId,
+        process_id: u64,
         sent: Duration,
         answer: HeartbeatAnswer,
     ) {
@@ -236,18 +249,18 @@ impl World {
             && self.active(controller, term).is_some();
         let arrives = self
             .network
-            .blocked(controller, to, Traffic::Control, self.now)
+            .blocked_until(controller, to, Traffic::Control, self.now)
             .is_none();
         if leads && arrives {
-            let wait = self.delay();
+            let wait = self.draw_delay();
             let answered = SimEvent::HeartbeatAnswered {
                 node: to,
-                life,
+                process_id,
                 sent,
                 answer,
                 applied: self.quorum.index(),
             };
-            self.after(wait, answered);
+            self.schedule(wait, answered);
         }
     }
 
@@ -265,18 +278,18 @@ impl World {
     }
 
     fn perform_liveness_actions(&mut self, node: NodeId, term: Term, actions: Vec<Action>) {
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         for action in actions {
             match action {
                 Action::Probe(probe) => {
-                    let wait = self.delay();
+                    let wait = self.draw_delay();
                     let arrives = SimEvent::ProbeArrives {
                         controller: node,
-                        life,
+                        process_id,
                         term,
                         probe: Box::new(probe),
                     };
-                    self.after(wait, arrives);
+                    self.schedule(wait, arrives);
                 }
                 Action::Propose {
                     node: about,
@@ -300,16 +313,16 @@ impl World {
     pub(crate) fn probe_arrives(
         &mut self,
         controller: NodeId,
-        life: u64,
+        process_id: u64,
         term: Term,
         probe: Box<Probe>,
     ) {
         let to = probe.node;
         let reaches = self
             .network
-            .connects(controller, to, Traffic::Control, self.now);
+            .can_connect(controller, to, Traffic::Control, self.now);
         let result = match self.process(to) {
-            _ if !reaches || self.node(to).powered_off => ProbeResult::Silent,
+            _ if !reaches || self.node(to).is_powered_off => ProbeResult::Silent,
             None => ProbeResult::Refused,
             Some(process) if process.paused => ProbeResult::Silent,
             Some(process) => ProbeResult::Alive {
@@ -319,16 +332,16 @@ impl World {
         };
         let wait = match result {
             ProbeResult::Silent => PROBE,
-            _ => self.delay(),
+            _ => self.draw_delay(),
         };
         let probed = SimEvent::ProbeAnswered {
             controller,
-            life,
+            process_id,
             term,
             probe,
             result,
         };
-        self.after(wait, probed);
+        self.schedule(wait, probed);
     }
 
     pub(crate) fn probe_answered(
@@ -366,7 +379,7 @@ impl World {
         };
         let cause = "by mistake".to_owned();
         let command = quorate_metadata::Command::FenceBroker { node, epoch, cause };
-        let late = self.rng.random_bool(0.3);
-        self.propose_from_outside(command, late);
+        let delivery = Delivery::draw(&mut self.rng, 0.3);
+        self.propose_as_operator(command, delivery);
     }
 }

@@ -14,7 +14,7 @@ use crate::environment::clock::ms;
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// Keys that a pass of compaction can compare: fewer than a topic has, so that some passes do not reach their end.
@@ -35,15 +35,29 @@ fn first_damage(log: &LogReader<NodeDisk>) -> Option<Damage> {
 impl World {
     pub(crate) fn schedule_disk_step(&mut self, node: NodeId, id: TopicPartition) {
         let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-        let (life, wait) = (self.life(node), stalled + self.delay());
-        self.after(wait, SimEvent::RunDiskStep { node, life, id });
+        let (process_id, wait) = (self.process_id(node), stalled + self.draw_delay());
+        self.schedule(
+            wait,
+            SimEvent::RunDiskStep {
+                node,
+                process_id,
+                id,
+            },
+        );
     }
 
     pub(crate) fn run_disk_step(&mut self, node: NodeId, id: TopicPartition) {
         if self.is_blocked(node) {
             // The replica loop cannot take the replica back.
-            let life = self.life(node);
-            return self.after(ms(5), SimEvent::RunDiskStep { node, life, id });
+            let process_id = self.process_id(node);
+            return self.schedule(
+                ms(5),
+                SimEvent::RunDiskStep {
+                    node,
+                    process_id,
+                    id,
+                },
+            );
         }
         let clock = self.node(node).clock;
         let now = self.now;
@@ -112,7 +126,7 @@ impl World {
                 .replica_mut(node, id)
                 .and_then(|replica| first_damage(&replica.core.log().reader()));
             if let Some(damage) = found {
-                note!(self, Some(id), "node {node} finds damage: {damage:?}");
+                trace!(self, Some(id), "node {node} finds damage: {damage:?}");
                 self.step_replica(node, id, Event::Unreadable(damage));
             }
         }
@@ -130,7 +144,7 @@ impl World {
         let log = ticket.log();
         let done = ticket.run(OffsetMap::new(COMPACTED_KEYS), || true);
         let result = done.map(|compacted| compacted.is_some());
-        note!(
+        trace!(
             self,
             Some(id),
             "node {node} has compacted its log: {result:?}"
@@ -148,15 +162,15 @@ impl World {
     ) {
         let log = ticket.log();
         let result = ticket.run(|range| self.copy(node, id, sources, range));
-        note!(
+        trace!(
             self,
             Some(id),
             "node {node} has repaired its log: {result:?}"
         );
         if result.as_ref().is_ok_and(|done| !done.copied.is_empty()) {
             self.counts.repaired += 1;
-            self.node_mut(node).flipped = false;
-            self.node(node).disk.forget_rot();
+            self.node_mut(node).has_flipped_bit = false;
+            self.node(node).disk.forget_bit_rot();
             if let Some(replica) = self.replica_mut(node, id) {
                 replica.repairs += 1;
             }
@@ -175,7 +189,7 @@ impl World {
         for source in sources {
             if !self
                 .network
-                .connects(node, *source, Traffic::Replication, self.now)
+                .can_connect(node, *source, Traffic::Replication, self.now)
             {
                 continue;
             }
@@ -207,9 +221,9 @@ impl World {
     }
 
     /// Kills a process when it has changed its disk some more times: between any two writes, syncs and renames.
-    pub(crate) fn kill_at_disk(&mut self, node: NodeId) {
+    pub(crate) fn kill_during_write(&mut self, node: NodeId) {
         let changes = self.rng.random_range(0..40);
-        note!(self, None, "node {node} dies after {changes} disk changes");
+        trace!(self, None, "node {node} dies after {changes} disk changes");
         self.node(node).disk.kill_after(changes);
     }
 
@@ -224,7 +238,7 @@ impl World {
                 self.kill(node);
                 self.node(node).disk.revive();
                 self.start_later(node);
-            } else if self.node(node).disk_failed {
+            } else if self.node(node).has_failed_sync {
                 self.notice_journal_failure(node);
             }
         }

@@ -22,7 +22,7 @@ use crate::cluster::pulses::new_pulses;
 use crate::environment::clock::ms;
 use crate::environment::disk::NodeDisk;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 type OpenResult = Result<(Replica<NodeDisk>, RecoveryReport), LogError>;
@@ -58,12 +58,12 @@ impl World {
         let image = self.rng.random_range(0..=self.node(node).last_image);
         let image = image.max(self.quorum.first_image);
         let clock = self.clock_of(node);
-        let groups = self.host_groups(node, clock);
-        let options = self.journal;
+        let groups = self.new_group_host(node, clock);
+        let options = self.journal_options;
         let secret = self.journal_rng.random();
         let state = self.node_mut(node);
         let boot = state.boot(node);
-        state.powered_off = false;
+        state.is_powered_off = false;
         state.disk.fail_syncs(0);
         let Ok(disk) = open_journal(state.disk.clone(), options, secret).map(Arc::new) else {
             return false;
@@ -71,15 +71,15 @@ impl World {
         let Ok(directory_state) = DirectoryState::open(Arc::clone(&disk), boot) else {
             return false;
         };
-        state.disk_failed = false;
-        state.lives += 1;
-        let life = state.lives;
+        state.has_failed_sync = false;
+        state.process_count += 1;
+        let process_id = state.process_count;
         let incarnation = Incarnation {
             start: directory_state.start(),
             random,
         };
         let process = Process {
-            life,
+            process_id,
             incarnation,
             directory: state.directory,
             disk,
@@ -106,7 +106,7 @@ impl World {
             paused: false,
             stash: VecDeque::new(),
             blocked: None,
-            counters: NodeCounters::new(life << 32),
+            counters: NodeCounters::new(process_id << 32),
             known_election: Default::default(),
             session: None,
             controller: None,
@@ -114,14 +114,14 @@ impl World {
             next_tick: Duration::ZERO,
             tick_number: 0,
         };
-        note!(self, None, "node {node} starts life {life}");
+        trace!(self, None, "node {node} starts life {process_id}");
         match self.open_replicas(node, process) {
             Ok(opened) => {
                 self.node_mut(node).process = Some(opened);
                 true
             }
             Err(error) => {
-                note!(self, None, "node {node} does not start: {error}");
+                trace!(self, None, "node {node} does not start: {error}");
                 false
             }
         }
@@ -140,7 +140,7 @@ impl World {
             lost.remove(&id);
             match self.open_found(&process, node, id, &path) {
                 Err(LogError::Corrupt { reason, .. }) => {
-                    note!(
+                    trace!(
                         self,
                         Some(id),
                         "node {node} cannot read its replica: {reason}"
@@ -154,7 +154,7 @@ impl World {
                 }
                 Err(error) => return Err(error),
                 Ok((core, report)) => {
-                    note!(self, Some(id), "node {node} opens its replica: {report:?}");
+                    trace!(self, Some(id), "node {node} opens its replica: {report:?}");
                     if let Some(why) = &report.damaged {
                         self.record_damage(node, id, why);
                         process
@@ -177,7 +177,7 @@ impl World {
                 .push(damaged_replica(id, None, true, "its directory is gone"));
             process.hosting.add_lost(id);
         }
-        self.node_mut(node).flipped = false;
+        self.node_mut(node).has_flipped_bit = false;
         Ok(process)
     }
 
@@ -201,7 +201,7 @@ impl World {
         let (core, report) = self.open(process, node, id, path)?;
         // A start trusts what was on the disk (S20). A reader finds the flipped bit, and the next start repairs the
         // log.
-        if self.node(node).flipped
+        if self.node(node).has_flipped_bit
             && report.damaged.is_none()
             && let Err(error) = read_through(core.log())
         {
@@ -219,7 +219,7 @@ impl World {
         }
         // Each start finds the damage again until the quorum has heard of it.
         let state = self.node(node);
-        let expected = state.flipped || state.may_be_marked;
+        let expected = state.has_flipped_bit || state.may_have_damage_mark;
         if self.damage_marks.insert((node, id)) && !expected {
             let what = format!("recovery of node {node} claims damage: {why}");
             self.report_violation(Some(id), what);
@@ -240,15 +240,15 @@ impl World {
             && now.epoch > mine
         {
             // Another process has registered in this one's place.
-            note!(self, None, "node {node} was registered by another life");
+            trace!(self, None, "node {node} was registered by another life");
             self.kill(node);
             return self.start_later(node);
         }
-        self.count_contact(node);
-        self.image_for_controller(node, &new);
+        self.update_controller_contact(node);
+        self.update_controller_image(node, &new);
         self.change_hosting(node, |hosting, now, out| hosting.on_image(new, now, out));
         self.report_progress(node);
-        self.groups_take_image(node);
+        self.update_coordinator_image(node);
     }
 
     /// Passes the newest image and the process's registration to the replica loop, unless that is blocked.
@@ -280,16 +280,30 @@ impl World {
         let mut actions = Vec::new();
         decide(&mut process.hosting, now, &mut actions);
         for action in actions {
-            let life = self.life(node);
+            let process_id = self.process_id(node);
             match action {
                 HostingAction::Open(logs) => {
-                    let wait = self.delay();
-                    self.after(wait, SimEvent::OpenLogs { node, life, logs });
+                    let wait = self.draw_delay();
+                    self.schedule(
+                        wait,
+                        SimEvent::OpenLogs {
+                            node,
+                            process_id,
+                            logs,
+                        },
+                    );
                 }
                 HostingAction::Delete(ids, why) => {
                     self.remove_replicas(node, &ids, why);
-                    let wait = self.delay();
-                    self.after(wait, SimEvent::DeleteLogs { node, life, ids });
+                    let wait = self.draw_delay();
+                    self.schedule(
+                        wait,
+                        SimEvent::DeleteLogs {
+                            node,
+                            process_id,
+                            ids,
+                        },
+                    );
                 }
                 HostingAction::View(id) => {
                     let hosting = self.process(node).map(|process| &process.hosting);
@@ -317,8 +331,15 @@ impl World {
     pub(crate) fn open_logs(&mut self, node: NodeId, logs: Vec<(TopicPartition, TopicName)>) {
         if self.is_blocked(node) {
             // Nobody would take the logs.
-            let life = self.life(node);
-            return self.after(ms(5), SimEvent::OpenLogs { node, life, logs });
+            let process_id = self.process_id(node);
+            return self.schedule(
+                ms(5),
+                SimEvent::OpenLogs {
+                    node,
+                    process_id,
+                    logs,
+                },
+            );
         }
         let each = logs
             .into_iter()
@@ -359,7 +380,7 @@ impl World {
         match self.open(process, node, id, &path) {
             Ok((core, report)) => match report.damaged {
                 None => {
-                    note!(self, Some(id), "node {node} makes its replica");
+                    trace!(self, Some(id), "node {node} makes its replica");
                     Ok(HostedReplica::new(core, path))
                 }
                 // The log is marked as damaged: the next start reports it and hosts the rest.
@@ -369,7 +390,7 @@ impl World {
                 }
             },
             Err(error) => {
-                note!(
+                trace!(
                     self,
                     Some(id),
                     "node {node}: no replica can be made: {error}"
@@ -391,7 +412,7 @@ impl World {
             let Some(mut replica) = removed else {
                 continue;
             };
-            note!(self, Some(*id), "node {node}: replica removed: {why}");
+            trace!(self, Some(*id), "node {node}: replica removed: {why}");
             let mut actions = Vec::new();
             replica.core.abandon(&mut actions);
             for action in actions {
@@ -405,8 +426,15 @@ impl World {
 
     pub(crate) fn delete_logs(&mut self, node: NodeId, ids: BTreeSet<TopicPartition>) {
         if self.is_blocked(node) {
-            let life = self.life(node);
-            return self.after(ms(5), SimEvent::DeleteLogs { node, life, ids });
+            let process_id = self.process_id(node);
+            return self.schedule(
+                ms(5),
+                SimEvent::DeleteLogs {
+                    node,
+                    process_id,
+                    ids,
+                },
+            );
         }
         let Some(process) = self.process_mut(node) else {
             return;
@@ -417,10 +445,9 @@ impl World {
             }
         }
         if let Err(error) = process.directory_state.mark_deleted(&ids) {
-            note!(
+            trace!(
                 self,
-                None,
-                "node {node}: a replica's directory stays: {error}"
+                None, "node {node}: a replica's directory stays: {error}"
             );
         }
         if !self.is_dying(node) {
@@ -437,11 +464,12 @@ mod tests {
     use quorate_log::FileWork;
 
     use super::*;
+    use crate::trace::TraceMode;
 
     /// Runs a cluster without faults until a save is due, and returns that save instead of running it.
     fn next_save(world: &mut World) -> (NodeId, FileWork<NodeDisk>) {
         loop {
-            let (at, event) = world.queue.pop(ms(60_000)).expect("a log saves its index");
+            let (at, event) = world.events.pop(ms(60_000)).expect("a log saves its index");
             world.now = at;
             match event {
                 SimEvent::RunFileWork { node, work, .. } if matches!(work, FileWork::Save(_)) => {
@@ -455,8 +483,8 @@ mod tests {
     /// The save could otherwise write into the directory of a new replica of the same partition.
     #[test]
     fn the_deletion_of_a_log_cancels_its_pending_saves() {
-        let mut world = World::new(0, false);
-        world.bring_up();
+        let mut world = World::new(0, TraceMode::HashOnly);
+        world.start_cluster();
         let (node, save) = next_save(&mut world);
 
         let ids = world.replicas_on(node).into_iter().collect();

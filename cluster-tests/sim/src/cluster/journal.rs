@@ -11,7 +11,7 @@ use crate::cluster::hosted_replica::FlushState;
 use crate::environment::clock::{ms, us};
 use crate::environment::disk::sync_checkpoint;
 use crate::events::{JournalStep, SimEvent};
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -19,18 +19,18 @@ impl World {
     pub(crate) fn run_flush(&mut self, node: NodeId, id: TopicPartition, flush: u64) {
         // The disk may have stalled since the flush was scheduled.
         let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         if stalled > Duration::ZERO {
             let runs = SimEvent::RunFlush {
                 node,
-                life,
+                process_id,
                 id,
                 flush,
             };
-            return self.after(stalled, runs);
+            return self.schedule(stalled, runs);
         }
 
-        let uses_journal = self.journal.capacity_bytes > 0;
+        let uses_journal = self.journal_options.capacity_bytes > 0;
         let Some(process) = self.process_mut(node) else {
             return;
         };
@@ -56,14 +56,14 @@ impl World {
             replica.flush = Some(FlushState::Ended(done));
             completions.push(SimEvent::CompleteFlush {
                 node,
-                life,
+                process_id,
                 id,
                 flush: replica.flushes,
             });
         }
         for completion in completions {
-            let wait = self.delay();
-            self.after(wait, completion);
+            let wait = self.draw_delay();
+            self.schedule(wait, completion);
         }
         self.schedule_checkpoint(node);
     }
@@ -83,11 +83,18 @@ impl World {
     }
 
     fn schedule_journal_step(&mut self, node: NodeId, longest_wait: Duration, step: JournalStep) {
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         let wait = us(self
             .journal_rng
             .random_range(0..longest_wait.as_micros() as u64));
-        self.after(wait, SimEvent::Journal { node, life, step });
+        self.schedule(
+            wait,
+            SimEvent::Journal {
+                node,
+                process_id,
+                step,
+            },
+        );
     }
 
     pub(crate) fn run_journal_step(&mut self, node: NodeId, step: JournalStep) {
@@ -112,7 +119,7 @@ impl World {
                 self.schedule_checkpoint(node);
             }
             JournalStep::StopNode => {
-                note!(self, None, "node {node} stops: {:?}", disk.failure());
+                trace!(self, None, "node {node} stops: {:?}", disk.failure());
                 self.kill(node);
                 self.start_later(node);
             }

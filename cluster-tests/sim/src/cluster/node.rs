@@ -27,26 +27,26 @@ pub(crate) struct Node {
     pub(crate) disk: SimDisk,
     pub(crate) directory: DirectoryId,
     pub(crate) process: Option<Process>,
-    /// Number of processes started so far; the running one's `life`.
-    pub(crate) lives: u64,
+    /// Number of processes started so far; the running one's `process_id`.
+    pub(crate) process_count: u64,
     pub(crate) boots: u64,
     /// The index of the metadata log that the last process had applied.
     pub(crate) last_image: usize,
     /// Connections to the machine are not refused but time out.
-    pub(crate) powered_off: bool,
+    pub(crate) is_powered_off: bool,
     /// A sync failed since the process started.
-    pub(crate) disk_failed: bool,
+    pub(crate) has_failed_sync: bool,
     /// A sync failed, and a log may have been marked as damaged because of it.
-    pub(crate) may_be_marked: bool,
+    pub(crate) may_have_damage_mark: bool,
     /// A bit has flipped, and no start has read the disk since.
-    pub(crate) flipped: bool,
+    pub(crate) has_flipped_bit: bool,
     /// No sync completes before this time.
     pub(crate) stalled_until: Duration,
     pub(crate) clock: NodeClock,
     /// The node never starts again.
-    pub(crate) lost: bool,
+    pub(crate) is_lost: bool,
     /// The disk was replaced by an empty one or by a backup, and the node has not registered since.
-    pub(crate) replaced: bool,
+    pub(crate) has_replaced_disk: bool,
     /// The highest metadata index that the directory has recorded.
     pub(crate) seen: RaftIndex,
     pub(crate) backup: Option<Backup>,
@@ -65,17 +65,17 @@ impl Node {
             disk: SimDisk::default(),
             directory: DirectoryId::from_bytes([0; 16]),
             process: None,
-            lives: 0,
+            process_count: 0,
             boots: 1,
             last_image: 0,
-            powered_off: false,
-            disk_failed: false,
-            may_be_marked: false,
-            flipped: false,
+            is_powered_off: false,
+            has_failed_sync: false,
+            may_have_damage_mark: false,
+            has_flipped_bit: false,
             stalled_until: Duration::ZERO,
             clock,
-            lost: false,
-            replaced: false,
+            is_lost: false,
+            has_replaced_disk: false,
             seen: RaftIndex::ZERO,
             backup: None,
         };
@@ -88,7 +88,7 @@ impl Node {
         self.disk = SimDisk::default();
         DirectoryState::begin(&self.disk).expect("a disk that does not fail");
         self.seen = RaftIndex::ZERO;
-        self.flipped = false;
+        self.has_flipped_bit = false;
         self.take_new_id(id, number);
     }
 
@@ -107,7 +107,7 @@ impl Node {
 }
 
 pub(crate) struct Process {
-    pub(crate) life: u64,
+    pub(crate) process_id: u64,
     pub(crate) incarnation: Incarnation,
     pub(crate) directory: DirectoryId,
     pub(crate) disk: Arc<NodeDisk>,
@@ -177,7 +177,7 @@ pub(crate) enum ProposalPurpose {
 #[derive(Clone, Copy)]
 pub(crate) struct ControllerSession {
     pub(crate) controller: NodeId,
-    pub(crate) controller_life: u64,
+    pub(crate) controller_process_id: u64,
     pub(crate) connection: ConnectionId,
 }
 

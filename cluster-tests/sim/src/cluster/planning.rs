@@ -11,7 +11,7 @@ pub(crate) struct Planning {
     pub(crate) planner: Planner,
     pub(crate) next_at: Duration,
     /// The last image for which it had nothing to do.
-    pub(crate) rested_at: Option<usize>,
+    pub(crate) idle_image: Option<usize>,
 }
 
 impl Planning {
@@ -23,7 +23,7 @@ impl Planning {
         Self {
             planner: Planner::new(timing),
             next_at: Duration::ZERO,
-            rested_at: None,
+            idle_image: None,
         }
     }
 }

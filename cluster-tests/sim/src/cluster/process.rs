@@ -9,18 +9,18 @@ use crate::cluster::hosted_replica::FlushState;
 use crate::cluster::node::Process;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
     pub(crate) fn start_later(&mut self, node: NodeId) {
         let wait = ms(self.rng.random_range(1..60));
-        self.after(wait, SimEvent::Start { node });
+        self.schedule(wait, SimEvent::Start { node });
     }
 
     /// Starts a node's process: recovery, then registration.
     pub(crate) fn start(&mut self, node: NodeId) {
-        if self.process(node).is_some() || self.node(node).lost {
+        if self.process(node).is_some() || self.node(node).is_lost {
             return;
         }
         if !self.recover(node) {
@@ -30,35 +30,42 @@ impl World {
         for id in self.hosted_partitions(node) {
             self.observe_replica(id, node);
         }
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         let image = self.process(node).map_or(0, |process| process.image);
         self.replica_loop_catches_up(node);
         let (latest, mut at) = (self.quorum.index(), image);
         let mut lag = Duration::ZERO;
         while at < latest {
             at = (at + self.rng.random_range(1..=20)).min(latest);
-            lag += self.delay();
+            lag += self.draw_delay();
             let index = at;
-            self.after(lag, SimEvent::ImageArrives { node, life, index });
+            self.schedule(
+                lag,
+                SimEvent::ImageArrives {
+                    node,
+                    process_id,
+                    index,
+                },
+            );
         }
-        let delay = self.delay();
-        self.after(delay, SimEvent::Register { node, life });
+        let delay = self.draw_delay();
+        self.schedule(delay, SimEvent::Register { node, process_id });
         self.schedule_heartbeat(node);
         self.schedule_pulses(node);
-        self.groups_start(node);
+        self.start_coordinator(node);
         self.tick_within(node, Duration::ZERO);
-        if self.is_blocked_for_good(node) {
+        if self.is_permanently_blocked(node) {
             self.block_replica_loop(node);
         }
         // Leader restore is off: a new process never leads in the term of the old one.
         let mut election = self.quorum.election;
         election.leader.take_if(|leader| *leader == node);
-        let delay = self.delay();
-        self.after(
+        let delay = self.draw_delay();
+        self.schedule(
             delay,
             SimEvent::ElectionLearned {
                 node,
-                life,
+                process_id,
                 election,
             },
         );
@@ -67,7 +74,7 @@ impl World {
     /// Ends a process; its files keep what the page cache has.
     pub(crate) fn end_process(&mut self, node: NodeId) -> Option<Process> {
         let process = self.node_mut(node).process.take()?;
-        self.node(node).disk.forget_rot();
+        self.node(node).disk.forget_bit_rot();
         self.node_mut(node).last_image = process.image;
         if self.recoveries.is_some() && process.epoch.is_some() {
             self.keep_stopped_replicas(node);
@@ -91,12 +98,12 @@ impl World {
 
     pub(crate) fn kill(&mut self, node: NodeId) {
         if self.end_process(node).is_some() {
-            note!(self, None, "node {node} is killed");
+            trace!(self, None, "node {node} is killed");
         }
     }
 
     pub(crate) fn lose_power(&mut self, node: NodeId) {
-        self.node_mut(node).powered_off = true;
+        self.node_mut(node).is_powered_off = true;
         // A leader passed over by an unclean election may have acknowledged batches since, or before its
         // process ended. Nobody can tell which of them it loses with its page cache.
         let image = self.quorum.latest();
@@ -111,7 +118,7 @@ impl World {
         let disk = self.node(node).disk.clone();
         disk.lose_power(&mut self.rng);
         self.node_mut(node).boots += 1;
-        note!(self, None, "node {node} loses power");
+        trace!(self, None, "node {node} loses power");
     }
 
     pub(crate) fn pause(&mut self, node: NodeId, time: Duration) {
@@ -120,13 +127,13 @@ impl World {
         };
         if !process.paused {
             process.paused = true;
-            let life = process.life;
-            note!(self, None, "node {node} is paused");
-            self.after(
+            let process_id = process.process_id;
+            trace!(self, None, "node {node} is paused");
+            self.schedule(
                 time,
                 SimEvent::Resume {
                     node,
-                    life,
+                    process_id,
                     pause: time,
                 },
             );
@@ -143,7 +150,7 @@ impl World {
         };
         process.paused = false;
         let stash = std::mem::take(&mut process.stash);
-        note!(self, None, "node {node} continues");
+        trace!(self, None, "node {node} continues");
         for event in stash {
             self.handle(event);
         }
@@ -152,7 +159,7 @@ impl World {
     /// Closes every log, and marks the stop as clean if none failed.
     pub(crate) fn stop_cleanly(&mut self, node: NodeId) {
         let registered = self.process(node).and_then(|process| process.epoch);
-        note!(self, None, "node {node} stops cleanly");
+        trace!(self, None, "node {node} stops cleanly");
         let Some(process) = self.end_process(node) else {
             return;
         };
@@ -166,7 +173,7 @@ impl World {
                 })
             });
             if let Err(error) = flushed.and_then(|()| log.close()) {
-                note!(self, Some(id), "node {node}: not closed: {error}");
+                trace!(self, Some(id), "node {node}: not closed: {error}");
                 closed = false;
             }
         }
@@ -174,7 +181,7 @@ impl World {
             && process.disk.close().is_ok()
             && let Err(error) = process.directory_state.mark_clean_shutdown(epoch)
         {
-            note!(self, None, "node {node}: no clean mark: {error}");
+            trace!(self, None, "node {node}: no clean mark: {error}");
         }
         self.start_later(node);
     }

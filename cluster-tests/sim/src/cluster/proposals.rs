@@ -10,14 +10,14 @@ use quorate_types::{DirectoryId, ErrorCode, Incarnation, NodeId, Term, Timestamp
 use rand::Rng;
 
 use crate::cluster::node::ProposalPurpose;
-use crate::cluster::quorum::describe_proposal;
+use crate::cluster::quorum::{Delivery, describe_proposal};
 use crate::environment::clock::{ms, us};
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::invariants::AppliedEntry;
-use crate::invariants::groups::g06_running_members as running_members;
+use crate::invariants::groups::i48_running_members as running_members;
 use crate::outcomes::refused_items;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// How long a node waits for the outcome of a proposal.
@@ -55,7 +55,7 @@ impl World {
             return;
         };
         process.next_sequence += 1;
-        let (life, sequence) = (process.life, process.next_sequence);
+        let (process_id, sequence) = (process.process_id, process.next_sequence);
         process.proposals.insert(sequence, purpose);
         let origin = Origin {
             node,
@@ -63,18 +63,18 @@ impl World {
             incarnation: process.incarnation,
         };
         let envelope = self.envelope(origin, sequence, required, command);
-        self.after(
+        self.schedule(
             PROPOSAL_TIMEOUT,
             SimEvent::ProposalTimeout {
                 node,
-                life,
+                process_id,
                 sequence,
             },
         );
         let leader = self.quorum.election.leader;
         let reached = leader.is_some_and(|id| {
             self.network
-                .blocked(node, id, Traffic::Control, self.now)
+                .blocked_until(node, id, Traffic::Control, self.now)
                 .is_none()
         });
         if reached {
@@ -93,14 +93,14 @@ impl World {
         let Command::AlterPartition(change) = command else {
             return self.propose(node, ProposalPurpose::Replica(id, number), None, command);
         };
-        let wait = self.delay();
+        let wait = self.draw_delay();
         let Some(process) = self.process_mut(node) else {
             return;
         };
         process.isr_changes.push((id, number, change));
         if process.isr_changes.len() == 1 {
-            let life = process.life;
-            self.after(wait, SimEvent::ProposeIsrChanges { node, life });
+            let process_id = process.process_id;
+            self.schedule(wait, SimEvent::ProposeIsrChanges { node, process_id });
         }
     }
 
@@ -116,18 +116,18 @@ impl World {
         self.propose(node, ProposalPurpose::Isrs(changed), None, command);
     }
 
-    /// Sends an operator's proposal; a `late` one takes up to 40 ms longer.
-    pub(crate) fn propose_from_outside(&mut self, command: Command, late: bool) {
+    /// Sends an operator's proposal to the quorum.
+    pub(crate) fn propose_as_operator(&mut self, command: Command, delivery: Delivery) {
         self.quorum.next_sequence += 1;
         let sequence = self.quorum.next_sequence;
         let envelope = self.envelope(OUTSIDE, sequence, None, command);
-        let extra = if late {
+        let extra = if delivery == Delivery::Late {
             ms(self.rng.random_range(0..40))
         } else {
             Duration::ZERO
         };
-        let wait = extra + self.delay();
-        self.after(wait, SimEvent::ProposalArrives(Box::new(envelope)));
+        let wait = extra + self.draw_delay();
+        self.schedule(wait, SimEvent::ProposalArrives(Box::new(envelope)));
     }
 
     fn envelope(
@@ -147,9 +147,9 @@ impl World {
     }
 
     fn send_proposal(&mut self, envelope: Envelope) {
-        let lossy = !self.settling;
+        let lossy = !self.is_converging;
         if lossy && self.rng.random_bool(0.05) {
-            note!(
+            trace!(
                 self,
                 None,
                 "proposal lost: {}",
@@ -158,9 +158,9 @@ impl World {
             return;
         }
         if lossy && self.rng.random_bool(0.1) {
-            let later = self.delay() + us(self.rng.random_range(0..150_000));
+            let later = self.draw_delay() + us(self.rng.random_range(0..150_000));
             let again = SimEvent::ProposalArrives(Box::new(envelope.clone()));
-            self.after(later, again);
+            self.schedule(later, again);
         }
         let slow = lossy && self.rng.random_bool(0.08);
         let late = us(if slow {
@@ -168,20 +168,20 @@ impl World {
         } else {
             0
         });
-        let delay = late + self.delay();
-        self.after(delay, SimEvent::ProposalArrives(Box::new(envelope)));
+        let delay = late + self.draw_delay();
+        self.schedule(delay, SimEvent::ProposalArrives(Box::new(envelope)));
     }
 
     /// A proposal reaches the leader of the quorum.
     pub(crate) fn proposal_arrives(&mut self, envelope: Box<Envelope>) {
         let quorum_wait = self.quorum_wait();
         if quorum_wait > Duration::ZERO {
-            let wait = quorum_wait + self.delay();
-            return self.after(wait, SimEvent::ProposalArrives(envelope));
+            let wait = quorum_wait + self.draw_delay();
+            return self.schedule(wait, SimEvent::ProposalArrives(envelope));
         }
         let outcome = self.apply(&envelope);
-        if self.settling || !self.rng.random_bool(0.05) {
-            let delay = self.delay();
+        if self.is_converging || !self.rng.random_bool(0.05) {
+            let delay = self.draw_delay();
             let Origin {
                 node, incarnation, ..
             } = envelope.origin;
@@ -191,7 +191,7 @@ impl World {
                 sequence: envelope.sequence,
                 outcome: Box::new(outcome),
             };
-            self.after(delay, answered);
+            self.schedule(delay, answered);
         }
     }
 
@@ -207,7 +207,7 @@ impl World {
         let repeat = !self.quorum.applied.insert(proposed);
         let mut applied = image.apply(envelope, at);
         let outcome = applied.outcomes.pop().unwrap_or(Outcome::Done);
-        note!(
+        trace!(
             self,
             None,
             "quorum applies {}/{}: {} -> {}",
@@ -250,8 +250,8 @@ impl World {
         {
             self.report_violation(partition, why);
         }
-        let found = self.silences.on_entry(&entry, self.now);
-        self.counts.vanished = self.silences.fencings();
+        let found = self.missed_pulses.on_entry(&entry, self.now);
+        self.counts.vanished_brokers = self.missed_pulses.fencings();
         if let Err(why) = found {
             self.report_violation(None, why);
         }
@@ -271,15 +271,24 @@ impl World {
         let index = self.quorum.index();
         let leader = self.quorum.election.leader;
         for node in self.node_ids() {
-            let life = self.life(node);
-            if life == 0 {
+            let process_id = self.process_id(node);
+            if process_id == 0 {
                 continue;
             }
-            let blocked_until =
-                leader.and_then(|id| self.network.blocked(id, node, Traffic::Control, self.now));
+            let blocked_until = leader.and_then(|id| {
+                self.network
+                    .blocked_until(id, node, Traffic::Control, self.now)
+            });
             let blocked = blocked_until.unwrap_or_default().saturating_sub(self.now);
-            let lag = blocked + self.image_lag(node);
-            self.after(lag, SimEvent::ImageArrives { node, life, index });
+            let lag = blocked + self.draw_image_lag(node);
+            self.schedule(
+                lag,
+                SimEvent::ImageArrives {
+                    node,
+                    process_id,
+                    index,
+                },
+            );
         }
         self.check_numbers(&before, &image);
         if let Some(groups) = &mut self.groups
@@ -316,9 +325,9 @@ impl World {
                     self.start_later(node);
                 }
                 refused => {
-                    note!(self, None, "node {node}: not registered: {refused:?}");
-                    let life = self.life(node);
-                    self.after(ms(10), SimEvent::Register { node, life });
+                    trace!(self, None, "node {node}: not registered: {refused:?}");
+                    let process_id = self.process_id(node);
+                    self.schedule(ms(10), SimEvent::Register { node, process_id });
                 }
             },
             Some(ProposalPurpose::Replica(id, number)) => {
@@ -361,11 +370,11 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return false;
         };
-        let life = process.life;
+        let process_id = process.process_id;
         match process.proposals.remove(&sequence) {
             None | Some(ProposalPurpose::Transaction(_) | ProposalPurpose::Plan) => return false,
             Some(ProposalPurpose::Registration) => {
-                self.after(ms(2), SimEvent::Register { node, life })
+                self.schedule(ms(2), SimEvent::Register { node, process_id })
             }
             Some(ProposalPurpose::Replica(id, number)) => {
                 self.replica_proposal_done(node, id, number, ProposalResult::Unknown);

@@ -9,20 +9,20 @@ use quorate_replication::RequestId;
 use quorate_types::{Incarnation, NodeId, TopicPartition};
 use rand::Rng;
 
-use crate::cluster::controller::{CONTROLLERS, TICK};
+use crate::cluster::controller::{TICK, VOTER_COUNT};
 use crate::environment::clock::{ms, us};
-use crate::environment::network::{Rule, Traffic};
+use crate::environment::network::{BlockRule, Traffic};
 use crate::events::SimEvent;
-use crate::plan::{LastingFault, PULSES, SESSION};
-use crate::trace::note;
+use crate::plan::{PULSE_TIMING, PermanentFault, SESSION_TIMEOUT};
+use crate::trace::trace;
 use crate::world::World;
 
 /// After this time without a change of the brokers, all of them are witnesses (M28).
-const CALM: Duration = ms(SESSION.as_millis() as u64 * 4 / 3);
+const CALM: Duration = ms(SESSION_TIMEOUT.as_millis() as u64 * 4 / 3);
 
 pub(crate) fn new_pulses(node: NodeId, incarnation: Incarnation, clock: Duration) -> Pulses {
-    let mut pulses = Pulses::new(node, incarnation, PULSES, clock);
-    let voters: Vec<NodeId> = (1..=CONTROLLERS).map(NodeId::new).collect();
+    let mut pulses = Pulses::new(node, incarnation, PULSE_TIMING, clock);
+    let voters: Vec<NodeId> = (1..=VOTER_COUNT).map(NodeId::new).collect();
     pulses.set_voters(&voters, clock);
     pulses
 }
@@ -30,8 +30,11 @@ pub(crate) fn new_pulses(node: NodeId, incarnation: Incarnation, clock: Duration
 impl World {
     pub(crate) fn schedule_pulses(&mut self, node: NodeId) {
         if self.plan.has_pulses {
-            let life = self.life(node);
-            self.after(PULSES.interval, SimEvent::SendPulses { node, life });
+            let process_id = self.process_id(node);
+            self.schedule(
+                PULSE_TIMING.interval,
+                SimEvent::SendPulses { node, process_id },
+            );
         }
     }
 
@@ -50,28 +53,32 @@ impl World {
         let Some(due) = self.update_pulses(node).map(|pulses| pulses.tick(clock)) else {
             return;
         };
-        self.silences.on_running(node, self.now);
+        self.missed_pulses.on_running(node, self.now);
         let Some(process) = self.process(node) else {
             return;
         };
-        let (from, known) = ((node, process.incarnation), process.known_election);
+        let incarnation = process.incarnation;
+        let known = process.known_election;
         let has_vanished = |leader| process.pulses.has_leader_vanished(leader, clock);
         if known.term == self.quorum.election.term && known.leader.is_some_and(has_vanished) {
             self.schedule_election();
         }
         for (to, pulse) in due {
-            let blocked = self.network.blocked(node, to, Traffic::Control, self.now);
+            let blocked = self
+                .network
+                .blocked_until(node, to, Traffic::Control, self.now);
             let late = blocked.map_or(Duration::ZERO, |until| until - self.now);
             // A blocked connection delivers late, unless it ends before.
-            if late < SESSION {
-                let wait = late + self.stream_delay();
+            if late < SESSION_TIMEOUT {
+                let wait = late + self.draw_stream_delay();
                 let arrives = SimEvent::PulseArrives {
                     node: to,
-                    life: self.life(to),
-                    from,
+                    process_id: self.process_id(to),
+                    from: node,
+                    incarnation,
                     pulse: Box::new(pulse),
                 };
-                self.after(wait, arrives);
+                self.schedule(wait, arrives);
             }
         }
     }
@@ -79,21 +86,22 @@ impl World {
     pub(crate) fn pulse_arrives(
         &mut self,
         node: NodeId,
-        (from, life): (NodeId, Incarnation),
+        from: NodeId,
+        incarnation: Incarnation,
         pulse: Pulse,
     ) {
         let clock = self.clock_of(node);
         let Some(pulses) = self.update_pulses(node) else {
             return;
         };
-        let sent = (life, pulse.sent);
+        let sent = (incarnation, pulse.sent);
         let was_silent = pulses.silent_for(from, clock).is_some();
-        let Ok(has_new_echo) = pulses.on_pulse(from, life, pulse, clock) else {
+        let Ok(has_new_echo) = pulses.on_pulse(from, incarnation, pulse, clock) else {
             return;
         };
-        self.silences.on_pulse(node, from, sent, self.now);
+        self.missed_pulses.on_pulse(node, from, sent, self.now);
         if was_silent {
-            note!(self, None, "node {node} hears node {from} again");
+            trace!(self, None, "node {node} hears node {from} again");
         }
         self.check_lease(node);
         if has_new_echo {
@@ -124,17 +132,17 @@ impl World {
             2 => vec![node, other],
             _ => vec![node],
         };
-        note!(self, None, "nobody hears {silenced:?} for {time:?}");
+        trace!(self, None, "nobody hears {silenced:?} for {time:?}");
         for from in silenced {
             let (to, traffic) = (None, None);
-            self.network.add(Rule {
+            self.network.add(BlockRule {
                 from: Some(from),
                 to,
                 traffic,
                 until,
             });
             if kind == 3 {
-                self.network.add(Rule {
+                self.network.add(BlockRule {
                     from: None,
                     to: Some(from),
                     traffic,
@@ -150,9 +158,9 @@ impl World {
             return;
         };
         let image = Arc::clone(&self.quorum.images[process.image]);
-        self.silences.on_running(controller, self.now);
+        self.missed_pulses.on_running(controller, self.now);
         if let Err(why) = self
-            .silences
+            .missed_pulses
             .check_witnesses(controller, &image, command, self.now)
         {
             self.report_violation(None, why);
@@ -166,7 +174,7 @@ impl World {
             let own = image
                 .broker(node)
                 .filter(|broker| broker.incarnation == process.incarnation)?;
-            let fenced = self.silences.last_fencing(node)?;
+            let fenced = self.missed_pulses.last_fencing(node)?;
             (own.state == BrokerState::Active && image.applied().index < fenced).then_some(fenced)
         }) else {
             return;
@@ -187,7 +195,7 @@ impl World {
     }
 
     /// M29: whether a node takes a write that does not wait for the followers. If not, it holds or refuses the request.
-    pub(crate) fn admits_without_followers(
+    pub(crate) fn admit_leader_only_write(
         &mut self,
         node: NodeId,
         to: TopicPartition,
@@ -208,32 +216,35 @@ impl World {
         let lease_end = if self.plan.has_pulses {
             process.pulses.leased_until(contact)
         } else {
-            contact + PULSES.session
+            contact + PULSE_TIMING.session
         };
         if leads && clock <= lease_end {
             return true;
         }
-        let next = if leads && clock <= contact + SESSION {
+        let next = if leads && clock <= contact + SESSION_TIMEOUT {
             SimEvent::RequestArrives { id }
         } else {
             SimEvent::ProduceAnswered { id, ok: false }
         };
         self.made_progress = false;
-        self.after(ms(2), next);
+        self.schedule(ms(2), next);
         false
     }
 
     fn lives(&self) -> Vec<u64> {
-        self.nodes.keys().map(|node| self.life(*node)).collect()
+        self.nodes
+            .keys()
+            .map(|node| self.process_id(*node))
+            .collect()
     }
 
     /// I32: in a cluster that is well, a machine vanishes. It must lose its roles as soon as its observers miss it.
     pub(crate) fn check_failover_time(&mut self) {
-        if !self.plan.has_pulses || self.plan.lasting_fault != LastingFault::Nothing {
+        if !self.plan.has_pulses || self.plan.permanent_fault != PermanentFault::None {
             return;
         }
         // Late commands may still change the brokers.
-        self.run_until(self.now + SESSION);
+        self.run_until(self.now + SESSION_TIMEOUT);
         let (before, lives) = (Arc::clone(self.quorum.latest()), self.lives());
         self.run_until(self.now + CALM);
         let brokers = self.quorum.latest().brokers();
@@ -249,24 +260,24 @@ impl World {
             .nodes
             .values()
             .filter_map(|other| other.process.as_ref()?.pulses.limit(node));
-        let limit = limits.max().unwrap_or(SESSION);
-        note!(self, None, "node {node} vanishes");
+        let limit = limits.max().unwrap_or(SESSION_TIMEOUT);
+        trace!(self, None, "node {node} vanishes");
         let was_controller = self.quorum.election.leader == Some(node);
-        self.plan.lasting_fault = LastingFault::CutOff(node);
+        self.plan.permanent_fault = PermanentFault::CutOff(node);
         self.cut_off(node, None);
         // The simulated quorum would apply its proposals, although it reaches no other voter.
         if let Some(process) = self.process_mut(node) {
             process.controller = None;
         }
         // By the slowest clock, the observers miss it, and their next pulses say so.
-        let missed_at = self.now + limit * 9 / 8 + PULSES.interval * 2;
+        let missed_at = self.now + limit * 9 / 8 + PULSE_TIMING.interval * 2;
         let began = self.now;
         while was_controller
             && self.quorum.election.leader == Some(node)
-            && self.run_next_event(missed_at + SESSION)
+            && self.run_next_event(missed_at + SESSION_TIMEOUT)
         {}
         // The pulses of the new term arrive, and the controller decides.
-        self.run_until(missed_at.max(self.now + PULSES.interval) + TICK + ms(8));
+        self.run_until(missed_at.max(self.now + PULSE_TIMING.interval) + TICK + ms(8));
         let is_fenced = self
             .quorum
             .latest()

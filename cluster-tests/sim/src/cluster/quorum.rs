@@ -7,12 +7,32 @@ use std::time::Duration;
 
 use quorate_metadata::{AlterPartition, Command, Envelope, LogId, MetadataImage};
 use quorate_types::{DirectoryId, NodeId, RaftIndex, Term};
+use rand::Rng;
+use rand::rngs::StdRng;
 
 /// The outcome of an election.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Election {
     pub(crate) term: Term,
     pub(crate) leader: Option<NodeId>,
+}
+
+/// How soon an operator's proposal reaches the quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    Prompt,
+    /// Up to 40 ms later than usual.
+    Late,
+}
+
+impl Delivery {
+    pub(crate) fn draw(rng: &mut StdRng, late_rate: f64) -> Self {
+        if rng.random_bool(late_rate) {
+            Self::Late
+        } else {
+            Self::Prompt
+        }
+    }
 }
 
 pub(crate) struct Quorum {

@@ -15,7 +15,7 @@ use crate::environment::clock::{ms, us};
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::NodeStreams;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// Interval of a replica loop's ticks, as in the broker.
@@ -70,8 +70,15 @@ impl World {
         };
         process.tick_number += 1;
         process.next_tick = at;
-        let (life, number) = (process.life, process.tick_number);
-        self.after(wait, SimEvent::Tick { node, life, number });
+        let (process_id, number) = (process.process_id, process.tick_number);
+        self.schedule(
+            wait,
+            SimEvent::Tick {
+                node,
+                process_id,
+                number,
+            },
+        );
     }
 
     /// Feeds one event to a replica. The replica settles at once or, like a broker's with more mail in its
@@ -81,10 +88,18 @@ impl World {
             return;
         }
         self.run_replica(node, id, Some(event));
-        if self.plan.late_settles > 0.0 && self.rng.random_bool(self.plan.late_settles) {
-            let life = self.life(node);
+        if self.plan.late_turn_end_rate > 0.0 && self.rng.random_bool(self.plan.late_turn_end_rate)
+        {
+            let process_id = self.process_id(node);
             let wait = us(self.rng.random_range(0..2_000));
-            self.after(wait, SimEvent::Settle { node, life, id });
+            self.schedule(
+                wait,
+                SimEvent::EndTurn {
+                    node,
+                    process_id,
+                    id,
+                },
+            );
         } else {
             self.run_replica(node, id, None);
         }
@@ -203,54 +218,61 @@ impl World {
             } => self.replica_answered(node, id, request, result),
             Action::Flush(ticket) => {
                 let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-                let wait = stalled + self.delay();
-                let life = self.life(node);
+                let wait = stalled + self.draw_delay();
+                let process_id = self.process_id(node);
                 if let Some(replica) = self.replica_mut(node, id) {
                     replica.flushes += 1;
                     replica.flush = Some(FlushState::ToRun(ticket));
                     let flush = replica.flushes;
                     let runs = SimEvent::RunFlush {
                         node,
-                        life,
+                        process_id,
                         id,
                         flush,
                     };
-                    self.after(wait, runs);
+                    self.schedule(wait, runs);
                 }
             }
             Action::FileWork(work) => {
-                let (life, wait) = (self.life(node), self.delay());
-                self.after(wait, SimEvent::RunFileWork { node, life, work });
+                let (process_id, wait) = (self.process_id(node), self.draw_delay());
+                self.schedule(
+                    wait,
+                    SimEvent::RunFileWork {
+                        node,
+                        process_id,
+                        work,
+                    },
+                );
             }
             Action::Compact(ticket) => {
-                let life = self.life(node);
-                let wait = self.delay() + self.queue_compaction(node, id);
+                let process_id = self.process_id(node);
+                let wait = self.draw_delay() + self.queue_compaction(node, id);
                 let run = SimEvent::RunCompaction {
                     node,
-                    life,
+                    process_id,
                     id,
                     ticket,
                 };
-                self.after(wait, run);
+                self.schedule(wait, run);
             }
             Action::Repair { ticket, sources } => {
-                let (life, wait) = (self.life(node), self.delay());
+                let (process_id, wait) = (self.process_id(node), self.draw_delay());
                 let run = SimEvent::RunRepair {
                     node,
-                    life,
+                    process_id,
                     id,
                     ticket,
                     sources,
                 };
-                self.after(wait, run);
+                self.schedule(wait, run);
             }
             Action::Read(ticket) => {
-                let (life, wait) = (self.life(node), self.delay());
-                self.after(
+                let (process_id, wait) = (self.process_id(node), self.draw_delay());
+                self.schedule(
                     wait,
                     SimEvent::RunRead {
                         node,
-                        life,
+                        process_id,
                         id,
                         ticket,
                     },
@@ -273,12 +295,12 @@ impl World {
             return;
         };
         let status = replica.core.status();
-        note!(self, Some(id), "node {node}: {status:?}");
+        trace!(self, Some(id), "node {node}: {status:?}");
         if status == Status::Damaged {
             self.counts.damaged += 1;
             self.damage_marks.insert((node, id));
             let state = self.node(node);
-            if !state.disk_failed && !state.flipped {
+            if !state.has_failed_sync && !state.has_flipped_bit {
                 let what = format!("node {node} is damaged on a disk that never failed");
                 self.report_violation(Some(id), what);
             }
@@ -301,7 +323,7 @@ impl World {
         number: ProposalId,
         result: ProposalResult,
     ) {
-        note!(
+        trace!(
             self,
             Some(id),
             "node {node}: proposal {} {result:?}",

@@ -12,7 +12,7 @@ use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::plan::Fault;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -46,10 +46,10 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        let (life, seen) = (process.life, RaftIndex::new(epoch.get()));
+        let (process_id, seen) = (process.process_id, RaftIndex::new(epoch.get()));
         if let Err(error) = process.directory_state.note_seen(seen) {
-            note!(self, None, "node {node} takes no part yet: {error}");
-            return self.after(ms(10), SimEvent::Register { node, life });
+            trace!(self, None, "node {node} takes no part yet: {error}");
+            return self.schedule(ms(10), SimEvent::Register { node, process_id });
         }
         process.epoch = Some(epoch);
         let told = std::mem::take(&mut process.damaged);
@@ -64,7 +64,7 @@ impl World {
                     self.damage_marks.remove(&(node, id));
                 }
                 Err(error) => {
-                    note!(
+                    trace!(
                         self,
                         Some(id),
                         "node {node}: the next start reports it again: {error}"
@@ -75,16 +75,17 @@ impl World {
         }
         let state = self.node_mut(node);
         state.seen = seen;
-        state.replaced = false;
-        state.may_be_marked = state.disk_failed;
+        state.has_replaced_disk = false;
+        state.may_have_damage_mark = state.has_failed_sync;
         self.replica_loop_catches_up(node);
         self.continue_rolling_restart(node);
     }
 
     /// Acts like an impatient operator, who stops more nodes as soon as a restarted one has registered.
     fn continue_rolling_restart(&mut self, restarted: NodeId) {
-        let is_possible = self.plan.enabled.contains(&Fault::Shutdown) && self.life(restarted) > 1;
-        if !is_possible || self.settling || !self.rng.random_bool(0.4) {
+        let is_possible =
+            self.plan.faults.contains(&Fault::Shutdown) && self.process_id(restarted) > 1;
+        if !is_possible || self.is_converging || !self.rng.random_bool(0.4) {
             return;
         }
 
@@ -96,10 +97,10 @@ impl World {
     }
 
     pub(crate) fn schedule_heartbeat(&mut self, node: NodeId) {
-        let life = self.life(node);
-        let pause = self.plan.heartbeat.as_micros() as u64;
+        let process_id = self.process_id(node);
+        let pause = self.plan.heartbeat_interval.as_micros() as u64;
         let wait = Duration::from_micros(self.rng.random_range(pause / 2..pause));
-        self.after(wait, SimEvent::SendHeartbeat { node, life });
+        self.schedule(wait, SimEvent::SendHeartbeat { node, process_id });
     }
 
     /// Sends a heartbeat to the node that the process believes to be the active controller.
@@ -111,16 +112,17 @@ impl World {
             return;
         };
         let applied = self.quorum.log_index(process.image);
-        let controller_life = self.life(controller);
+        let controller_process_id = self.process_id(controller);
         let same = |session: &ControllerSession| {
-            session.controller == controller && session.controller_life == controller_life
+            session.controller == controller
+                && session.controller_process_id == controller_process_id
         };
         let existing = process.session.filter(same);
-        if controller_life == 0
+        if controller_process_id == 0
             || existing.is_none()
                 && !self
                     .network
-                    .connects(node, controller, Traffic::Control, self.now)
+                    .can_connect(node, controller, Traffic::Control, self.now)
         {
             return;
         }
@@ -128,7 +130,7 @@ impl World {
             self.last_connection += 1;
             ControllerSession {
                 controller,
-                controller_life,
+                controller_process_id,
                 connection: ConnectionId(self.last_connection),
             }
         });
@@ -138,7 +140,7 @@ impl World {
         let insists = self.shutdowns.insists(epoch, now);
         let blocked = self
             .network
-            .blocked(node, controller, Traffic::Control, now);
+            .blocked_until(node, controller, Traffic::Control, now);
         let Some(process) = self.process_mut(node) else {
             return;
         };
@@ -154,18 +156,18 @@ impl World {
             stalled_for,
             clock: Some(process.timekeeper.reading(sent, wall)),
         };
-        let sender_life = process.life;
+        let sender_process_id = process.process_id;
         // A blocked connection delivers late, unless it ends before.
-        let wait = blocked.map_or(Duration::ZERO, |until| until - now) + self.delay();
+        let wait = blocked.map_or(Duration::ZERO, |until| until - now) + self.draw_delay();
         let arrives = SimEvent::HeartbeatArrives {
             controller,
-            life: controller_life,
+            process_id: controller_process_id,
             connection: session.connection,
             sent,
-            sender_life,
+            sender_process_id,
             beat,
         };
-        self.after(wait, arrives);
+        self.schedule(wait, arrives);
     }
 
     pub(crate) fn heartbeat_answered(
@@ -175,13 +177,13 @@ impl World {
         answer: &HeartbeatAnswer,
         applied: usize,
     ) {
-        self.take_cluster_time(node, answer.cluster_time, sent);
+        self.update_cluster_time(node, answer.cluster_time, sent);
         let Some(process) = self.process_mut(node) else {
             return;
         };
         process.early_answers.push_back((sent, applied));
         let stops = answer.may_stop && process.wants_shutdown;
-        self.count_contact(node);
+        self.update_controller_contact(node);
         if stops {
             if self.is_blocked(node) {
                 // A blocked replica loop cannot close its logs.
@@ -195,7 +197,7 @@ impl World {
 
     /// As in the shipped shell, an answer counts as contact only once the node's image has reached the one
     /// that the controller had.
-    pub(crate) fn count_contact(&mut self, node: NodeId) {
+    pub(crate) fn update_controller_contact(&mut self, node: NodeId) {
         let Some(process) = self.process_mut(node) else {
             return;
         };
@@ -227,7 +229,7 @@ impl World {
     /// Closes the connection of a process that has ended. After a power loss the controller hears nothing.
     pub(crate) fn end_session(&mut self, node: NodeId, process: &Process) {
         if let Some(session) = process.session
-            && !self.node(node).powered_off
+            && !self.node(node).is_powered_off
         {
             self.connection_breaks(node, session, true);
         }
@@ -237,16 +239,16 @@ impl World {
         let controller = session.controller;
         let reaches = self
             .network
-            .connects(node, controller, Traffic::Control, self.now);
+            .can_connect(node, controller, Traffic::Control, self.now);
         if reaches {
-            let wait = self.delay();
+            let wait = self.draw_delay();
             let ends = SimEvent::ConnectionEnds {
                 controller,
-                life: session.controller_life,
+                process_id: session.controller_process_id,
                 connection: session.connection,
                 reset,
             };
-            self.after(wait, ends);
+            self.schedule(wait, ends);
         }
     }
 
@@ -254,10 +256,9 @@ impl World {
     pub(crate) fn reset_session(&mut self, node: NodeId) {
         let taken = self.process_mut(node).and_then(|p| p.session.take());
         if let Some(session) = taken {
-            note!(
+            trace!(
                 self,
-                None,
-                "node {node}: the connection to its controller is reset"
+                None, "node {node}: the connection to its controller is reset"
             );
             self.connection_breaks(node, session, true);
         }
@@ -271,10 +272,10 @@ impl World {
             return;
         };
         process.wants_shutdown = true;
-        let life = process.life;
+        let process_id = process.process_id;
         let patience = ms(self.rng.random_range(0..300));
         self.shutdowns.on_request(epoch, self.now + patience);
-        note!(self, None, "node {node} wishes to stop");
-        self.after(ms(1), SimEvent::SendHeartbeat { node, life });
+        trace!(self, None, "node {node} wishes to stop");
+        self.schedule(ms(1), SimEvent::SendHeartbeat { node, process_id });
     }
 }

@@ -14,7 +14,7 @@ use crate::checks::observation::{AcceptedSubscription, StepEvent};
 use crate::environment::clock::{ms, us};
 use crate::environment::network::{Stream, StreamToLeader, Traffic};
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -29,58 +29,62 @@ impl World {
             Some(StreamToLeader::Opening) => {}
             Some(StreamToLeader::Open(stream)) => {
                 let stream = *stream;
-                let delay = self.stream_delay();
-                let blocked = self.network.blocked(from, to, Traffic::Replication, now);
+                let delay = self.draw_stream_delay();
+                let blocked = self
+                    .network
+                    .blocked_until(from, to, Traffic::Replication, now);
                 let Some(state) = self.streams.open.get_mut(&stream) else {
                     return;
                 };
                 let arrives = blocked.unwrap_or_default().max(now + delay);
                 state.up_at = state.up_at.max(arrives);
                 let wait = state.up_at - now;
-                self.after(wait, SimEvent::FollowerMessageArrives { stream, message });
+                self.schedule(wait, SimEvent::FollowerMessageArrives { stream, message });
             }
             None => {
                 self.streams
                     .to_leaders
                     .insert((from, to), StreamToLeader::Opening);
-                let life = self.life(from);
-                let wait = self.delay();
+                let process_id = self.process_id(from);
+                let wait = self.draw_delay();
                 let open = SimEvent::OpenStream {
                     follower: from,
-                    life,
+                    process_id,
                     leader: to,
                 };
-                self.after(wait, open);
+                self.schedule(wait, open);
             }
         }
     }
 
     /// Sends a leader's message on a follower's stream; it is lost if the stream has ended.
     pub(crate) fn send_to_follower(&mut self, from: NodeId, stream: StreamId, message: ToFollower) {
-        let (now, life) = (self.now, self.life(from));
-        let delay = self.stream_delay();
+        let (now, process_id) = (self.now, self.process_id(from));
+        let delay = self.draw_stream_delay();
         if let ToFollower::Replica(LeaderMessage::Accepted(accepted)) = &message
             && let Some(state) = self.streams.open.get(&stream)
             && let asked = (state.follower, accepted.subscription)
-            && let Some(asked_epoch) = self.streams.asked.get(&asked).copied()
+            && let Some(requested_epoch) = self.streams.asked.get(&asked).copied()
         {
             let node = from;
             self.step_events
                 .push(StepEvent::SubscriptionAccepted(AcceptedSubscription {
                     node,
-                    asked_epoch,
+                    requested_epoch,
                 }));
         }
         if let Some(state) = self.streams.open.get_mut(&stream)
-            && (state.leader, state.leader_life) == (from, life)
+            && (state.leader, state.leader_process_id) == (from, process_id)
             && state.follower_has_it
         {
             let to = state.follower;
-            let blocked = self.network.blocked(from, to, Traffic::Replication, now);
+            let blocked = self
+                .network
+                .blocked_until(from, to, Traffic::Replication, now);
             let arrives = blocked.unwrap_or_default().max(now + delay);
             state.down_at = state.down_at.max(arrives);
             let wait = state.down_at - now;
-            self.after(wait, SimEvent::LeaderMessageArrives { stream, message });
+            self.schedule(wait, SimEvent::LeaderMessageArrives { stream, message });
         }
     }
 
@@ -89,13 +93,13 @@ impl World {
         let reached = self.process(leader).is_some_and(|process| !process.paused)
             && self
                 .network
-                .connects(follower, leader, Traffic::Replication, self.now);
+                .can_connect(follower, leader, Traffic::Replication, self.now);
         if !reached {
             self.streams.to_leaders.remove(&(follower, leader));
             return self.step_all_replicas(follower, || Event::LeaderStreamClosed { leader });
         }
         // On some streams the leader's first messages take longer.
-        let slow = !self.settling && self.rng.random_bool(0.6);
+        let slow = !self.is_converging && self.rng.random_bool(0.6);
         let slow_start = us(if slow {
             self.rng.random_range(0..25_000)
         } else {
@@ -105,9 +109,9 @@ impl World {
         let stream = StreamId(self.streams.next_stream);
         let state = Stream {
             follower,
-            follower_life: self.life(follower),
+            follower_process_id: self.process_id(follower),
             leader,
-            leader_life: self.life(leader),
+            leader_process_id: self.process_id(leader),
             up_at: self.now,
             down_at: self.now + slow_start,
             follower_has_it: true,
@@ -117,7 +121,7 @@ impl World {
         self.streams
             .to_leaders
             .insert((follower, leader), StreamToLeader::Open(stream));
-        note!(self, None, "stream {}: {follower} -> {leader}", stream.0);
+        trace!(self, None, "stream {}: {follower} -> {leader}", stream.0);
         for (node, peer) in [
             (follower, Peer::Leader(leader)),
             (leader, Peer::Follower(stream)),
@@ -141,8 +145,8 @@ impl World {
         let Some(state) = self.streams.open.get(&stream) else {
             return;
         };
-        let (from, to, life) = (state.follower, state.leader, state.leader_life);
-        if self.life(to) != life {
+        let (from, to, process_id) = (state.follower, state.leader, state.leader_process_id);
+        if self.process_id(to) != process_id {
             return;
         }
         let message = match received {
@@ -161,7 +165,7 @@ impl World {
             self.release_where(|state| (state.follower, state.leader) == (from, to));
         }
         let id = message.partition();
-        note!(
+        trace!(
             self,
             Some(id),
             "{from} -> {to} on {}: {}",
@@ -192,7 +196,7 @@ impl World {
     fn release_where(&mut self, concerned: impl Fn(&Stream) -> bool) {
         for stream in self.streams_where(|state| state.held.is_some() && concerned(state)) {
             let wait = us(self.rng.random_range(0..4_000));
-            self.after(wait, SimEvent::HeldMessageArrives { stream });
+            self.schedule(wait, SimEvent::HeldMessageArrives { stream });
         }
     }
 
@@ -206,7 +210,7 @@ impl World {
             return;
         };
         let wait = us(self.rng.random_range(0..500));
-        self.after(wait, SimEvent::HeldMessageArrives { stream });
+        self.schedule(wait, SimEvent::HeldMessageArrives { stream });
         self.leader_receives(stream, message);
     }
 
@@ -214,8 +218,8 @@ impl World {
         let Some(state) = self.streams.open.get(&stream) else {
             return;
         };
-        let (from, to, life) = (state.leader, state.follower, state.follower_life);
-        if self.life(to) != life || !state.follower_has_it {
+        let (from, to, process_id) = (state.leader, state.follower, state.follower_process_id);
+        if self.process_id(to) != process_id || !state.follower_has_it {
             return;
         }
         let message = match received {
@@ -232,7 +236,7 @@ impl World {
             }
         };
         let id = message.partition();
-        note!(
+        trace!(
             self,
             Some(id),
             "{from} -> {to} on {}: {}",
@@ -252,12 +256,13 @@ impl World {
             return;
         }
         state.follower_has_it = false;
-        let (follower, leader, life) = (state.follower, state.leader, state.follower_life);
+        let (follower, leader, process_id) =
+            (state.follower, state.leader, state.follower_process_id);
         self.streams.congested.remove(&stream);
         let under_way = state.up_at.saturating_sub(self.now);
         let drain_time = if state.held.is_some() {
             under_way + ms(250)
-        } else if self.settling || self.rng.random_bool(0.4) {
+        } else if self.is_converging || self.rng.random_bool(0.4) {
             Duration::ZERO
         } else if self.rng.random_bool(0.5) {
             state.held = Some(VecDeque::new());
@@ -265,10 +270,10 @@ impl World {
         } else {
             under_way
         };
-        let lingers = drain_time + self.delay();
-        self.after(lingers, SimEvent::StreamEndReachesLeader { stream });
-        note!(self, None, "stream {} breaks", stream.0);
-        if self.life(follower) == life {
+        let lingers = drain_time + self.draw_delay();
+        self.schedule(lingers, SimEvent::StreamEndReachesLeader { stream });
+        trace!(self, None, "stream {} breaks", stream.0);
+        if self.process_id(follower) == process_id {
             self.streams.to_leaders.remove(&(follower, leader));
             self.step_all_replicas(follower, || Event::LeaderStreamClosed { leader });
             self.forget_beats(follower, Peer::Leader(leader));
@@ -295,7 +300,7 @@ impl World {
         let Some(state) = self.streams.open.remove(&stream) else {
             return;
         };
-        if self.life(state.leader) == state.leader_life {
+        if self.process_id(state.leader) == state.leader_process_id {
             self.step_all_replicas(state.leader, || Event::FollowerStreamClosed { stream });
             self.forget_beats(state.leader, Peer::Follower(stream));
         }
@@ -315,8 +320,8 @@ impl World {
             .to_leaders
             .retain(|(follower, _), _| *follower != node);
         for stream in self.streams_where(|state| state.follower == node || state.leader == node) {
-            let delay = self.delay();
-            self.after(delay, SimEvent::BreakStream { stream });
+            let delay = self.draw_delay();
+            self.schedule(delay, SimEvent::BreakStream { stream });
         }
     }
 

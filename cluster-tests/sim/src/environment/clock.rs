@@ -41,7 +41,7 @@ pub(crate) struct NodeClock {
     /// The monotonic time at which the run began.
     start: Duration,
     /// Error of the wall clock, in milliseconds.
-    pub(crate) wall_off: i64,
+    pub(crate) wall_error_ms: i64,
 }
 
 impl NodeClock {
@@ -49,7 +49,7 @@ impl NodeClock {
         Self {
             fast,
             start,
-            wall_off: 0,
+            wall_error_ms: 0,
         }
     }
 
@@ -66,7 +66,7 @@ impl NodeClock {
     }
 
     pub(crate) fn wall(&self, world: Duration) -> Timestamp {
-        let millis = true_time(world).millis() + self.wall_off;
+        let millis = true_time(world).millis() + self.wall_error_ms;
         Timestamp::from_millis(millis)
     }
 }

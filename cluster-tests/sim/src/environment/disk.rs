@@ -357,7 +357,7 @@ impl SimDisk {
 
     /// Passes name and content of a folder's files as a power loss would leave them at least, in the order
     /// of their names, beginning with `from`.
-    pub fn look_at_durable(&self, folder: &str, from: &str, mut look: impl FnMut(&str, &[u8])) {
+    pub fn visit_durable_files(&self, folder: &str, from: &str, mut look: impl FnMut(&str, &[u8])) {
         let state = self.state();
         if !state.durable.folders.contains(folder) {
             return;
@@ -371,15 +371,15 @@ impl SimDisk {
         }
     }
 
-    /// Like [`Self::look_at_durable`], but with the durable frames of the journal laid over the files.
-    pub(crate) fn look_at_durable_with_journal(
+    /// Like [`Self::visit_durable_files`], but with the durable frames of the journal laid over the files.
+    pub(crate) fn visit_durable_files_with_journal(
         &self,
         folder: &str,
         from: &str,
         mut look: impl FnMut(&str, &[u8]),
     ) {
         let journal = self.durable_journal();
-        self.look_at_durable(folder, from, |name, bytes| {
+        self.visit_durable_files(folder, from, |name, bytes| {
             let Some(extents) = journal.files.get(&format!("{folder}/{name}")) else {
                 return look(name, bytes);
             };
@@ -431,10 +431,10 @@ impl SimDisk {
         })
     }
 
-    /// The files of [`Self::look_at_durable`], copied.
+    /// The files of [`Self::visit_durable_files`], copied.
     pub fn durable_files(&self, folder: &str) -> Vec<(String, Vec<u8>)> {
         let mut files = Vec::new();
-        self.look_at_durable(folder, "", |name, bytes| {
+        self.visit_durable_files(folder, "", |name, bytes| {
             files.push((name.to_owned(), bytes.to_vec()));
         });
         files
@@ -464,7 +464,7 @@ impl SimDisk {
 
     /// Looks at the disk as if the last flipped bit had not flipped: the replica still counts as having the records, since it
     /// can get them back.
-    pub(crate) fn without_rot<T>(&self, look: impl FnOnce() -> T) -> T {
+    pub(crate) fn without_bit_rot<T>(&self, look: impl FnOnce() -> T) -> T {
         let flip = || {
             let mut state = self.state();
             if let Some(rot) = state.rot {
@@ -478,7 +478,7 @@ impl SimDisk {
     }
 
     /// Flips the bit back.
-    pub(crate) fn heal_rot(&self) {
+    pub(crate) fn undo_bit_rot(&self) {
         let mut state = self.state();
         if let Some(rot) = state.rot.take() {
             state.flip(rot);
@@ -486,7 +486,7 @@ impl SimDisk {
     }
 
     /// The flipped bit is repaired, or counts as damage that the next start finds.
-    pub(crate) fn forget_rot(&self) {
+    pub(crate) fn forget_bit_rot(&self) {
         self.state().rot = None;
     }
 }

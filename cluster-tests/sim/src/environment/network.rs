@@ -18,14 +18,14 @@ pub(crate) enum Traffic {
 
 /// Blocks matching traffic until a time. `None` matches everything.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Rule {
+pub(crate) struct BlockRule {
     pub(crate) from: Option<NodeId>,
     pub(crate) to: Option<NodeId>,
     pub(crate) traffic: Option<Traffic>,
     pub(crate) until: Duration,
 }
 
-impl Rule {
+impl BlockRule {
     fn blocks(&self, from: NodeId, to: NodeId, traffic: Traffic) -> bool {
         self.from.is_none_or(|node| node == from)
             && self.to.is_none_or(|node| node == to)
@@ -35,11 +35,11 @@ impl Rule {
 
 #[derive(Default)]
 pub(crate) struct SimNetwork {
-    rules: Vec<Rule>,
+    rules: Vec<BlockRule>,
 }
 
 impl SimNetwork {
-    pub(crate) fn add(&mut self, rule: Rule) {
+    pub(crate) fn add(&mut self, rule: BlockRule) {
         self.rules.push(rule);
     }
 
@@ -48,7 +48,7 @@ impl SimNetwork {
     }
 
     /// The time until which this traffic is blocked, if it is. A node always reaches itself.
-    pub(crate) fn blocked(
+    pub(crate) fn blocked_until(
         &self,
         from: NodeId,
         to: NodeId,
@@ -64,24 +64,24 @@ impl SimNetwork {
     }
 
     /// Whether a connection can be opened: traffic must pass both ways.
-    pub(crate) fn connects(
+    pub(crate) fn can_connect(
         &self,
         from: NodeId,
         to: NodeId,
         traffic: Traffic,
         now: Duration,
     ) -> bool {
-        self.blocked(from, to, traffic, now).is_none()
-            && self.blocked(to, from, traffic, now).is_none()
+        self.blocked_until(from, to, traffic, now).is_none()
+            && self.blocked_until(to, from, traffic, now).is_none()
     }
 }
 
 /// A replication stream, until both ends have closed it.
 pub(crate) struct Stream {
     pub(crate) follower: NodeId,
-    pub(crate) follower_life: u64,
+    pub(crate) follower_process_id: u64,
     pub(crate) leader: NodeId,
-    pub(crate) leader_life: u64,
+    pub(crate) leader_process_id: u64,
     /// When the last message to the leader arrives; later messages must not overtake it.
     pub(crate) up_at: Duration,
     /// When the last message to the follower arrives.

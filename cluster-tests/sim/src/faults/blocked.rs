@@ -8,8 +8,8 @@ use quorate_types::NodeId;
 
 use crate::cluster::node::BlockedReplicaLoop;
 use crate::events::SimEvent;
-use crate::plan::LastingFault;
-use crate::trace::note;
+use crate::plan::PermanentFault;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -22,24 +22,24 @@ impl World {
             since,
             mail: VecDeque::new(),
         });
-        note!(self, None, "node {node}: its replica loop is blocked");
+        trace!(self, None, "node {node}: its replica loop is blocked");
     }
 
     pub(crate) fn block_replica_loop_for(&mut self, node: NodeId, time: Duration) {
         self.block_replica_loop(node);
-        let life = self.life(node);
-        self.after(time, SimEvent::UnblockReplicaLoop { node, life });
+        let process_id = self.process_id(node);
+        self.schedule(time, SimEvent::UnblockReplicaLoop { node, process_id });
     }
 
     /// Resumes a replica loop: it handles the waiting events, then the latest image.
     pub(crate) fn unblock_replica_loop(&mut self, node: NodeId) {
-        if self.is_blocked_for_good(node) {
+        if self.is_permanently_blocked(node) {
             return;
         }
         let Some(blocked) = self.process_mut(node).and_then(|p| p.blocked.take()) else {
             return;
         };
-        note!(self, None, "node {node}: its replica loop continues");
+        trace!(self, None, "node {node}: its replica loop continues");
         for (id, event) in blocked.mail {
             self.run_replica(node, id, event);
         }
@@ -52,8 +52,8 @@ impl World {
             .is_some_and(|process| process.blocked.is_some())
     }
 
-    pub(crate) fn is_blocked_for_good(&self, node: NodeId) -> bool {
-        self.settling && self.plan.lasting_fault == LastingFault::Blocked(node)
+    pub(crate) fn is_permanently_blocked(&self, node: NodeId) -> bool {
+        self.is_converging && self.plan.permanent_fault == PermanentFault::ReplicaLoopBlocked(node)
     }
 
     /// How long the replica loop has stood still, or a step has waited for the disk, as the node's heartbeats report it.

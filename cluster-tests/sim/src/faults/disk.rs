@@ -13,14 +13,17 @@ use rand::seq::IndexedRandom;
 use crate::cluster::node::Backup;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
     /// Flips a bit in a log, if other replicas have the data: in a closed segment while the process runs, or anywhere while it
     /// is down, also in the journal. Spares the length of a batch: a wrong one in the last batch looks like a torn write.
     pub(crate) fn flip_bit(&mut self, node: NodeId) {
-        if self.node(node).powered_off || !self.others_hold_all(node) || self.node(node).flipped {
+        if self.node(node).is_powered_off
+            || !self.has_redundant_replicas(node)
+            || self.node(node).has_flipped_bit
+        {
             return;
         }
         let found = self.process(node).map(|process| &process.replicas);
@@ -48,14 +51,13 @@ impl World {
         // If records lose both their frame and their sync, recovery cannot tell that they are only in the page cache (J9).
         if flips_journal && !disk.needs_replay_after_failed_sync() {
             let byte = self.journal_rng.random_range(0..journal_len);
-            note!(
+            trace!(
                 self,
-                None,
-                "node {node}: a bit flips in its journal at {byte}"
+                None, "node {node}: a bit flips in its journal at {byte}"
             );
             disk.flip("journal", byte, self.journal_rng.random_range(0..8));
-            disk.forget_rot();
-            self.node_mut(node).flipped = true;
+            disk.forget_bit_rot();
+            self.node_mut(node).has_flipped_bit = true;
             return;
         }
 
@@ -94,14 +96,14 @@ impl World {
         }
         if let Some(place) = places.choose(&mut self.rng).cloned() {
             let byte = self.rng.random_range(place);
-            note!(self, None, "node {node}: a bit flips in {path} at {byte}");
+            trace!(self, None, "node {node}: a bit flips in {path} at {byte}");
             disk.flip(&path, byte, self.rng.random_range(0..8));
             if !runs {
-                disk.forget_rot();
+                disk.forget_bit_rot();
             }
-            self.node_mut(node).flipped = true;
+            self.node_mut(node).has_flipped_bit = true;
             let soon = ms(self.rng.random_range(60..300));
-            self.after(soon, SimEvent::Scrub { node });
+            self.schedule(soon, SimEvent::Scrub { node });
         }
     }
 
@@ -115,8 +117,8 @@ impl World {
     /// Restarts a node with an empty disk.
     pub(crate) fn wipe_disk(&mut self, node: NodeId) {
         self.kill(node);
-        note!(self, None, "node {node}: its disk is replaced");
-        let number = self.node(node).lives + 1;
+        trace!(self, None, "node {node}: its disk is replaced");
+        let number = self.node(node).process_count + 1;
         let state = self.node_mut(node);
         state.take_new_disk(node, number);
         state.last_image = 0;
@@ -124,12 +126,12 @@ impl World {
     }
 
     pub(crate) fn may_be_replaced(&self, node: NodeId) -> bool {
-        let others = self.nodes.values().any(|other| other.replaced);
-        self.others_hold_all(node) && !others
+        let others = self.nodes.values().any(|other| other.has_replaced_disk);
+        self.has_redundant_replicas(node) && !others
     }
 
     fn disk_replaced(&mut self, node: NodeId) {
-        self.node_mut(node).replaced = true;
+        self.node_mut(node).has_replaced_disk = true;
         self.damage_marks.retain(|(at, _)| *at != node);
         for id in self.replicas_on(node) {
             if let Some(monitor) = self.partitions.get_mut(&id) {
@@ -152,7 +154,7 @@ impl World {
         let older = state.backup.as_ref().is_some_and(told);
         if older && self.may_be_replaced(node) {
             self.restore(node);
-        } else if !older && !state.disk_failed && !state.flipped {
+        } else if !older && !state.has_failed_sync && !state.has_flipped_bit {
             let backup = Backup {
                 disk: state.disk.copy(),
                 directory: state.directory,
@@ -172,10 +174,10 @@ impl World {
         state.disk = backup.disk;
         state.seen = backup.seen;
         state.last_image = backup.image;
-        state.flipped = false;
+        state.has_flipped_bit = false;
         // A log may have been marked as damaged when the backup was made.
-        state.may_be_marked = true;
-        note!(self, None, "node {node}: its disk is an older copy");
+        state.may_have_damage_mark = true;
+        trace!(self, None, "node {node}: its disk is an older copy");
         self.disk_replaced(node);
         // Otherwise the others would take the node out of every ISR before it is back.
         if self.rng.random_bool(0.7) {
@@ -190,7 +192,7 @@ impl World {
 
     /// The quorum has recognized the disk as an old backup: the node restarts as if with another disk.
     pub(crate) fn restart_with_new_directory_id(&mut self, node: NodeId) {
-        note!(self, None, "node {node} takes a new directory id");
+        trace!(self, None, "node {node} takes a new directory id");
         if let Some(process) = self.process(node)
             && process.directory_state.note_seen(RaftIndex::ZERO).is_err()
         {
@@ -200,7 +202,7 @@ impl World {
         }
         self.node_mut(node).seen = RaftIndex::ZERO;
         self.kill(node);
-        let number = self.node(node).lives + 1;
+        let number = self.node(node).process_count + 1;
         self.node_mut(node).take_new_id(node, number);
         self.start_later(node);
     }
@@ -220,7 +222,7 @@ impl World {
             let (start, high_watermark) = (log.start().batch.get(), log.high_watermark().get());
             if high_watermark > start {
                 let number = self.rng.random_range(start..=high_watermark);
-                note!(self, Some(id), "node {node}: retention up to {number}");
+                trace!(self, Some(id), "node {node}: retention up to {number}");
                 let offset = Offset::new(number);
                 let replica = self.process(node).and_then(|p| p.replicas.get(&id));
                 if let Some(core) = replica.map(|held| &held.core)
@@ -228,7 +230,7 @@ impl World {
                     && let Ok(batch) = core.log().base_of_batch_at(offset)
                 {
                     if let Some(monitor) = self.partitions.get_mut(&id) {
-                        monitor.protection.on_delete_request(offset);
+                        monitor.retention_safety.on_delete_request(offset);
                     }
                     let start = LogStart { offset, batch };
                     self.step_replica(node, id, Event::DeleteBefore { epoch, start });

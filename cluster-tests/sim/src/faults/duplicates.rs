@@ -12,7 +12,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::environment::network::Traffic;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// The average number of events between two duplicates.
@@ -97,7 +97,7 @@ impl World {
             other != node
                 && self
                     .network
-                    .connects(other, node, Traffic::Control, self.now)
+                    .can_connect(other, node, Traffic::Control, self.now)
         });
         match self.process(node) {
             Some(_) if !is_reachable && self.nodes.len() > 1 => Sighting::Absent,
@@ -142,14 +142,14 @@ impl World {
         }
 
         let was_damaged: Vec<_> = self.partitions.values().map(|it| it.damaged).collect();
-        self.node_mut(node).replaced = true;
+        self.node_mut(node).has_replaced_disk = true;
         for id in self.replicas_on(node) {
             if let Some(monitor) = self.partitions.get_mut(&id) {
                 monitor.damaged = true;
             }
         }
 
-        note!(self, None, "node {node}: a second process registers");
+        trace!(self, None, "node {node}: a second process registers");
         let outcome = self.apply_now(Command::RegisterBroker(registration));
         if matches!(outcome, Outcome::Registered { .. }) {
             self.counts.takeovers += 1;
@@ -157,7 +157,7 @@ impl World {
         }
 
         // Nothing was replaced, so the checkers need not tolerate a loss.
-        self.node_mut(node).replaced = false;
+        self.node_mut(node).has_replaced_disk = false;
         for (monitor, damaged) in self.partitions.values_mut().zip(was_damaged) {
             monitor.damaged = damaged;
         }

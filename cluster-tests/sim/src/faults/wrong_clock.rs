@@ -11,8 +11,8 @@ use rand::seq::SliceRandom;
 
 use crate::environment::clock::{draw_clock_error, ms, true_time};
 use crate::events::SimEvent;
-use crate::plan::{LastingFault, SESSION};
-use crate::trace::note;
+use crate::plan::{PermanentFault, SESSION_TIMEOUT};
+use crate::trace::trace;
 use crate::world::World;
 
 /// The delays of heartbeats cannot explain a cluster time that lags by more than this.
@@ -26,12 +26,11 @@ impl World {
         };
         let node = wrong.node;
         let error = draw_clock_error(&mut wrong.rng);
-        note!(
+        trace!(
             self,
-            None,
-            "node {node}: its wall clock is off by {error} ms"
+            None, "node {node}: its wall clock is off by {error} ms"
         );
-        self.node_mut(node).clock.wall_off = error;
+        self.node_mut(node).clock.wall_error_ms = error;
     }
 
     /// Lets the wrong clock jump. Often it is then the only one for a moment: one other node is paused and fenced, and the
@@ -54,22 +53,22 @@ impl World {
         self.fence_live_broker(others[0]);
         for &node in &others[1..] {
             self.kill(node);
-            self.after(downtime, SimEvent::Start { node });
+            self.schedule(downtime, SimEvent::Start { node });
         }
         self.shorten_retention();
     }
 
     /// Corrects the wrong clock if a lasting fault could leave too few correct ones. Otherwise it must not hold anything up.
-    pub(crate) fn settle_wrong_clock(&mut self) {
+    pub(crate) fn correct_wrong_clock(&mut self) {
         if let Some(wrong) = &self.wrong_clock
-            && self.plan.lasting_fault != LastingFault::Nothing
+            && self.plan.permanent_fault != PermanentFault::None
         {
-            self.node_mut(wrong.node).clock.wall_off = 0;
+            self.node_mut(wrong.node).clock.wall_error_ms = 0;
         }
     }
 
     /// Passes the time in the controller's response to a node.
-    pub(crate) fn take_cluster_time(&mut self, node: NodeId, time: ClusterTime, sent: Duration) {
+    pub(crate) fn update_cluster_time(&mut self, node: NodeId, time: ClusterTime, sent: Duration) {
         let clock = self.clock_of(node);
         if let Some(process) = self.process_mut(node) {
             process.timekeeper.on_response(time, sent, clock);
@@ -107,7 +106,7 @@ impl World {
         }
 
         let has_ages = self.setting_changes.is_some() || self.remote.is_some();
-        if has_ages && now.saturating_sub(process.controller_contact) <= SESSION {
+        if has_ages && now.saturating_sub(process.controller_contact) <= SESSION_TIMEOUT {
             ClusterTime::exactly(true_time(self.now))
         } else {
             ClusterTime::Estimated(true_time(self.now))

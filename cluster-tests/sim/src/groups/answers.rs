@@ -11,8 +11,8 @@ use super::calls::CallBody;
 use super::{Call, CallId, GroupEvent, Groups, Reply, partition_names};
 use crate::environment::clock::us;
 use crate::events::SimEvent;
-use crate::invariants::groups::g01_single_ownership as single_ownership;
-use crate::trace::note;
+use crate::invariants::groups::i47_single_ownership as single_ownership;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -29,13 +29,13 @@ impl World {
             // An operator's call, sent in the name of a seat.
             return;
         }
-        let (seat, life) = (call.seat, call.life);
+        let (seat, process_id) = (call.seat, call.process_id);
         let sleeping = reply.clone();
         let again = || GroupEvent::ReplyArrives {
             call: id,
             reply: sleeping,
         };
-        if !self.is_awake(seat, life, again) {
+        if !self.is_awake(seat, process_id, again) {
             return;
         }
         if call.connection.is_some() {
@@ -60,8 +60,8 @@ impl World {
     }
 
     fn heartbeat_accepted(&mut self, call: &Call, answer: Answer) {
-        let (now, seat, life) = (self.now, call.seat, call.life);
-        let settling = self.settling;
+        let (now, seat, process_id) = (self.now, call.seat, call.process_id);
+        let is_converging = self.is_converging;
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -73,20 +73,20 @@ impl World {
         let revoked = member.core.on_answer(call.incarnation, call.sent, answer);
         let taken = member.core.take_assigned().into_iter();
         let assigned: Vec<TopicPartition> = taken.map(|(partition, _)| partition).collect();
-        let slow = !settling && rng.random_bool(plan.slow_to_give_up);
+        let slow = !is_converging && rng.random_bool(plan.slow_to_give_up);
         let most = if slow { 400_000 } else { 2_000 };
         let mut ends = Vec::new();
         for partition in revoked {
             let wait = us(rng.random_range(0..most));
             let given_up = GroupEvent::RevocationDone {
                 seat,
-                life,
+                process_id,
                 partition,
             };
             ends.push((wait, given_up));
         }
         if !assigned.is_empty() {
-            note!(
+            trace!(
                 self,
                 None,
                 "member {} has {} at epoch {}",
@@ -95,13 +95,13 @@ impl World {
                 member.core.epoch()
             );
         }
-        self.counts.taken += assigned.len() as u64;
+        self.counts.assigned += assigned.len() as u64;
         let checked = single_ownership::check(&groups.seats, seat, &assigned, now);
         if let Err((partition, why)) = checked {
             self.report_violation(Some(partition), why);
         }
         for (wait, event) in ends {
-            self.after(wait, SimEvent::Group(event));
+            self.schedule(wait, SimEvent::Group(event));
         }
         if !assigned.is_empty() {
             self.fetch(seat);
@@ -121,7 +121,7 @@ impl World {
                 };
                 let member = &mut groups.seats[seat];
                 if beat.member == *member.core.id() {
-                    note!(self, None, "member {} hears that it is none", beat.member);
+                    trace!(self, None, "member {} hears that it is none", beat.member);
                     member.join_as_new_member();
                 }
             }

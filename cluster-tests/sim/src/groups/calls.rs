@@ -46,7 +46,7 @@ pub(super) enum Route {
 pub(crate) struct Call {
     pub(crate) seat: usize,
     /// The number of the program that called.
-    pub(super) life: u64,
+    pub(super) process_id: u64,
     pub(super) group: usize,
     pub(super) to: NodeId,
     /// Set if the caller is a Kafka consumer.
@@ -71,12 +71,12 @@ pub(crate) enum Reply {
 
 impl Groups {
     /// The delay of a message; none if it is lost.
-    fn message_delay(&mut self, route: Route, settling: bool) -> Option<Duration> {
+    fn message_delay(&mut self, route: Route, is_converging: bool) -> Option<Duration> {
         let lost = match route {
             Route::Connection => self.plan.lost / 5.0,
             Route::Forwarded | Route::Direct => self.plan.lost,
         };
-        if !settling && self.rng.random_bool(lost) {
+        if !is_converging && self.rng.random_bool(lost) {
             return None;
         }
         let (often, longest) = match route {
@@ -84,19 +84,19 @@ impl Groups {
             Route::Direct => (self.plan.slow, 250_000),
             Route::Connection => (self.plan.slow / 5.0, 250_000),
         };
-        let slow = !settling && self.rng.random_bool(often);
+        let slow = !is_converging && self.rng.random_bool(often);
         let most = if slow { longest } else { 1_500 };
         Some(us(self.rng.random_range(50..most)))
     }
 
     /// The delays of a message and its repeats; none if it is lost.
-    pub(super) fn arrival_delays(&mut self, route: Route, settling: bool) -> Vec<Duration> {
-        let twice = !settling
+    pub(super) fn arrival_delays(&mut self, route: Route, is_converging: bool) -> Vec<Duration> {
+        let twice = !is_converging
             && !matches!(route, Route::Connection)
             && self.rng.random_bool(self.plan.twice);
         let tries = if twice { 2 } else { 1 };
         (0..tries)
-            .filter_map(|_| self.message_delay(route, settling))
+            .filter_map(|_| self.message_delay(route, is_converging))
             .collect()
     }
 

@@ -177,7 +177,7 @@ impl World {
         if let Some(program) = &mut member.classic {
             program.has_assignment = true;
         }
-        self.counts.taken += member.core.owned().count() as u64;
+        self.counts.assigned += member.core.owned().count() as u64;
         let group = (member.group, generation);
         if let Some(plan) = number
             && let Err(why) = groups.generations.assign(group, plan)

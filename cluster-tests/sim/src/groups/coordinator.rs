@@ -20,7 +20,7 @@ use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::outcomes::refused_items;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 const TICK: Duration = ms(10);
@@ -29,7 +29,7 @@ const AT_A_TIME: usize = 4;
 
 impl World {
     /// The coordinator for a new process.
-    pub(crate) fn host_groups(&self, node: NodeId, clock: Duration) -> Option<Box<GroupHost>> {
+    pub(crate) fn new_group_host(&self, node: NodeId, clock: Duration) -> Option<Box<GroupHost>> {
         let timing = self.groups.as_ref()?.plan.timing;
         let started_at = clock.saturating_sub(ms(1));
         let coordinator = Coordinator::new(node, timing, ms(1));
@@ -45,21 +45,21 @@ impl World {
         }))
     }
 
-    pub(crate) fn group_event(&mut self, event: GroupEvent) {
+    pub(crate) fn handle_group_event(&mut self, event: GroupEvent) {
         match event {
-            GroupEvent::MemberTurn { seat, life } => self.member_turn(seat, life),
+            GroupEvent::MemberTurn { seat, process_id } => self.member_turn(seat, process_id),
             GroupEvent::StartMember { seat } => self.member_starts(seat),
             GroupEvent::RevocationDone {
                 seat,
-                life,
+                process_id,
                 partition,
-            } => self.revocation_done(seat, life, partition),
-            GroupEvent::Reconciled { seat, life } => self.reconciled(seat, life),
+            } => self.revocation_done(seat, process_id, partition),
+            GroupEvent::Reconciled { seat, process_id } => self.reconciled(seat, process_id),
             GroupEvent::CallArrives { call } => self.call_arrives(call),
             GroupEvent::ReplyArrives { call, reply } => self.reply_arrives(call, reply),
-            GroupEvent::Tick { node, life } => {
+            GroupEvent::Tick { node, process_id } => {
                 self.with_coordinator(node, |coordinator, cx, out| coordinator.tick(cx, out));
-                self.after(TICK, SimEvent::Group(GroupEvent::Tick { node, life }));
+                self.schedule(TICK, SimEvent::Group(GroupEvent::Tick { node, process_id }));
             }
             GroupEvent::Propose { node, .. } => self.propose_for_groups(node),
             GroupEvent::ReadConfirmed { node, call, .. } => self.read_confirmed(node, call),
@@ -68,11 +68,11 @@ impl World {
         }
     }
 
-    pub(crate) fn groups_start(&mut self, node: NodeId) {
-        let life = self.life(node);
+    pub(crate) fn start_coordinator(&mut self, node: NodeId) {
+        let process_id = self.process_id(node);
         if self.groups.is_some() {
-            self.groups_take_image(node);
-            self.after(TICK, SimEvent::Group(GroupEvent::Tick { node, life }));
+            self.update_coordinator_image(node);
+            self.schedule(TICK, SimEvent::Group(GroupEvent::Tick { node, process_id }));
         }
     }
 
@@ -106,7 +106,7 @@ impl World {
         Some(Arc::clone(&self.quorum.images[process.image]))
     }
 
-    pub(crate) fn groups_take_image(&mut self, node: NodeId) {
+    pub(crate) fn update_coordinator_image(&mut self, node: NodeId) {
         if self.groups.is_none() {
             return;
         }
@@ -202,7 +202,7 @@ impl World {
         match action {
             Action::AnswerClassic { request, result } => {
                 if let Some(call) = self.answered(node, request) {
-                    note!(self, None, "node {node} answers {call:?}: {result:?}");
+                    trace!(self, None, "node {node} answers {call:?}: {result:?}");
                     if !self.is_on_connection(call) {
                         self.reply(call, Reply::Classic(result));
                     } else if let Some(reply) = self.classic_response(node, call, result) {
@@ -228,13 +228,13 @@ impl World {
                 };
                 match &result {
                     Err(error) => {
-                        note!(self, None, "node {node} refuses {call:?}: {error}");
+                        trace!(self, None, "node {node} refuses {call:?}: {error}");
                         if let GroupError::UnknownMember(member) = error {
                             self.judge_member(node, call, member);
                         }
                     }
                     Ok(answer) => {
-                        note!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
+                        trace!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
                     }
                 }
                 if !self.is_on_connection(call) {
@@ -275,7 +275,7 @@ impl World {
     }
 
     pub(super) fn propose_soon(&mut self, node: NodeId) {
-        let life = self.life(node);
+        let process_id = self.process_id(node);
         let Some(host) = self.host(node) else {
             return;
         };
@@ -283,7 +283,10 @@ impl World {
             && let Some(groups) = &mut self.groups
         {
             let wait = us(groups.rng.random_range(0..1_500));
-            self.after(wait, SimEvent::Group(GroupEvent::Propose { node, life }));
+            self.schedule(
+                wait,
+                SimEvent::Group(GroupEvent::Propose { node, process_id }),
+            );
         }
     }
 

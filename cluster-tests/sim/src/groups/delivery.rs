@@ -10,11 +10,16 @@ use crate::world::World;
 
 impl World {
     /// The node that an event is for, and the process number if only that process may take it.
-    pub(crate) fn addressee_in_groups(&self, event: &GroupEvent) -> Option<(NodeId, Option<u64>)> {
+    pub(crate) fn recipient_of_group_event(
+        &self,
+        event: &GroupEvent,
+    ) -> Option<(NodeId, Option<u64>)> {
         match event {
-            GroupEvent::Tick { node, life }
-            | GroupEvent::Propose { node, life }
-            | GroupEvent::ReadConfirmed { node, life, .. } => Some((*node, Some(*life))),
+            GroupEvent::Tick { node, process_id }
+            | GroupEvent::Propose { node, process_id }
+            | GroupEvent::ReadConfirmed {
+                node, process_id, ..
+            } => Some((*node, Some(*process_id))),
             GroupEvent::CallArrives { call } => {
                 let groups = self.groups.as_ref()?;
                 Some((groups.calls.get(call)?.to, None))
@@ -40,7 +45,7 @@ impl World {
         connection: Option<Connection>,
         body: CallBody,
     ) -> Option<CallId> {
-        let (now, settling) = (self.now, self.settling);
+        let (now, is_converging) = (self.now, self.is_converging);
         let route = match body {
             _ if connection.is_some() => Route::Connection,
             CallBody::Commit(..) | CallBody::Delete => Route::Forwarded,
@@ -52,7 +57,7 @@ impl World {
         let member = &groups.seats[seat];
         let call = Call {
             seat,
-            life: member.life,
+            process_id: member.process_id,
             group: member.group,
             to,
             connection,
@@ -66,7 +71,7 @@ impl World {
         let mut ways = if cut {
             Vec::new()
         } else {
-            groups.arrival_delays(route, settling)
+            groups.arrival_delays(route, is_converging)
         };
         if is_commit && let Some(program) = &mut groups.seats[seat].classic {
             ways.truncate(1);
@@ -76,7 +81,7 @@ impl World {
             }
         }
         for wait in ways {
-            self.after(wait, SimEvent::Group(GroupEvent::CallArrives { call: id }));
+            self.schedule(wait, SimEvent::Group(GroupEvent::CallArrives { call: id }));
         }
         Some(id)
     }
@@ -88,7 +93,7 @@ impl World {
     }
 
     pub(super) fn reply(&mut self, call: CallId, reply: Reply) {
-        let (now, settling) = (self.now, self.settling);
+        let (now, is_converging) = (self.now, self.is_converging);
         let Some(groups) = self.groups.as_mut() else {
             return;
         };
@@ -99,14 +104,14 @@ impl World {
         let ways = if groups.is_cut(sent.seat, sent.to, now) {
             Vec::new()
         } else {
-            groups.arrival_delays(route, settling)
+            groups.arrival_delays(route, is_converging)
         };
         for wait in ways {
             let answered = GroupEvent::ReplyArrives {
                 call,
                 reply: Box::new(reply.clone()),
             };
-            self.after(wait, SimEvent::Group(answered));
+            self.schedule(wait, SimEvent::Group(answered));
         }
     }
 }

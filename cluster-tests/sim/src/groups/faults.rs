@@ -10,24 +10,24 @@ use rand::seq::IndexedRandom;
 use super::calls::CallBody;
 use super::{CallId, GroupEvent};
 use crate::environment::clock::us;
-use crate::environment::network::{Rule, Traffic};
+use crate::environment::network::{BlockRule, Traffic};
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
     pub(super) fn group_fault(&mut self) {
         let nodes = self.plan.nodes;
         let now = self.now;
-        if self.settling {
+        if self.is_converging {
             return;
         }
         let Some(groups) = &mut self.groups else {
             return;
         };
-        let gap = groups.plan.fault_gap.as_micros() as u64;
+        let gap = groups.plan.max_fault_gap.as_micros() as u64;
         let again = us(groups.rng.random_range(gap / 4..=gap));
-        self.after(again, SimEvent::Group(GroupEvent::Fault));
+        self.schedule(again, SimEvent::Group(GroupEvent::Fault));
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -44,15 +44,15 @@ impl World {
         let (id, to) = (member.id().clone(), member.to);
         match kind {
             0 if member.up => {
-                note!(self, None, "member {id} is killed");
+                trace!(self, None, "member {id} is killed");
                 self.end_member(seat);
             }
             1..=3 => {
-                note!(self, None, "member {id} sleeps");
+                trace!(self, None, "member {id} sleeps");
                 member.paused_until = member.paused_until.max(until);
             }
             4 | 5 => {
-                note!(self, None, "member {id} does not reach node {node}");
+                trace!(self, None, "member {id} does not reach node {node}");
                 groups.cut(seat, node, until);
             }
             6 | 7 => self.isolate_coordinator(),
@@ -88,9 +88,9 @@ impl World {
             };
             groups.seats[seat].up = false;
             let back = us(away + groups.rng.random_range(0..50_000));
-            self.after(back, SimEvent::Group(GroupEvent::StartMember { seat }));
+            self.schedule(back, SimEvent::Group(GroupEvent::StartMember { seat }));
         }
-        self.after(
+        self.schedule(
             wait,
             SimEvent::Group(GroupEvent::DeleteGroup { group, tries }),
         );
@@ -102,7 +102,7 @@ impl World {
             world.quorum.latest().coordinator(id).coordinator
         };
         let coordinator = coordinator_in(self);
-        let Some(groups) = self.groups.as_mut().filter(|_| !self.settling) else {
+        let Some(groups) = self.groups.as_mut().filter(|_| !self.is_converging) else {
             return;
         };
         let wait = us(groups.rng.random_range(2_000..60_000));
@@ -111,14 +111,14 @@ impl World {
         let mut seats = groups.seats.iter();
         let found = seats.position(|member| member.group == group);
         if let Some((seat, node)) = found.zip(coordinator) {
-            note!(self, None, "an operator deletes group {group}");
+            trace!(self, None, "an operator deletes group {group}");
             self.call_node(seat, node, CallBody::Delete);
             if resets {
                 self.set_offsets(seat, node);
             }
         }
         if let Some(left) = tries.checked_sub(1).filter(|left| *left > 0) {
-            self.after(
+            self.schedule(
                 wait,
                 SimEvent::Group(GroupEvent::DeleteGroup { group, tries: left }),
             );
@@ -136,9 +136,9 @@ impl World {
         let Some(node) = group.and_then(|id| image.coordinator(id).coordinator) else {
             return;
         };
-        note!(self, None, "node {node} coordinates, and is cut off");
+        trace!(self, None, "node {node} coordinates, and is cut off");
         for (from, to) in [(Some(node), None), (None, Some(node))] {
-            self.network.add(Rule {
+            self.network.add(BlockRule {
                 from,
                 to,
                 traffic: Some(Traffic::Control),
@@ -181,7 +181,7 @@ impl World {
     }
 
     /// Ends the faults of groups: some members stop for good, the others run.
-    pub(crate) fn settle_groups(&mut self) {
+    pub(crate) fn end_group_faults(&mut self) {
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -199,7 +199,7 @@ impl World {
             }
         }
         for (seat, wait) in start {
-            self.after(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
+            self.schedule(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
         }
     }
 }

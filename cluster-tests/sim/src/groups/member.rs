@@ -17,7 +17,7 @@ use super::{Consumer, KafkaPlan, ProtocolKind};
 use crate::environment::clock::{NodeClock, ms};
 
 /// A place in a group that one program after another takes, like the slot of a worker process.
-pub(crate) struct Seat {
+pub(crate) struct MemberSlot {
     pub(crate) group: usize,
     number: usize,
     pub(super) profile: MemberProfile,
@@ -26,7 +26,7 @@ pub(crate) struct Seat {
     /// that heartbeats report its records as in use.
     pub(super) long_polls: bool,
     /// Number of programs started so far.
-    pub(super) life: u64,
+    pub(super) process_id: u64,
     pub(crate) up: bool,
     /// No program starts in this seat again.
     pub(super) ended: bool,
@@ -55,7 +55,7 @@ pub(crate) struct Seat {
     pub(crate) has_late_request: bool,
 }
 
-impl Seat {
+impl MemberSlot {
     pub(super) fn all(plan: &GroupsPlan, rng: &mut StdRng) -> Vec<Self> {
         let groups = plan.groups.iter().enumerate();
         groups
@@ -94,7 +94,7 @@ impl Seat {
             profile,
             clock,
             long_polls: rng.random_bool(0.5),
-            life: 0,
+            process_id: 0,
             up: false,
             ended: false,
             paused_until: Duration::ZERO,
@@ -120,7 +120,7 @@ impl Seat {
 
     /// Starts a program, which knows nothing of the one before it.
     pub(super) fn start(&mut self, topics: BTreeSet<TopicName>) {
-        self.life += 1;
+        self.process_id += 1;
         self.up = true;
         self.paused_until = Duration::ZERO;
         self.deferred_until = Duration::ZERO;

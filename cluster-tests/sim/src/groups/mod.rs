@@ -33,7 +33,7 @@ pub(super) use describe::{describe_changes, describe_commits, describe_request, 
 pub(super) use kafka::{
     Connection, Consumer, EncodedSubscriptions, HeartbeatResponse, KafkaPlan, ProtocolKind,
 };
-pub(super) use member::Seat;
+pub(super) use member::MemberSlot;
 pub(super) use plan::GroupsPlan;
 pub(super) use shell::{GroupHost, GroupProposal};
 
@@ -47,7 +47,7 @@ pub(super) enum GroupEvent {
     /// A member reads, sends its heartbeat and perhaps commits or leaves.
     MemberTurn {
         seat: usize,
-        life: u64,
+        process_id: u64,
     },
     StartMember {
         seat: usize,
@@ -55,13 +55,13 @@ pub(super) enum GroupEvent {
     /// A program has processed its records of a revoked partition.
     RevocationDone {
         seat: usize,
-        life: u64,
+        process_id: u64,
         partition: TopicPartition,
     },
     /// A Kafka consumer has changed to its new assignment.
     Reconciled {
         seat: usize,
-        life: u64,
+        process_id: u64,
     },
     CallArrives {
         call: CallId,
@@ -73,17 +73,17 @@ pub(super) enum GroupEvent {
     /// A coordinator checks its deadlines.
     Tick {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     /// A node proposes the next of its coordinator's changes and commits.
     Propose {
         node: NodeId,
-        life: u64,
+        process_id: u64,
     },
     /// The quorum has told a node its last index, so that the node can serve a fetch of offsets.
     ReadConfirmed {
         node: NodeId,
-        life: u64,
+        process_id: u64,
         call: CallId,
     },
     /// An operator asks for the deletion of a group, `tries` times in all.
@@ -109,7 +109,7 @@ pub(super) struct Groups {
     pub(super) plan: GroupsPlan,
     /// Those with members come first.
     pub(super) ids: Vec<GroupId>,
-    pub(super) seats: Vec<Seat>,
+    pub(super) seats: Vec<MemberSlot>,
     pub(super) calls: BTreeMap<CallId, Call>,
     next_call: u64,
     next_request: u64,
@@ -146,7 +146,7 @@ impl Groups {
         let ids: Vec<GroupId> = each.collect();
         let has_kafka = plan.groups[KAFKA_GROUP].kafka.is_some();
         let offsets = CommittedOffsets::except(has_kafka.then(|| ids[KAFKA_GROUP].clone()));
-        let seats = Seat::all(&plan, &mut rng);
+        let seats = MemberSlot::all(&plan, &mut rng);
         Some(Box::new(Self {
             rng,
             plan,
@@ -170,7 +170,7 @@ impl Groups {
     }
 
     /// The seats of a group whose programs run or will start again.
-    pub(super) fn running_seats(&self, group: usize) -> impl Iterator<Item = &Seat> {
+    pub(super) fn running_seats(&self, group: usize) -> impl Iterator<Item = &MemberSlot> {
         let seats = self.seats.iter();
         seats.filter(move |seat| seat.group == group && !seat.has_ended())
     }

@@ -95,13 +95,19 @@ impl World {
             Some(Err(elsewhere)) => self.reply(call, elsewhere),
             Some(Ok(_)) => {
                 let leader = self.quorum.election.leader;
-                let reached = leader
-                    .is_some_and(|id| self.network.connects(node, id, Traffic::Control, self.now));
+                let reached = leader.is_some_and(|id| {
+                    self.network
+                        .can_connect(node, id, Traffic::Control, self.now)
+                });
                 if reached {
-                    let life = self.life(node);
-                    let wait = self.quorum_wait() + self.delay();
-                    let confirmed = GroupEvent::ReadConfirmed { node, life, call };
-                    self.after(wait, SimEvent::Group(confirmed));
+                    let process_id = self.process_id(node);
+                    let wait = self.quorum_wait() + self.draw_delay();
+                    let confirmed = GroupEvent::ReadConfirmed {
+                        node,
+                        process_id,
+                        call,
+                    };
+                    self.schedule(wait, SimEvent::Group(confirmed));
                 }
             }
         }

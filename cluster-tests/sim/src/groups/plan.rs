@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 
 use super::{KAFKA_GROUP, KafkaPlan};
 use crate::environment::clock::ms;
-use crate::plan::SESSION;
+use crate::plan::SESSION_TIMEOUT;
 
 /// One run in `ONE_IN` has groups. One in `ONE_IN` of these deletes them, another one has a classic group, and a
 /// third one has more groups than allowed. The other runs stay as they were before there were groups: some of their
@@ -48,7 +48,7 @@ pub(crate) struct GroupsPlan {
     /// All members of a group may stop at once, and an operator then deletes the group.
     pub(super) deletes: bool,
     /// The longest gap between two faults of groups.
-    pub(super) fault_gap: Duration,
+    pub(super) max_fault_gap: Duration,
     /// The largest drift of a member's clock, in parts per thousand.
     pub(super) drift: i64,
 }
@@ -126,7 +126,7 @@ impl GroupsPlan {
                 _ => groups.len() + 1,
             },
             heartbeat_interval: ms(rng.random_range(10..25)),
-            controller_timeout: SESSION,
+            controller_timeout: SESSION_TIMEOUT,
             first_join_delay: ms(20),
             ..GroupTiming::default()
         };
@@ -140,7 +140,7 @@ impl GroupsPlan {
             slow_to_give_up: pick(rng, [0.1, 0.5, 0.9]),
             leaves: pick(rng, [0.0, 0.02, 0.06]),
             changes_topics: pick(rng, [0.0, 0.03, 0.15]),
-            fault_gap: ms([25, 60, 150][rng.random_range(0..3)]),
+            max_fault_gap: ms([25, 60, 150][rng.random_range(0..3)]),
             drift: [0, 30, 60][rng.random_range(0..3)],
             deletes: (seed / ONE_IN).is_multiple_of(ONE_IN),
         }

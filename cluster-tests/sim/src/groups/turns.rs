@@ -13,7 +13,7 @@ use super::{GroupEvent, Groups, ProtocolKind};
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::groups::member::missing_topic;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// Unanswered heartbeats after which a member tries another node.
@@ -21,7 +21,7 @@ const PATIENCE: u32 = 3;
 
 impl World {
     /// Schedules the start of all members, and the first fault.
-    pub(crate) fn groups_begin(&mut self) {
+    pub(crate) fn start_groups(&mut self) {
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -32,11 +32,11 @@ impl World {
             let latest = if has_kafka { 150_000 } else { 60_000 };
             begin.push((seat, us(groups.rng.random_range(0..latest))));
         }
-        let first_fault = groups.plan.fault_gap;
+        let first_fault = groups.plan.max_fault_gap;
         for (seat, wait) in begin {
-            self.after(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
+            self.schedule(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
         }
-        self.after(first_fault, SimEvent::Group(GroupEvent::Fault));
+        self.schedule(first_fault, SimEvent::Group(GroupEvent::Fault));
     }
 
     /// Draws the topics that a program subscribes to; mostly all.
@@ -71,7 +71,7 @@ impl World {
         }
         member.to = to;
         let kind = match &groups.plan.groups[member.group].kafka {
-            Some(plan) => plan.draw_protocol(self.now, self.settling, &mut groups.rng),
+            Some(plan) => plan.draw_protocol(self.now, self.is_converging, &mut groups.rng),
             None => ProtocolKind::Grpc,
         };
         self.start_program(seat, topics, kind);
@@ -91,16 +91,16 @@ impl World {
         if let Some(plan) = &groups.plan.groups[member.group].kafka {
             member.use_protocol(kind, plan, &mut groups.rng);
         }
-        let life = member.life;
-        note!(self, None, "member {} starts: {kind:?}", member.id());
-        self.member_turn(seat, life);
+        let process_id = member.process_id;
+        trace!(self, None, "member {} starts: {kind:?}", member.id());
+        self.member_turn(seat, process_id);
     }
 
     /// Whether the program can handle an event now. Defers the event if the program sleeps.
     pub(super) fn is_awake(
         &mut self,
         seat: usize,
-        life: u64,
+        process_id: u64,
         event: impl FnOnce() -> GroupEvent,
     ) -> bool {
         let now = self.now;
@@ -108,13 +108,13 @@ impl World {
             return false;
         };
         let member = &mut groups.seats[seat];
-        if !member.up || member.life != life {
+        if !member.up || member.process_id != process_id {
             return false;
         }
         if member.paused_until > now {
             member.deferred_until = member.deferred_until.max(member.paused_until);
             let wait = member.paused_until - now;
-            self.after(wait, SimEvent::Group(event()));
+            self.schedule(wait, SimEvent::Group(event()));
             return false;
         }
         // A program does this before anything else.
@@ -122,11 +122,14 @@ impl World {
         true
     }
 
-    pub(crate) fn member_turn(&mut self, seat: usize, life: u64) {
-        if !self.is_awake(seat, life, || GroupEvent::MemberTurn { seat, life }) {
+    pub(crate) fn member_turn(&mut self, seat: usize, process_id: u64) {
+        if !self.is_awake(seat, process_id, || GroupEvent::MemberTurn {
+            seat,
+            process_id,
+        }) {
             return;
         }
-        let (now, settling) = (self.now, self.settling);
+        let (now, is_converging) = (self.now, self.is_converging);
         let Some(groups) = &mut self.groups else {
             return;
         };
@@ -141,9 +144,9 @@ impl World {
         let must_commit = member.core.has_revoked();
         let pause = plan.timing.heartbeat_interval.as_micros() as u64;
         let wait = us(rng.random_range(pause / 2..=pause));
-        let leaves = !settling && rng.random_bool(plan.leaves);
+        let leaves = !is_converging && rng.random_bool(plan.leaves);
         let for_now = member.is_static() && rng.random_bool(0.7);
-        let other_topics = !settling && rng.random_bool(plan.changes_topics);
+        let other_topics = !is_converging && rng.random_bool(plan.changes_topics);
         let commits = rng.random_bool(0.35) || must_commit;
         let is_kafka = member.kafka.is_some();
         if !is_kafka {
@@ -171,7 +174,10 @@ impl World {
         } else {
             self.send_member_heartbeat(seat, Leave::No);
         }
-        self.after(wait, SimEvent::Group(GroupEvent::MemberTurn { seat, life }));
+        self.schedule(
+            wait,
+            SimEvent::Group(GroupEvent::MemberTurn { seat, process_id }),
+        );
     }
 
     pub(super) fn send_member_heartbeat(&mut self, seat: usize, leave: Leave) {
@@ -224,7 +230,7 @@ impl World {
             return;
         };
         let member = &groups.seats[seat];
-        note!(self, None, "member {} leaves: {leave:?}", member.id());
+        trace!(self, None, "member {} leaves: {leave:?}", member.id());
         if member.kafka.is_some() {
             self.kafka_leave(seat, leave);
         } else {
@@ -239,7 +245,7 @@ impl World {
         };
         groups.seats[seat].up = false;
         let wait = ms(groups.rng.random_range(1..250));
-        self.after(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
+        self.schedule(wait, SimEvent::Group(GroupEvent::StartMember { seat }));
     }
 
     /// Commits what the program has processed.
@@ -293,13 +299,18 @@ impl World {
         }
     }
 
-    pub(super) fn revocation_done(&mut self, seat: usize, life: u64, partition: TopicPartition) {
+    pub(super) fn revocation_done(
+        &mut self,
+        seat: usize,
+        process_id: u64,
+        partition: TopicPartition,
+    ) {
         let again = || GroupEvent::RevocationDone {
             seat,
-            life,
+            process_id,
             partition,
         };
-        if !self.is_awake(seat, life, again) {
+        if !self.is_awake(seat, process_id, again) {
             return;
         }
         if let Some(groups) = &mut self.groups {

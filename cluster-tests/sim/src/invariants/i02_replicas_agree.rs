@@ -24,11 +24,11 @@ impl Checker for ReplicasAgree {
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
-        let (life, generation, from) = self.compared.get(&node).copied().unwrap_or_default();
-        let same = (life, generation) == (replica.life, replica.generation);
+        let (process_id, generation, from) = self.compared.get(&node).copied().unwrap_or_default();
+        let same = (process_id, generation) == (replica.instance, replica.generation);
         let mut next = if same { from } else { 0 };
         if self.acked_version != observed.acked_version {
             self.acked_version = observed.acked_version;
@@ -55,7 +55,7 @@ impl Checker for ReplicasAgree {
             }
         }
         self.compared
-            .insert(node, (replica.life, replica.generation, next));
+            .insert(node, (replica.instance, replica.generation, next));
         Ok(())
     }
 }

@@ -36,10 +36,10 @@ impl Checker for HighWatermark {
                 ));
             }
         }
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
-        let Some(epoch) = replica.leads_at() else {
+        let Some(epoch) = replica.leading_epoch() else {
             return Ok(());
         };
         let highest = self.highest.entry(epoch).or_default();

@@ -17,15 +17,15 @@ use quorate_types::{Durability, NodeId, TopicPartition};
 use super::checker::Violation;
 use crate::checks::monitor::PartitionMonitor;
 use crate::checks::observation::{AckedBatch, ObservedReplica};
-use crate::plan::LastingFault;
+use crate::plan::PermanentFault;
 use crate::world::World;
 
 pub(crate) const NAME: &str = "I9 all is well once faults stop";
 
 /// The first reason why the partitions have not converged yet.
-pub(crate) fn unsettled(world: &World) -> Option<Violation> {
+pub(crate) fn why_not_converged(world: &World) -> Option<Violation> {
     for node in world.node_ids() {
-        let well = world.plan.lasting_fault.node() != Some(node) && !world.node(node).lost;
+        let well = world.plan.permanent_fault.node() != Some(node) && !world.node(node).is_lost;
         if well && let Some(why) = node_unsettled(world, node) {
             return Some((None, why));
         }
@@ -72,7 +72,7 @@ fn partition_unsettled(
     }
     let replicas = registration.replicas.iter().map(|replica| replica.node);
     let well: BTreeSet<NodeId> = replicas.filter(|node| world.is_healthy(*node)).collect();
-    if let LastingFault::Stalled(node) = world.plan.lasting_fault
+    if let PermanentFault::DiskStalled(node) = world.plan.permanent_fault
         && registration.leader == Some(node)
         && world.clients.at_rest(id)
         && monitor
@@ -84,7 +84,7 @@ fn partition_unsettled(
         return None;
     }
     let minimum = registration.effective_min_isr(&topic.settings);
-    if let LastingFault::Unfollowed(node) = world.plan.lasting_fault
+    if let PermanentFault::ReplicationCutOff(node) = world.plan.permanent_fault
         && registration.leader == Some(node)
         && (minimum == 1 || well.len() < minimum)
     {
@@ -95,7 +95,7 @@ fn partition_unsettled(
         return Some(format!("no leader that can work: {registration:?}"));
     };
     let mut isr: BTreeSet<NodeId> = registration.isr.iter().copied().collect();
-    if let LastingFault::Stalled(node) = world.plan.lasting_fault {
+    if let PermanentFault::DiskStalled(node) = world.plan.permanent_fault {
         // The stalled replica may stay in the ISR if the topic does not wait for disks, or if its
         // disk has the whole log.
         let waits = topic.settings.durability == Durability::Fsync;
@@ -114,8 +114,8 @@ fn partition_unsettled(
         return Some("a producer still waits for its answer".to_owned());
     }
     logs_unsettled(monitor, &well, writable, leader).or_else(|| {
-        let all_back = world.plan.lasting_fault == LastingFault::Nothing && !monitor.damaged;
-        (all_back && !monitor.may_lack_batches() && !monitor.has_lost_witness)
+        let all_back = world.plan.permanent_fault == PermanentFault::None && !monitor.damaged;
+        (all_back && !monitor.may_lack_batches() && !monitor.may_have_unreported_loss)
             .then(|| unreported_loss(registration, monitor, leader))
             .flatten()
     })

@@ -11,7 +11,7 @@ use rand::{Rng, SeedableRng};
 use crate::environment::clock::{draw_clock_error, has_wrong_clock, ms, true_time};
 use crate::queues::oracle::NODES;
 
-const SESSION: Duration = ms(3);
+const SESSION_TIMEOUT: Duration = ms(3);
 
 pub(super) struct QueueClocks {
     rng: StdRng,
@@ -31,8 +31,8 @@ impl QueueClocks {
             wrong_node: rng.random_range(0..NODES),
             error_ms: draw_clock_error(&mut rng),
             is_silent: [false; NODES],
-            survey: ClockSurvey::new(SESSION),
-            timekeepers: [Timekeeper::new(SESSION); NODES],
+            survey: ClockSurvey::new(SESSION_TIMEOUT),
+            timekeepers: [Timekeeper::new(SESSION_TIMEOUT); NODES],
             rng,
         })
     }
@@ -51,7 +51,7 @@ impl QueueClocks {
     }
 
     pub(super) fn restart(&mut self, node: usize) {
-        self.timekeepers[node] = Timekeeper::new(SESSION);
+        self.timekeepers[node] = Timekeeper::new(SESSION_TIMEOUT);
     }
 
     /// May let the wrong clock jump, silence or resume a node, or replace the controller.
@@ -59,7 +59,7 @@ impl QueueClocks {
         match self.rng.random_range(0..10) {
             0 => self.error_ms = draw_clock_error(&mut self.rng),
             1 | 2 => self.is_silent[self.rng.random_range(0..NODES)] ^= true,
-            3 => self.survey = ClockSurvey::new(SESSION),
+            3 => self.survey = ClockSurvey::new(SESSION_TIMEOUT),
             _ => {}
         }
     }

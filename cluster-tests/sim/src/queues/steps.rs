@@ -18,7 +18,7 @@ use crate::queues::clocks::QueueClocks;
 use crate::queues::leader::{DeadLetters, Promise, QueueLeader};
 use crate::queues::metadata::QueueMetadata;
 use crate::queues::oracle::{LoggedRecord, NODES, QueueOracle, is_done};
-use crate::trace::Trace;
+use crate::trace::{Trace, TraceMode};
 
 const WORKERS: usize = 4;
 const BACKOFF_MS: i64 = 3;
@@ -65,7 +65,7 @@ pub(crate) struct QueueRun {
 }
 
 impl QueueRun {
-    pub(crate) fn new(seed: u64, traced: bool) -> Self {
+    pub(crate) fn new(seed: u64, trace_mode: TraceMode) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let metadata = QueueMetadata::new(rng.random_bool(0.85));
         Self {
@@ -103,7 +103,7 @@ impl QueueRun {
             clocks: QueueClocks::draw(seed),
             latest_time: Timestamp::default(),
             oracle: QueueOracle::default(),
-            trace: Trace::new(traced),
+            trace: Trace::new(trace_mode),
         }
     }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use quorate_types::TopicPartition;
 
 use crate::checks::monitor::PartitionMonitor;
-use crate::plan::{LastingFault, Plan, SimTopic};
+use crate::plan::{PermanentFault, Plan, SimTopic};
 use crate::recovery::numbers::IssuedNumbers;
 
 /// The runs of these seeds have recoveries.
@@ -33,7 +33,7 @@ impl Recoveries {
         }
 
         // The lost nodes are the fault that lasts.
-        plan.lasting_fault = LastingFault::Nothing;
+        plan.permanent_fault = PermanentFault::None;
         plan.step_factor += 1;
         Some(Box::default())
     }

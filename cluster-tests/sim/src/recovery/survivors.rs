@@ -18,7 +18,7 @@ const NAME: &str = "I3 a recovery keeps what the survivors have";
 
 fn last_epoch(replica: &ObservedReplica) -> Option<LeaderEpoch> {
     let last = replica.batches.last();
-    last.filter(|batch| batch.end > replica.exact_start)
+    last.filter(|batch| batch.end > replica.client_log_start)
         .map(|batch| batch.epoch)
 }
 
@@ -35,7 +35,7 @@ impl World {
     /// Notes for each partition of the recovered image which replicas its election must not pass over.
     pub(super) fn await_elections(&mut self, survivors: &BTreeSet<NodeId>) {
         let image = self.quorum.latest();
-        let has_lost_node = self.nodes.values().any(|node| node.lost);
+        let has_lost_node = self.nodes.values().any(|node| node.is_lost);
 
         for (id, monitor) in &mut self.partitions {
             let replicas = image.partition(id).into_iter().flat_map(|it| it.nodes());
@@ -43,7 +43,7 @@ impl World {
             // The election determines again which replicas are complete.
             monitor.copies.clear();
             // The replicas' reports of losses (R7) may be gone with the lost entries or nodes.
-            monitor.has_lost_witness |= has_lost_node || monitor.unclean.is_some();
+            monitor.may_have_unreported_loss |= has_lost_node || monitor.unclean.is_some();
         }
     }
 
@@ -109,8 +109,8 @@ impl World {
 
         for acked in monitor.acked.iter().filter(|acked| !elected.holds(acked)) {
             // The log may start inside a batch, whose first records were deleted and not lost.
-            if acked.base.max(elected.exact_start) < reported_start
-                && acked.end > elected.exact_start
+            if acked.base.max(elected.client_log_start) < reported_start
+                && acked.end > elected.client_log_start
                 && !missed_unclean_election
             {
                 return Err(format!(
@@ -138,5 +138,5 @@ impl World {
 }
 
 fn has_record_of(replica: &ObservedReplica, acked: &AckedBatch) -> bool {
-    acked.end > replica.exact_start && replica.holds(acked)
+    acked.end > replica.client_log_start && replica.holds(acked)
 }

@@ -11,10 +11,10 @@ use rand::Rng;
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::{ms, us};
 use crate::outcomes::refused_items;
-use crate::plan::SESSION;
+use crate::plan::SESSION_TIMEOUT;
 use crate::remote::store::StoreRequest;
 use crate::remote::task::{RemoteEvent, Snapshot, TaskCall, TaskCallId, TaskOwner, TaskReply};
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// How long a node waits for the store's response.
@@ -34,7 +34,7 @@ impl World {
             TaskCall::Snapshot => return Some(TaskReply::Snapshot(self.snapshot(owner))),
             TaskCall::Sleep(time) => self.reply_after(time, id, TaskReply::Done),
             TaskCall::WaitForDisk => {
-                let wait = self.stream_delay();
+                let wait = self.draw_stream_delay();
                 self.reply_after(wait, id, TaskReply::Done);
             }
             TaskCall::Store(request) => self.send_store_request(id, request),
@@ -69,7 +69,7 @@ impl World {
         Some(Box::new(Snapshot {
             view: hosted.core.read_view(),
             image: Arc::clone(&self.quorum.images[process.image]),
-            has_contact: now.saturating_sub(process.controller_contact) <= SESSION,
+            has_contact: now.saturating_sub(process.controller_contact) <= SESSION_TIMEOUT,
             now: now + run.skipped_time,
             cluster_time: self.cluster_time(owner.node),
             leader_tasks: run
@@ -86,13 +86,13 @@ impl World {
             Some(None) => ProposalResult::Applied,
             Some(Some((_, code))) => ProposalResult::Refused(code),
         };
-        let wait = self.delay();
+        let wait = self.draw_delay();
         self.reply_after(wait, id, TaskReply::Proposal(result));
     }
 
     /// Draws whether a fault of the store strikes.
     fn store_fails(&mut self, probability: f64) -> bool {
-        !self.settling && self.rng.random_bool(probability)
+        !self.is_converging && self.rng.random_bool(probability)
     }
 
     fn time_out(&mut self, id: TaskCallId) {
@@ -110,7 +110,7 @@ impl World {
             run.late_rate
         };
         let available_at = run.store.available_at;
-        let is_away = !self.settling && now < available_at;
+        let is_away = !self.is_converging && now < available_at;
         if is_away || self.store_fails(loss_rate) {
             return self.time_out(id);
         }
@@ -144,9 +144,9 @@ impl World {
     ) {
         let result = self.remote_run().store.serve(request);
         match request {
-            StoreRequest::Put { path, .. } => note!(self, None, "the store writes {path}"),
+            StoreRequest::Put { path, .. } => trace!(self, None, "the store writes {path}"),
             StoreRequest::Delete { paths } => {
-                note!(self, None, "the store deletes {paths:?}");
+                trace!(self, None, "the store deletes {paths:?}");
                 self.counts.remote.deleted_objects += paths.len() as u64;
             }
             StoreRequest::Get { .. } | StoreRequest::List { .. } => {}
@@ -154,7 +154,7 @@ impl World {
         self.check_changed_objects(request.changed_paths());
 
         if let Some(id) = caller {
-            let wait = self.delay();
+            let wait = self.draw_delay();
             self.reply_after(wait, id, TaskReply::Store(result));
         }
     }

@@ -7,11 +7,11 @@ use quorate_types::{NodeId, Offset, TopicPartition};
 use crate::environment::clock::ms;
 use crate::invariants::Violation;
 use crate::invariants::remote::{
-    i07_producers_survive as producers, i27_size_limit_is_kept as size_limit,
-    i50_objects_hold_committed as objects, i51_local_logs_reach_remote as local_logs,
-    i53_leaders_continue_remote as leaders, i54_uploads_and_deletions_end as liveness,
+    i07_producer_state as producers, i27_size_retention as size_limit,
+    i50_object_contents as objects, i51_no_gap_between_logs as local_logs,
+    i53_leader_continuity as leaders, i54_liveness as liveness,
 };
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -33,7 +33,7 @@ impl World {
         if unclean_epoch(new) > unclean_epoch(old) {
             committed.truncate(new_log.map_or(Offset::ZERO, |log| log.end()));
             // The start also applies to other records that the new leader has below it.
-            monitor.protection.on_delete_request(committed.start);
+            monitor.retention_safety.on_delete_request(committed.start);
             self.counts.remote.dropped_plans +=
                 u64::from(old_log.is_some_and(|log| !log.planned.is_empty()));
         }
@@ -47,7 +47,7 @@ impl World {
                 committed.unprotected_end =
                     committed.unprotected_end.max(old_log.max_local_start());
                 monitor
-                    .protection
+                    .retention_safety
                     .on_delete_request(old_log.max_local_start());
             }
             return;
@@ -63,7 +63,7 @@ impl World {
             self.counts.remote.objects += new_log.next.saturating_sub(old_log.next);
             let result =
                 objects::check_change(committed, &run.store, id.partition, old_log, new_log);
-            note!(
+            trace!(
                 self,
                 Some(id),
                 "remote log: {}..{} planned to {}, objects {:?}, run {}",
@@ -100,7 +100,7 @@ impl World {
             .replicas
             .get(&id)?
             .core;
-        if committed.start <= self.partitions.get(&id)?.protection.requested_start
+        if committed.start <= self.partitions.get(&id)?.retention_safety.requested_start
             || leader.read_view().leading.is_none()
         {
             return None;
@@ -181,7 +181,9 @@ impl World {
         {
             let is_new_leader = Some(epoch) > committed.checked_epoch;
             committed.checked_epoch = committed.checked_epoch.max(Some(epoch));
-            let new_batches = state.disk.without_rot(|| committed.copy_from(core.log()));
+            let new_batches = state
+                .disk
+                .without_bit_rot(|| committed.copy_from(core.log()));
 
             result = result.and(leaders::check_end(&view));
             if is_new_leader {
@@ -235,11 +237,14 @@ impl World {
         });
     }
 
-    /// Runs until `unsettled` returns `None`, and reports its result if that takes too long.
-    fn run_until_settled(&mut self, mut unsettled: impl FnMut(&mut Self) -> Option<Violation>) {
+    /// Runs until `why_not_converged` returns `None`, and reports its result if that takes too long.
+    fn run_until_settled(
+        &mut self,
+        mut why_not_converged: impl FnMut(&mut Self) -> Option<Violation>,
+    ) {
         let deadline = self.now + ms(5_000);
         while self.violation.is_none() {
-            match unsettled(self) {
+            match why_not_converged(self) {
                 None => return,
                 Some((id, why)) if self.now >= deadline => self.report_violation(id, why),
                 Some(_) => self.run_until(self.now + ms(30)),

@@ -20,10 +20,10 @@ impl World {
     }
 
     pub(super) fn schedule_remote(&mut self, wait: Duration, event: RemoteEvent) {
-        self.after(wait, SimEvent::Remote(Box::new(event)));
+        self.schedule(wait, SimEvent::Remote(Box::new(event)));
     }
 
-    pub(crate) fn addressee_of_remote(&self, event: &RemoteEvent) -> Option<NodeId> {
+    pub(crate) fn recipient_of_remote_event(&self, event: &RemoteEvent) -> Option<NodeId> {
         match event {
             RemoteEvent::Resume(call, _) => {
                 Some(self.remote.as_ref()?.tasks.get(&call.task)?.owner.node)
@@ -32,14 +32,14 @@ impl World {
         }
     }
 
-    pub(crate) fn remote_event(&mut self, event: RemoteEvent) {
+    pub(crate) fn handle_remote_event(&mut self, event: RemoteEvent) {
         self.made_progress = false;
         match event {
             RemoteEvent::Resume(call, reply) => self.resume_task(call, reply),
             RemoteEvent::RequestArrives { request, caller } => {
                 self.store_request_arrives(&request, caller)
             }
-            _ if self.settling => {}
+            _ if self.is_converging => {}
             RemoteEvent::ReaderTurn => self.remote_reader_turn(),
             RemoteEvent::OperatorTurn => self.remote_operator_turn(),
             RemoteEvent::Depose(node) => self.depose(node),

@@ -18,12 +18,12 @@ use crate::plan::SimTopic;
 use crate::remote::leaders::delete_records;
 use crate::remote::state::RETENTION_LIMITS;
 use crate::remote::task::{RemoteEvent, TaskOutput};
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
     /// Gives the cluster a store that all nodes share, and starts the readers and the operator.
-    pub(crate) fn remote_begin(&mut self) {
+    pub(crate) fn start_remote_logs(&mut self) {
         if self.remote.is_none() {
             return;
         }
@@ -62,7 +62,7 @@ impl World {
         match self.rng.random_range(0..20) {
             0 => {
                 let available_at = self.now + ms(self.rng.random_range(20..250));
-                note!(self, None, "the store is away until {available_at:?}");
+                trace!(self, None, "the store is away until {available_at:?}");
                 self.remote_run().store.available_at = available_at;
             }
             1..3 => {
@@ -112,7 +112,7 @@ impl World {
             path_checksum: path_checksum(&path),
             writer: WriterId::default(),
         };
-        note!(self, Some(id), "another cluster writes {path}");
+        trace!(self, Some(id), "another cluster writes {path}");
         self.counts.remote.foreign_objects += 1;
         let content = encode_object(plan, Vec::new(), &[]).concat();
         self.remote_run()
@@ -147,13 +147,13 @@ impl World {
     }
 
     pub(super) fn request_deletion(&mut self, node: NodeId, id: TopicPartition, offset: Offset) {
-        note!(
+        trace!(
             self,
             Some(id),
             "node {node} is asked to delete up to {offset}"
         );
         if let Some(monitor) = self.partitions.get_mut(&id) {
-            monitor.protection.on_delete_request(offset);
+            monitor.retention_safety.on_delete_request(offset);
         }
         self.spawn(node, id, move |host| async move {
             delete_records(&host, offset).await;
@@ -173,7 +173,7 @@ impl World {
         let bases = segments.iter().skip(1).map(|segment| segment.base);
         let ends: Vec<Offset> = bases.chain([log.log_end()]).collect();
         if let Some(&before) = ends.choose(&mut self.rng) {
-            note!(self, Some(id), "node {node} needs the space up to {before}");
+            trace!(self, Some(id), "node {node} needs the space up to {before}");
             self.step_replica(node, id, Event::DeleteUploaded { before });
         }
     }
@@ -231,7 +231,7 @@ impl World {
         }
         if !followers.is_empty() {
             self.kill(survivor);
-            self.after(wait, SimEvent::Start { node: survivor });
+            self.schedule(wait, SimEvent::Start { node: survivor });
         }
         self.schedule_remote(wait, RemoteEvent::LoseReplicas { id, survivor });
     }
@@ -257,7 +257,7 @@ impl World {
             } else {
                 self.kill(node);
                 let downtime = ms(self.rng.random_range(60..300));
-                self.after(downtime, SimEvent::Start { node });
+                self.schedule(downtime, SimEvent::Start { node });
             }
         }
     }

@@ -13,8 +13,8 @@ use rand::seq::IndexedRandom;
 
 use crate::checks::observation::{ConsumerRead, StepEvent};
 use crate::environment::clock::{ms, true_time, us};
-use crate::invariants::remote::i52_reads_as_one_log as reads;
-use crate::invariants::remote::i54_uploads_and_deletions_end::working_leaders;
+use crate::invariants::remote::i52_consistent_reads as reads;
+use crate::invariants::remote::i54_liveness::working_leaders;
 use crate::remote::committed_log::BatchOutcome;
 use crate::remote::host::SimHost;
 use crate::remote::task::{BlockLoad, Lookup, RemoteEvent, TaskOutput, TaskOwner};

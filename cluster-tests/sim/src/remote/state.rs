@@ -79,8 +79,8 @@ impl RemoteRun {
         plan.segment_bytes = rng.random_range(300..1_000);
         // Logs need time without faults to grow and to be uploaded.
         plan.step_factor = 3;
-        plan.fault_gap *= 3;
-        plan.longest_pause = plan.longest_pause.min(12_000);
+        plan.max_fault_gap *= 3;
+        plan.max_pause_us = plan.max_pause_us.min(12_000);
 
         Some(Box::new(Self {
             sizes: ObjectSizes {

@@ -39,7 +39,7 @@ pub(super) fn flip_bit(disk: &SimDisk, rng: &mut StdRng) -> Option<Corruption> {
         rng.random_range(0..journal.len())
     };
     disk.flip("journal", position, rng.random_range(0..8));
-    disk.forget_rot();
+    disk.forget_bit_rot();
 
     if has_appends && newest.contains(&position) {
         Some(Corruption::NewestAppends)

@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Handles the recovery from `old` to `new`. Most clients are restarted, and the others continue unaware.
-    pub(crate) fn transactions_recover(&mut self, old: &MetadataImage, new: &MetadataImage) {
+    pub(crate) fn recover_transactions(&mut self, old: &MetadataImage, new: &MetadataImage) {
         let Some(all) = &mut self.transactions else {
             return;
         };
@@ -63,12 +63,12 @@ impl World {
             None if view.serves_as_follower => None,
             None => return,
         };
-        let found = match host.disk.without_rot(|| all.oracle.read(&hosted.core)) {
+        let found = match host.disk.without_bit_rot(|| all.oracle.read(&hosted.core)) {
             _ if before > Some(view.last_stable) => {
                 Some(format!("I16 the last stable offset falls from {before:?}"))
             }
             Err(why) => Some(why),
-            Ok(_) if host.flipped => None,
+            Ok(_) if host.has_flipped_bit => None,
             Ok(seen) => all.oracle.missing(
                 id,
                 view.log_start.max(view.local_start)

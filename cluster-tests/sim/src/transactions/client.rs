@@ -13,7 +13,7 @@ use super::oracle::{Attempt, Written, group};
 use super::{Answer, Kind, Request, TransactionEvent, TxnCall, init_of};
 use crate::environment::clock::BEFORE_START;
 use crate::environment::clock::{ms, us};
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// How often a client tries a write before it aborts.
@@ -129,10 +129,10 @@ impl World {
 
     fn send(&mut self, number: usize, node: NodeId, call: TxnCall) {
         self.clients.next_request += 1;
-        let (id, life) = (RequestId(self.clients.next_request), self.life(node));
+        let (id, process_id) = (RequestId(self.clients.next_request), self.process_id(node));
         let known = self.txns().clients[number].connections.remove(&node);
         let open = known
-            .filter(|connection| connection.life == life)
+            .filter(|connection| connection.process_id == process_id)
             .or_else(|| self.connect(node));
         let all = self.txns();
         let client = &mut all.clients[number];
@@ -155,10 +155,10 @@ impl World {
         let wait = if is_late {
             ms(self.rng.random_range(20..60))
         } else {
-            self.delay()
+            self.draw_delay()
         };
-        self.schedule(wait, TransactionEvent::Arrives { id, waits: 0 });
-        self.schedule(
+        self.schedule_transaction_event(wait, TransactionEvent::Arrives { id, waits: 0 });
+        self.schedule_transaction_event(
             ms(20),
             TransactionEvent::Answered {
                 id,
@@ -185,7 +185,7 @@ impl World {
         let client = &mut self.txns().clients[number];
         client.step += 1;
         let step = client.step;
-        self.schedule(
+        self.schedule_transaction_event(
             wait,
             TransactionEvent::Turn {
                 client: number,
@@ -252,11 +252,9 @@ impl World {
             client.tries = 0;
         }
         let checked = told.map_or(Ok(()), |commits| all.oracle.on_told(attempt, commits));
-        note!(
+        trace!(
             self,
-            None,
-            "transactional client {number}, attempt {attempt}: request {} {answer:?}",
-            id.0
+            None, "transactional client {number}, attempt {attempt}: request {} {answer:?}", id.0
         );
         if let Err(why) = checked {
             self.report_violation(None, why);

@@ -40,7 +40,7 @@ pub(super) enum TransactionEvent {
         answer: Answer,
     },
     /// A node reports what it has settled.
-    Settle {
+    ReportSettlement {
         node: NodeId,
     },
     /// The input of the chain gets another owner.
@@ -83,8 +83,8 @@ impl Transactions {
         let mut rng = has_transactions(seed).then(|| StdRng::seed_from_u64(seed ^ 0x7478))?;
         let forgets_producers = rng.random_bool(0.2);
         (plan.has_pulses, plan.step_factor) = (true, 2);
-        plan.longest_pause *= 8;
-        plan.fault_gap *= 2;
+        plan.max_pause_us *= 8;
+        plan.max_fault_gap *= 2;
         if forgets_producers {
             plan.timing.producer_id_expiration = ms(240);
         }
@@ -130,7 +130,7 @@ enum TxnCall {
 #[derive(Clone, Copy)]
 struct NodeConnection {
     /// The number of the node's process.
-    life: u64,
+    process_id: u64,
     /// The index in [`Transactions::connections`].
     index: usize,
 }

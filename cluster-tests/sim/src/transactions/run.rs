@@ -19,11 +19,15 @@ impl World {
             .expect("the run has transactions")
     }
 
-    pub(super) fn schedule(&mut self, wait: std::time::Duration, event: TransactionEvent) {
-        self.after(wait, SimEvent::Transaction(event));
+    pub(super) fn schedule_transaction_event(
+        &mut self,
+        wait: std::time::Duration,
+        event: TransactionEvent,
+    ) {
+        self.schedule(wait, SimEvent::Transaction(event));
     }
 
-    pub(crate) fn transactions_begin(&mut self) {
+    pub(crate) fn start_transactions(&mut self) {
         let Some(all) = &mut self.transactions else {
             return;
         };
@@ -45,15 +49,18 @@ impl World {
                 let changes = late.map(TransactionChange::Abort).into_iter().collect();
                 self.apply_now(Command::AlterTransactions { changes });
             }
-            self.schedule(ms(1), TransactionEvent::Turn { client, step: 0 });
+            self.schedule_transaction_event(ms(1), TransactionEvent::Turn { client, step: 0 });
         }
         for node in self.node_ids() {
-            self.schedule(ms(5), TransactionEvent::Settle { node });
+            self.schedule_transaction_event(ms(5), TransactionEvent::ReportSettlement { node });
         }
-        self.schedule(ms(1), TransactionEvent::Rebalance);
+        self.schedule_transaction_event(ms(1), TransactionEvent::Rebalance);
     }
 
-    pub(crate) fn addressee_of_transaction(&self, event: &TransactionEvent) -> Option<NodeId> {
+    pub(crate) fn recipient_of_transaction_event(
+        &self,
+        event: &TransactionEvent,
+    ) -> Option<NodeId> {
         match event {
             TransactionEvent::Arrives { id, .. } => {
                 Some(self.transactions.as_ref()?.requests.get(id)?.node)
@@ -62,22 +69,22 @@ impl World {
         }
     }
 
-    pub(crate) fn transaction_event(&mut self, event: TransactionEvent) {
+    pub(crate) fn handle_transaction_event(&mut self, event: TransactionEvent) {
         match event {
             // Clients are gone once faults are over.
-            _ if self.settling => {}
+            _ if self.is_converging => {}
             TransactionEvent::Turn { client, step } => self.client_turn(client, step),
             TransactionEvent::Arrives { id, waits } => self.serve(id, waits),
             TransactionEvent::Answered { id, answer } => self.on_answer(id, answer),
-            TransactionEvent::Settle { node } => {
-                self.report_settled(node);
+            TransactionEvent::ReportSettlement { node } => {
+                self.report_settlement(node);
                 let wait = us(self.rng.random_range(2_000..25_000));
-                self.schedule(wait, TransactionEvent::Settle { node });
+                self.schedule_transaction_event(wait, TransactionEvent::ReportSettlement { node });
             }
             TransactionEvent::Rebalance => {
                 self.rebalance();
                 let wait = ms(self.rng.random_range(10..150));
-                self.schedule(wait, TransactionEvent::Rebalance);
+                self.schedule_transaction_event(wait, TransactionEvent::Rebalance);
             }
         }
     }

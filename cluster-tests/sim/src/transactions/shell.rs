@@ -12,7 +12,7 @@ use rand::Rng;
 use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::ms;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::world::World;
 
 /// How many milliseconds a request waits for its node's image.
@@ -61,19 +61,19 @@ fn resolve(
 impl World {
     pub(super) fn connect(&mut self, node: NodeId) -> Option<NodeConnection> {
         let process = self.nodes.get_mut(&node)?.process.as_mut()?;
-        let life = process.life;
+        let process_id = process.process_id;
         let opened = process.kept_epochs.open(&self.quorum.images[process.image]);
 
         let connections = &mut self.txns().connections;
         connections.push(opened);
         let index = connections.len() - 1;
-        Some(NodeConnection { life, index })
+        Some(NodeConnection { process_id, index })
     }
 
     fn answer(&mut self, id: RequestId, answer: Answer) {
         if !self.rng.random_bool(0.03) {
-            let wait = self.delay();
-            self.schedule(wait, TransactionEvent::Answered { id, answer });
+            let wait = self.draw_delay();
+            self.schedule_transaction_event(wait, TransactionEvent::Answered { id, answer });
         }
     }
 
@@ -94,7 +94,7 @@ impl World {
             .nodes
             .get_mut(&node)
             .and_then(|host| host.process.as_mut());
-        let Some(process) = running.filter(|it| it.life == connection.life) else {
+        let Some(process) = running.filter(|it| it.process_id == connection.process_id) else {
             return;
         };
         let image = &self.quorum.images[process.image];
@@ -108,7 +108,7 @@ impl World {
         let is_confirmed = process.image >= arrived_at || is_injected(Bug::StampByOldImage);
         if !has_key || keeps_epoch && !is_confirmed {
             if waits < IMAGE_WAITS {
-                self.schedule(
+                self.schedule_transaction_event(
                     ms(1),
                     TransactionEvent::Arrives {
                         id,
@@ -142,7 +142,7 @@ impl World {
     fn carry_out(&mut self, node: NodeId, id: RequestId, call: TxnCall) {
         match call {
             TxnCall::Produce(to, batch) if self.replica_mut(node, to).is_some() => {
-                note!(
+                trace!(
                     self,
                     Some(to),
                     "node {node} takes request {}: {:?}",
@@ -235,7 +235,7 @@ impl World {
         true
     }
 
-    pub(super) fn report_settled(&mut self, node: NodeId) {
+    pub(super) fn report_settlement(&mut self, node: NodeId) {
         let running = self.process_mut(node);
         let Some(process) = running.filter(|it| it.blocked.is_none() && !it.paused) else {
             return;

@@ -24,6 +24,15 @@ pub(crate) struct PendingBatch {
     pub(crate) request: Option<RequestId>,
 }
 
+/// How much is written to a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Load {
+    /// One slow producer.
+    Light,
+    /// Several producers, of which one is not idempotent.
+    Heavy,
+}
+
 pub(crate) struct Producer {
     pub(crate) to: TopicPartition,
     /// Retries a batch under the same sequence until it is acknowledged, or refused for its condition.
@@ -33,7 +42,7 @@ pub(crate) struct Producer {
     /// The end offset that the latest answer reported.
     pub(crate) known_end: u64,
     /// Between two batches, in microseconds.
-    pub(crate) longest_pause: u64,
+    pub(crate) max_pause_us: u64,
     pub(crate) epoch: u16,
     pub(crate) next_sequence: u32,
     pub(crate) batches: VecDeque<PendingBatch>,

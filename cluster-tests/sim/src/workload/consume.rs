@@ -21,16 +21,16 @@ pub(super) const AT_A_TIME: usize = 2_000;
 impl World {
     /// Reads from one leader, drawn at random; returns whether there was anything to read.
     pub(crate) fn consumer_turn(&mut self) -> bool {
-        if !self.settling {
+        if !self.is_converging {
             let wait = us(self.rng.random_range(2_000..20_000));
-            self.after(wait, SimEvent::ConsumerTurn);
+            self.schedule(wait, SimEvent::ConsumerTurn);
         }
         let mut leaders = Vec::new();
         for (id, monitor) in &self.partitions {
             let theirs = monitor
                 .replicas
                 .iter()
-                .filter(|(_, s)| s.leads_at().is_some());
+                .filter(|(_, s)| s.leading_epoch().is_some());
             leaders.extend(theirs.map(|(node, _)| (*id, *node)));
         }
         let Some((id, node)) = leaders.choose(&mut self.rng).copied() else {

@@ -16,7 +16,7 @@ impl World {
             return;
         };
         let replicas = monitor.replicas.iter();
-        let followers = replicas.filter(|(_, replica)| replica.leads_at().is_none());
+        let followers = replicas.filter(|(_, replica)| replica.leading_epoch().is_none());
         let nodes: Vec<NodeId> = followers.map(|(node, _)| *node).collect();
 
         let earlier = monitor.read_positions.choose(&mut self.follower_reads_rng);

@@ -13,6 +13,7 @@ use rand::Rng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::cluster::node::ProposalPurpose;
+use crate::cluster::quorum::Delivery;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::invariants::Violation;
@@ -45,7 +46,7 @@ fn load_of(image: &MetadataImage, node: NodeId) -> BrokerLoad {
 }
 
 impl World {
-    pub(crate) fn moves_begin(&mut self) {
+    pub(crate) fn start_moves(&mut self) {
         if self.plan.has_moves {
             let set = [
                 ("replace-after", "1s"),
@@ -64,22 +65,22 @@ impl World {
                     .into(),
                 unset: Vec::new(),
             });
-            self.after(ms(10), SimEvent::MoverTurn);
+            self.schedule(ms(10), SimEvent::MoveOperatorTurn);
         }
     }
 
-    pub(crate) fn mover_turn(&mut self) {
+    pub(crate) fn move_operator_turn(&mut self) {
         let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
         let Some(id) = ids
             .choose(&mut self.rng)
             .copied()
-            .filter(|_| !self.settling)
+            .filter(|_| !self.is_converging)
         else {
             return;
         };
         let longest = [4, 30, 90][self.rng.random_range(0..3)];
         let wait = ms(self.rng.random_range(1..=longest));
-        self.after(wait, SimEvent::MoverTurn);
+        self.schedule(wait, SimEvent::MoveOperatorTurn);
         let mut nodes = self.node_ids();
         nodes.shuffle(&mut self.rng);
         let command = match self.rng.random_range(0..10) {
@@ -97,8 +98,8 @@ impl World {
                 Command::AlterReplicas { changes }
             }
         };
-        let is_late = self.rng.random_bool(0.1);
-        self.propose_from_outside(command, is_late);
+        let delivery = Delivery::draw(&mut self.rng, 0.1);
+        self.propose_as_operator(command, delivery);
     }
 
     pub(crate) fn run_planner(&mut self, node: NodeId, term: Term) {
@@ -123,7 +124,7 @@ impl World {
                 .add(*broker, load_of(&image, *broker), clock * SPEED);
         }
         let plan = planning.planner.plan(&image, clock * SPEED, wall);
-        planning.rested_at = plan.changes.is_empty().then_some(index);
+        planning.idle_image = plan.changes.is_empty().then_some(index);
         // What the moves under way will bring about is no reason for another one.
         let counted: f64 = plan
             .shares
@@ -149,7 +150,7 @@ impl World {
     }
 
     /// I18, I19: why the moves have not come to rest yet.
-    pub(crate) fn unsettled_moves(&self) -> Option<Violation> {
+    pub(crate) fn pending_move(&self) -> Option<Violation> {
         let image = self.quorum.latest();
         for id in image.moves() {
             let registration = image.partition(id)?;
@@ -163,13 +164,13 @@ impl World {
             .election
             .leader
             .filter(|_| self.plan.has_moves)?;
-        let rested_at = self
+        let idle_image = self
             .process(leader)?
             .controller
             .as_ref()?
             .planning
-            .rested_at;
-        let seen = rested_at.map(|index| self.quorum.images[index].partitions());
+            .idle_image;
+        let seen = idle_image.map(|index| self.quorum.images[index].partitions());
         let is_at_rest = seen.is_some_and(|partitions| partitions.ptr_eq(image.partitions()));
         (!is_at_rest).then(|| (None, "I19 the planner comes to rest".to_owned()))
     }
@@ -186,7 +187,7 @@ impl World {
             return;
         };
         let has_left = before.nodes().any(|node| !after.has_replica(node));
-        monitor.has_lost_witness |=
+        monitor.may_have_unreported_loss |=
             has_left && (after.unclean_epoch.is_some() || after.election.is_some());
         let added = after.nodes().filter(|node| !before.has_replica(*node));
         monitor.copies.extend(added);

@@ -14,8 +14,8 @@ use crate::checks::observation::{AckedBatch, FinalAnswer, ProduceAck, StepEvent}
 use crate::checks::observed_batch::payload_of;
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
-use crate::trace::note;
-use crate::workload::clients::{PendingBatch, ProduceRequest, Producer};
+use crate::trace::trace;
+use crate::workload::clients::{Load, PendingBatch, ProduceRequest, Producer};
 use crate::world::World;
 
 /// The most batches that a producer has in flight.
@@ -28,34 +28,34 @@ const REQUEST_TIMEOUT: Duration = ms(70);
 const PATIENCE: Duration = ms(50);
 
 impl World {
-    /// Adds producers for a new partition: three if it is `busy`, else one.
-    pub(crate) fn add_producers(&mut self, to: TopicPartition, busy: bool) {
-        let longest_pause = self.plan.longest_pause;
+    /// Adds the producers of a new partition.
+    pub(crate) fn add_producers(&mut self, to: TopicPartition, load: Load) {
+        let max_pause_us = self.plan.max_pause_us;
         let forgets = self
             .transactions
             .as_ref()
             .is_some_and(|all| all.forgets_producers);
         let kinds: &[(bool, u64)] = if forgets {
             // An idempotent one would retry for longer than it is remembered.
-            &[(false, longest_pause)]
-        } else if busy && self.remote.is_some() {
+            &[(false, max_pause_us)]
+        } else if load == Load::Heavy && self.remote.is_some() {
             // The batches of a slow producer are often in the remote log only.
             &[
-                (true, longest_pause),
-                (true, longest_pause),
+                (true, max_pause_us),
+                (true, max_pause_us),
                 (true, 400_000),
-                (false, longest_pause),
+                (false, max_pause_us),
             ]
-        } else if busy {
+        } else if load == Load::Heavy {
             &[
-                (true, longest_pause),
-                (true, longest_pause),
-                (false, longest_pause),
+                (true, max_pause_us),
+                (true, max_pause_us),
+                (false, max_pause_us),
             ]
         } else {
-            &[(true, longest_pause * 4)]
+            &[(true, max_pause_us * 4)]
         };
-        for (idempotent, longest_pause) in kinds.iter().copied() {
+        for (idempotent, max_pause_us) in kinds.iter().copied() {
             let client = self.clients.producers.len();
             let is_conditional = self.draw_is_conditional();
             self.clients.producers.push(Producer {
@@ -63,14 +63,14 @@ impl World {
                 idempotent,
                 is_conditional,
                 known_end: 0,
-                longest_pause,
+                max_pause_us,
                 epoch: 0,
                 next_sequence: 0,
                 batches: VecDeque::new(),
                 ended: false,
             });
             let wait = us(self.rng.random_range(0..5_000));
-            self.after(wait, SimEvent::ProducerTurn { client });
+            self.schedule(wait, SimEvent::ProducerTurn { client });
         }
     }
 
@@ -82,7 +82,7 @@ impl World {
         producer.ended = true;
         producer.batches.clear();
         let to = producer.to;
-        self.add_producers(to, false);
+        self.add_producers(to, Load::Light);
         if self.clients.stopped {
             self.send_new_batch(self.clients.producers.len() - 1);
         }
@@ -113,7 +113,7 @@ impl World {
         if self.clients.stopped || producer.ended {
             return false;
         }
-        let longest_pause = producer.longest_pause;
+        let max_pause_us = producer.max_pause_us;
         // The sequence numbers of a conditional producer must not depend on a batch that may be refused.
         let max_in_flight = if producer.is_conditional && producer.idempotent {
             1
@@ -125,8 +125,8 @@ impl World {
         if speaks {
             self.send_new_batch(client);
         }
-        let wait = us(self.rng.random_range(500..longest_pause));
-        self.after(wait, SimEvent::ProducerTurn { client });
+        let wait = us(self.rng.random_range(500..max_pause_us));
+        self.schedule(wait, SimEvent::ProducerTurn { client });
         speaks
     }
 
@@ -174,7 +174,7 @@ impl World {
             && let Some(monitor) = self.partitions.get_mut(&producer_to)
         {
             monitor.conditions.add(batch_id, &batch, end.get());
-            note!(self, Some(producer_to), "batch {batch_id} expects {end}");
+            trace!(self, Some(producer_to), "batch {batch_id} expects {end}");
         }
         let producer = &mut self.clients.producers[client];
         producer.batches.push_back(PendingBatch {
@@ -189,10 +189,10 @@ impl World {
         self.send_batch(client, batch_id);
         if acks == Acks::All && self.clients.producers[client].idempotent {
             // The network or a forwarding node may deliver it twice.
-            let twice = !self.settling && self.rng.random_bool(0.06);
+            let twice = !self.is_converging && self.rng.random_bool(0.06);
             if twice {
                 let wait = us(self.rng.random_range(0..3_000));
-                self.after(wait, SimEvent::SendBatch { client, batch_id });
+                self.schedule(wait, SimEvent::SendBatch { client, batch_id });
             }
         }
     }
@@ -205,7 +205,7 @@ impl World {
         let current = registration.map(|r| r.leader_epoch);
         let anyone = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
         let node = known
-            .filter(|_| self.settling || self.rng.random_bool(0.9))
+            .filter(|_| self.is_converging || self.rng.random_bool(0.9))
             .unwrap_or(anyone);
         let epoch = match self.rng.random_range(0..10) {
             0..5 => None,
@@ -237,18 +237,18 @@ impl World {
             answered: false,
         };
         self.clients.requests.insert(id, request);
-        note!(
+        trace!(
             self,
             Some(to),
             "client {client} sends batch {batch_id} to node {node}"
         );
-        let wait = self.stream_delay();
-        self.after(wait, SimEvent::RequestArrives { id });
-        self.after(REQUEST_TIMEOUT, SimEvent::RequestTimeout { id });
+        let wait = self.draw_stream_delay();
+        self.schedule(wait, SimEvent::RequestArrives { id });
+        self.schedule(REQUEST_TIMEOUT, SimEvent::RequestTimeout { id });
     }
 
     /// The node that a request was sent to.
-    pub(crate) fn addressee_of(&self, id: RequestId) -> Option<NodeId> {
+    pub(crate) fn recipient_of_request(&self, id: RequestId) -> Option<NodeId> {
         self.clients.requests.get(&id).map(|request| request.node)
     }
 
@@ -276,10 +276,10 @@ impl World {
             return;
         }
         if self.replica_mut(node, to).is_none() {
-            let wait = self.delay();
-            return self.after(wait, SimEvent::ProduceAnswered { id, ok: false });
+            let wait = self.draw_delay();
+            return self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
         }
-        if request.acks != Acks::All && !self.admits_without_followers(node, to, id) {
+        if request.acks != Acks::All && !self.admit_leader_only_write(node, to, id) {
             return;
         }
         let produce = Produce {
@@ -320,10 +320,10 @@ impl World {
             Ok(produced) => self.on_acknowledged(node, to, &request, produced),
             Err(error) => self.on_refused(node, to, &request, error),
         }
-        if self.settling || !self.rng.random_bool(0.03) {
-            let wait = self.delay();
+        if self.is_converging || !self.rng.random_bool(0.03) {
+            let wait = self.draw_delay();
             let ok = result.as_ref().map_or_else(is_duplicate, |_| true);
-            self.after(wait, SimEvent::ProduceAnswered { id, ok });
+            self.schedule(wait, SimEvent::ProduceAnswered { id, ok });
         }
     }
 
@@ -343,7 +343,7 @@ impl World {
             payload: request.payload,
             epoch: produced.leader_epoch,
         };
-        note!(
+        trace!(
             self,
             Some(to),
             "node {node} acknowledges {acked:?} ({:?})",
@@ -358,7 +358,7 @@ impl World {
             .push(StepEvent::ProduceAcknowledged(ProduceAck {
                 node,
                 acked,
-                asked_epoch: request.epoch,
+                requested_epoch: request.epoch,
                 all,
             }));
     }
@@ -371,7 +371,7 @@ impl World {
         error: &ProduceError,
     ) {
         let (client, batch_id) = (request.client, request.batch_id);
-        note!(
+        trace!(
             self,
             Some(to),
             "node {node} refuses {client}/{batch_id}: {error}"
@@ -450,7 +450,7 @@ impl World {
         } else if op.request == Some(id) {
             op.request = None;
             let wait = us(self.rng.random_range(500..15_000));
-            self.after(wait, SimEvent::SendBatch { client, batch_id });
+            self.schedule(wait, SimEvent::SendBatch { client, batch_id });
         }
         // Only from the front: a producer must not run ahead of its oldest unanswered batch by more than
         // the broker remembers.
@@ -467,11 +467,11 @@ impl World {
         let theirs: Vec<RequestId> = producers
             .flat_map(|producer| &producer.batches)
             .filter_map(|op| op.request)
-            .filter(|id| self.addressee_of(*id) == Some(node))
+            .filter(|id| self.recipient_of_request(*id) == Some(node))
             .collect();
         for id in theirs {
-            let wait = self.delay();
-            self.after(wait, SimEvent::ProduceAnswered { id, ok: false });
+            let wait = self.draw_delay();
+            self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
         }
     }
 }

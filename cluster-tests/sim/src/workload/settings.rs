@@ -17,7 +17,7 @@ use rand::seq::IndexedRandom;
 use crate::checks::observed_batch::MAX_BATCH_BYTES;
 use crate::environment::clock::{ms, true_time};
 use crate::events::SimEvent;
-use crate::trace::note;
+use crate::trace::trace;
 use crate::workload::settings_plan::{ChangeTarget, POLICY};
 use crate::world::World;
 
@@ -25,14 +25,18 @@ impl World {
     pub(crate) fn schedule_setting_change(&mut self) {
         if let Some(changes) = &mut self.setting_changes {
             let wait = ms(changes.rng.random_range(5..changes.longest_pause_ms));
-            self.after(wait, SimEvent::ChangeSettings);
+            self.schedule(wait, SimEvent::ChangeSettings);
         }
     }
 
     /// Changes some settings of a topic. Sometimes it also kills a node, which then misses the next changes.
     pub(crate) fn change_settings(&mut self) {
         let nodes = self.node_ids();
-        let Some(changes) = self.setting_changes.as_mut().filter(|_| !self.settling) else {
+        let Some(changes) = self
+            .setting_changes
+            .as_mut()
+            .filter(|_| !self.is_converging)
+        else {
             return;
         };
         let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
@@ -43,7 +47,7 @@ impl World {
         if changes.rng.random_bool(0.1)
             && let Some(node) = victim
         {
-            self.kill_for_a_while(node);
+            self.kill_temporarily(node);
         }
         if let Some(topic_id) = topic_id {
             match target {
@@ -62,7 +66,7 @@ impl World {
     }
 
     fn alter_defaults(&mut self, set: BTreeMap<String, String>, unset: Vec<String>) {
-        note!(self, None, "defaults: {set:?}, built-in {unset:?}");
+        trace!(self, None, "defaults: {set:?}, built-in {unset:?}");
         let outcome = self.apply_now(Command::AlterCluster { set, unset });
         assert_eq!(outcome, Outcome::Done, "the defaults are valid");
 
@@ -78,7 +82,7 @@ impl World {
     /// Often stops compaction soon after the tombstone horizon has passed a replica that is away. That replica must still
     /// compact, but only up to the horizon (R20).
     pub(crate) fn on_horizon_raised(&mut self, id: TopicPartition, registration: &Registration) {
-        note!(
+        trace!(
             self,
             Some(id),
             "tombstone horizon {}",
@@ -89,7 +93,7 @@ impl World {
             && changes.rng.random_bool(0.7)
         {
             let topic_id = id.topic_id;
-            self.after(ms(1), SimEvent::StopCompaction { topic_id });
+            self.schedule(ms(1), SimEvent::StopCompaction { topic_id });
         }
     }
 
@@ -112,15 +116,15 @@ impl World {
     }
 
     /// Kills a node and starts it again later, unless another node is down.
-    pub(crate) fn kill_for_a_while(&mut self, node: NodeId) {
+    pub(crate) fn kill_temporarily(&mut self, node: NodeId) {
         let are_all_up = self.nodes.values().all(|node| node.process.is_some());
         if let Some(changes) = &mut self.setting_changes
             && are_all_up
-            && !self.settling
+            && !self.is_converging
         {
             let downtime = ms(changes.rng.random_range(20..100));
             self.kill(node);
-            self.after(downtime, SimEvent::Start { node });
+            self.schedule(downtime, SimEvent::Start { node });
         }
     }
 
@@ -165,10 +169,9 @@ impl World {
         set: BTreeMap<String, String>,
         unset: Vec<String>,
     ) {
-        note!(
+        trace!(
             self,
-            None,
-            "settings of {topic_id}: {set:?}, default {unset:?}"
+            None, "settings of {topic_id}: {set:?}, default {unset:?}"
         );
         let outcome = self.apply_now(Command::AlterTopic(AlterTopic {
             topic_id,
@@ -215,7 +218,7 @@ impl World {
         };
 
         if is_killed {
-            self.after(wait, SimEvent::InterruptCompaction { node });
+            self.schedule(wait, SimEvent::InterruptCompaction { node });
         }
         wait
     }

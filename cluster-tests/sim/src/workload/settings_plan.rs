@@ -81,8 +81,8 @@ impl SettingChanges {
         plan.segment_bytes = rng.random_range(300..1_200);
         // Logs need time without faults to grow and to be compacted.
         plan.step_factor = 3;
-        plan.fault_gap *= 6;
-        plan.longest_pause = plan.longest_pause.min(20_000);
+        plan.max_fault_gap *= 6;
+        plan.max_pause_us = plan.max_pause_us.min(20_000);
 
         // Falling behind the tombstone horizon and catching up takes a while, during which little else may happen.
         let is_calm = may_compact && rng.random_bool(0.25);
@@ -90,9 +90,9 @@ impl SettingChanges {
             plan.topics.truncate(1);
             let topic = &mut plan.topics[0];
             topic.compacts = true;
-            topic.factor = 3;
-            plan.fault_gap *= 5;
-            plan.longest_pause = 8_000;
+            topic.replication_factor = 3;
+            plan.max_fault_gap *= 5;
+            plan.max_pause_us = 8_000;
         }
 
         Some(Self {

@@ -8,22 +8,24 @@ use quorate_types::{TopicId, TopicName, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
+use crate::cluster::quorum::Delivery;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::plan::{SimTopic, TopicPlan};
-use crate::trace::note;
+use crate::trace::trace;
+use crate::workload::clients::Load;
 use crate::world::World;
 
 impl World {
     pub(crate) fn next_topic_id(&mut self) -> TopicId {
-        self.topics_made += 1;
+        self.topics_created += 1;
         let mut bytes = [5; 16];
-        bytes[14..].copy_from_slice(&self.topics_made.to_be_bytes());
+        bytes[14..].copy_from_slice(&self.topics_created.to_be_bytes());
         TopicId::from_bytes(bytes)
     }
 
     /// Creates a topic and its producers.
-    pub(crate) fn make_topic(&mut self, name: &TopicName, plan: TopicPlan) {
+    pub(crate) fn create_topic(&mut self, name: &TopicName, plan: TopicPlan) {
         let id = self.next_topic_id();
         let mut config =
             BTreeMap::from(plan.settings().map(|(key, value)| (key.to_owned(), value)));
@@ -35,14 +37,14 @@ impl World {
             name: name.clone(),
             topic_id: id,
             partitions: plan.partitions,
-            replication_factor: plan.factor,
+            replication_factor: plan.replication_factor,
             seed,
             config,
             assignment: Vec::new(),
             tenant: Tenant::Privileged,
         }));
         if matches!(outcome, Outcome::Refused(_)) {
-            note!(self, None, "no topic {name}: {outcome:?}");
+            trace!(self, None, "no topic {name}: {outcome:?}");
             return;
         }
         self.add_topic(name, id, plan);
@@ -50,11 +52,18 @@ impl World {
 
     /// Starts the producers of a topic that the quorum has created.
     pub(crate) fn add_topic(&mut self, name: &TopicName, id: TopicId, plan: TopicPlan) {
-        let made = self.quorum.latest().partitions().keys().copied();
-        let ids: Vec<TopicPartition> = made.filter(|partition| partition.topic_id == id).collect();
-        let busiest = self.topics.is_empty();
-        for made in ids {
-            self.add_producers(made, busiest && made.partition.get() == 0);
+        let partitions = self.quorum.latest().partitions().keys().copied();
+        let ids: Vec<TopicPartition> = partitions
+            .filter(|partition| partition.topic_id == id)
+            .collect();
+        let is_first_topic = self.topics.is_empty();
+        for id in ids {
+            let load = if is_first_topic && id.partition.get() == 0 {
+                Load::Heavy
+            } else {
+                Load::Light
+            };
+            self.add_producers(id, load);
         }
         self.topics.push(SimTopic {
             name: name.clone(),
@@ -65,12 +74,12 @@ impl World {
 
     pub(crate) fn schedule_operator(&mut self) {
         let wait = ms(self.rng.random_range(15..120));
-        self.after(wait, SimEvent::OperatorTurn);
+        self.schedule(wait, SimEvent::OperatorTurn);
     }
 
     /// Changes a topic's setting, or deletes and recreates the topic.
     pub(crate) fn operator_turn(&mut self) {
-        if self.settling {
+        if self.is_converging {
             return;
         }
         self.schedule_operator();
@@ -86,11 +95,11 @@ impl World {
             6..=8 => self.alter_settings(at, |topic| topic.min_isr = 3 - topic.min_isr),
             _ => {
                 let topic = self.topics.remove(at);
-                note!(self, None, "topic {} is deleted", topic.name);
-                self.counts.deleted += 1;
+                trace!(self, None, "topic {} is deleted", topic.name);
+                self.counts.topics_deleted += 1;
                 self.apply_now(Command::DeleteTopic { topic_id: topic.id });
                 if !self.maybe_restore(&topic) {
-                    self.make_topic(&topic.name, topic.plan.clone());
+                    self.create_topic(&topic.name, topic.plan.clone());
                 }
                 if let Some(recoveries) = &mut self.recoveries {
                     recoveries.deleted_topics.push(topic);
@@ -113,7 +122,7 @@ impl World {
             unset: Vec::new(),
             tenant: Tenant::Privileged,
         });
-        self.propose_from_outside(command, false);
+        self.propose_as_operator(command, Delivery::Prompt);
     }
 
     /// Toggles a topic's durability (R17). A change to `fsync` often meets a stalled disk and then a power
@@ -124,11 +133,11 @@ impl World {
             let nodes = self.node_ids();
             if let Some(node) = nodes.choose(&mut self.rng).copied() {
                 let soon = ms(self.rng.random_range(2..40));
-                note!(self, None, "node {node}: its disk stalls");
+                trace!(self, None, "node {node}: its disk stalls");
                 let until = self.now + soon * 2;
                 let state = self.node_mut(node);
                 state.stalled_until = state.stalled_until.max(until);
-                self.after(soon, SimEvent::PowerFailsEverywhere);
+                self.schedule(soon, SimEvent::CutPowerEverywhere);
             }
         }
     }

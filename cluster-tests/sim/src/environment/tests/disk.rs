@@ -25,7 +25,7 @@ fn disk_with(synced: &[u8], unsynced: &[u8]) -> SimDisk {
 /// The first file's content after a power loss, at least.
 fn durable(disk: &SimDisk) -> Vec<u8> {
     let mut first = None;
-    disk.look_at_durable("d", "", |_, bytes| {
+    disk.visit_durable_files("d", "", |_, bytes| {
         first.get_or_insert_with(|| bytes.to_vec());
     });
     first.unwrap()
@@ -57,7 +57,7 @@ fn a_name_that_was_not_synced_may_be_gone_with_its_synced_content() {
         file.append(&[b"b"]).unwrap();
         file.sync_data().unwrap();
         let mut names = 0;
-        disk.look_at_durable("d", "", |_, _| names += 1);
+        disk.visit_durable_files("d", "", |_, _| names += 1);
         assert_eq!(names, 1);
         disk.lose_power(&mut StdRng::seed_from_u64(seed));
         gone += u32::from(disk.list("d").unwrap().len() == 1);
@@ -113,7 +113,7 @@ fn a_renamed_folder_takes_its_files_along_once_the_names_are_synced() {
     disk.rename("d", "e").unwrap();
     assert_eq!(disk.list("").unwrap().len(), 1);
     assert_eq!(disk.list("e").unwrap().len(), 1);
-    disk.look_at_durable("e", "", |_, _| panic!("the name was not synced"));
+    disk.visit_durable_files("e", "", |_, _| panic!("the name was not synced"));
     disk.sync_dir(".").unwrap();
     disk.lose_power(&mut StdRng::seed_from_u64(1));
     assert_eq!(disk.bytes_of("e/f"), b"a");

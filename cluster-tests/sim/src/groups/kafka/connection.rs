@@ -13,8 +13,8 @@ use super::classic_protocol::classic_member;
 use super::consumer_protocol::HeartbeatResponse;
 use crate::groups::calls::CallBody;
 use crate::groups::{Call, CallId, Groups, Reply};
-use crate::invariants::groups::g06_running_members as running_members;
-use crate::trace::note;
+use crate::invariants::groups::i48_running_members as running_members;
+use crate::trace::trace;
 use crate::world::World;
 
 impl Groups {
@@ -24,7 +24,7 @@ impl Groups {
             return;
         }
         let seat = &mut self.seats[call.seat];
-        let sender = (call.life, call.connection.map_or(0, |it| it.number));
+        let sender = (call.process_id, call.connection.map_or(0, |it| it.number));
         if sender >= seat.newest_sender {
             seat.newest_sender = sender;
             return;
@@ -34,7 +34,7 @@ impl Groups {
         }
 
         seat.has_late_request = true;
-        if call.life == seat.life
+        if call.process_id == seat.process_id
             && matches!(call.body, CallBody::Classic(ClassicRequest::Join(_)))
             && let Some(consumer) = &mut seat.kafka
         {
@@ -52,7 +52,7 @@ impl World {
     /// Whether the process that accepted the call's connection has ended.
     pub(crate) fn is_connection_reset(&self, call: &Call) -> bool {
         call.connection
-            .is_some_and(|it| it.node_life == 0 || it.node_life != self.life(it.node))
+            .is_some_and(|it| it.process_id == 0 || it.process_id != self.process_id(it.node))
     }
 
     /// Completes a ConsumerGroupHeartbeat request, or rejects it and returns `None`.
@@ -87,7 +87,7 @@ impl World {
         match completion.on_request(request) {
             Ok(()) => Some(completion.heartbeat(sender)),
             Err(error) => {
-                note!(self, None, "node {node} refuses {id:?}: {error}");
+                trace!(self, None, "node {node} refuses {id:?}: {error}");
                 self.reply(id, Reply::Consumer(Err(error)));
                 None
             }

@@ -46,12 +46,12 @@ impl KafkaPlan {
     pub(crate) fn draw_protocol(
         &self,
         now: Duration,
-        settling: bool,
+        is_converging: bool,
         rng: &mut StdRng,
     ) -> ProtocolKind {
         if now < self.classic_until || rng.random_bool(self.classic) {
             ProtocolKind::Classic
-        } else if !settling && rng.random_bool(self.grpc) {
+        } else if !is_converging && rng.random_bool(self.grpc) {
             ProtocolKind::Grpc
         } else {
             ProtocolKind::Consumer
@@ -65,7 +65,7 @@ pub(crate) struct Connection {
     /// Later connections have higher numbers.
     pub(crate) number: u64,
     pub(super) node: NodeId,
-    pub(super) node_life: u64,
+    pub(super) process_id: u64,
 }
 
 /// The request that a consumer is waiting for.

@@ -15,9 +15,9 @@ use rand::seq::IndexedRandom;
 use super::ProtocolKind;
 use crate::environment::clock::{ms, us};
 use crate::groups::KAFKA_GROUP;
-use crate::invariants::groups::g02_groups_converge as groups_converge;
-use crate::invariants::groups::g06_running_members::{NAME, unread_partitions};
-use crate::trace::note;
+use crate::invariants::groups::convergence as groups_converge;
+use crate::invariants::groups::i48_running_members::{NAME, unread_partitions};
+use crate::trace::trace;
 use crate::world::World;
 
 /// The number of restarts in a run.
@@ -35,7 +35,7 @@ const LATENCY: Duration = ms(50);
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Conditions {
     shard: Shard,
-    coordinator_life: u64,
+    coordinator_process_id: u64,
     term: Term,
     failed_proposals: u64,
 }
@@ -63,7 +63,7 @@ impl World {
             if self.restart_one_consumer(conditions).is_none() {
                 break;
             }
-            self.counts.calm_restarts += 1;
+            self.counts.fault_free_restarts += 1;
         }
         self.set_restarting(false);
     }
@@ -88,7 +88,7 @@ impl World {
         let process = self.process(node)?;
         let conditions = Conditions {
             shard,
-            coordinator_life: process.life,
+            coordinator_process_id: process.process_id,
             term: self.quorum.election.term,
             failed_proposals: groups.failed_proposals,
         };
@@ -109,7 +109,7 @@ impl World {
             let conditions = self.observe(POLL_INTERVAL);
             if conditions.is_none()
                 || conditions != last
-                || groups_converge::unsettled(self).is_some()
+                || groups_converge::why_not_converged(self).is_some()
             {
                 since = self.now;
                 last = conditions;
@@ -161,7 +161,7 @@ impl World {
             Leave::ForGood
         };
 
-        note!(self, None, "a consumer restarts with protocol {kind:?}");
+        trace!(self, None, "a consumer restarts with protocol {kind:?}");
         let stopped_at = self.now;
         self.send_leave(seat, leave);
         self.groups.as_mut()?.seats[seat].up = false;
@@ -199,7 +199,7 @@ impl World {
                 );
             }
 
-            match groups_converge::unsettled(self) {
+            match groups_converge::why_not_converged(self) {
                 None => return Some(()),
                 Some(why) if self.now > stopped_at + TIMEOUT => break (None, why),
                 Some(_) => {}

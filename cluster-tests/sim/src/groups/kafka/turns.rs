@@ -11,9 +11,9 @@ use crate::events::SimEvent;
 use crate::groups::calls::CallBody;
 use crate::groups::member::missing_topic;
 use crate::groups::{CallId, GroupEvent, Groups, Reply, partition_names};
-use crate::invariants::groups::g01_single_ownership as single_ownership;
-use crate::invariants::groups::g06_running_members as running_members;
-use crate::trace::note;
+use crate::invariants::groups::i47_single_ownership as single_ownership;
+use crate::invariants::groups::i48_running_members as running_members;
+use crate::trace::trace;
 use crate::world::World;
 
 impl World {
@@ -23,11 +23,11 @@ impl World {
 
     /// The part of a member's turn that is specific to Kafka consumers.
     pub(crate) fn kafka_turn(&mut self, seat: usize, commits: bool) {
-        let must_reassign = self.settling && self.has_outdated_assignment(seat);
+        let must_reassign = self.is_converging && self.has_outdated_assignment(seat);
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let breaks = !self.settling && groups.rng.random_bool(groups.plan.lost / 4.0);
+        let breaks = !self.is_converging && groups.rng.random_bool(groups.plan.lost / 4.0);
         let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
             return;
         };
@@ -73,14 +73,15 @@ impl World {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let life = groups.seats[seat].life;
+        let process_id = groups.seats[seat].process_id;
         let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
             return;
         };
         if let Some(reconciliation) = &mut consumer.membership.reconciliation
             && reconciliation.until.is_none()
         {
-            let is_slow = !self.settling && groups.rng.random_bool(groups.plan.slow_to_give_up);
+            let is_slow =
+                !self.is_converging && groups.rng.random_bool(groups.plan.slow_to_give_up);
             let longest = if is_slow {
                 [40_000, 100_000, 400_000][groups.rng.random_range(0..3)]
             } else {
@@ -93,7 +94,10 @@ impl World {
                 .membership
                 .reading
                 .is_subset(&reconciliation.target);
-            self.after(wait, SimEvent::Group(GroupEvent::Reconciled { seat, life }));
+            self.schedule(
+                wait,
+                SimEvent::Group(GroupEvent::Reconciled { seat, process_id }),
+            );
             if is_slow && is_revoking {
                 self.try_to_convert(seat);
             }
@@ -162,14 +166,14 @@ impl World {
         let number = groups.last_connection;
 
         let image = match self.image_of(asked) {
-            Some(image) if !self.settling => image,
+            Some(image) if !self.is_converging => image,
             _ => self.quorum.latest().clone(),
         };
         let node = image.coordinator(&id).coordinator.unwrap_or(asked);
         Some(Connection {
             number,
             node,
-            node_life: self.life(node),
+            process_id: self.process_id(node),
         })
     }
 
@@ -183,7 +187,7 @@ impl World {
         {
             timeout += ms(member.profile.rebalance_timeout_ms.into());
         }
-        note!(
+        trace!(
             self,
             None,
             "member {} sends CallId({}) on connection {} to node {}: {}",
@@ -320,7 +324,7 @@ impl World {
             ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => {
                 // The client looks for the coordinator, and may keep its connection if it finds the same one.
                 if *error != GroupError::Incomplete
-                    && (self.settling || groups.rng.random_bool(0.7))
+                    && (self.is_converging || groups.rng.random_bool(0.7))
                 {
                     consumer.connection = None;
                 }
@@ -329,7 +333,7 @@ impl World {
             // The program ends, and its supervisor starts another one.
             ErrorCode::UnreleasedInstanceId | ErrorCode::FencedInstanceId => {
                 let id = groups.seats[seat].id();
-                note!(self, None, "member {id} ends: {error}");
+                trace!(self, None, "member {id} ends: {error}");
                 groups.running.last_expelled = Some(id.clone());
                 self.end_member(seat);
             }
@@ -342,8 +346,11 @@ impl World {
     }
 
     /// Ends a consumer's reconciliation, unless it has lost its partitions since that was scheduled.
-    pub(crate) fn reconciled(&mut self, seat: usize, life: u64) {
-        if !self.is_awake(seat, life, || GroupEvent::Reconciled { seat, life }) {
+    pub(crate) fn reconciled(&mut self, seat: usize, process_id: u64) {
+        if !self.is_awake(seat, process_id, || GroupEvent::Reconciled {
+            seat,
+            process_id,
+        }) {
             return;
         }
         let now = self.now;
@@ -367,26 +374,26 @@ impl World {
         let added: Vec<TopicPartition> = added.copied().collect();
         membership.reading = done.target;
         let count = added.len() as u64;
-        self.counts.taken += count;
+        self.counts.assigned += count;
         match &mut consumer.protocol {
             ClientProtocol::Consumer(protocol) => {
                 protocol.on_reconciled();
                 // Changing the subscription now revokes partitions that the report does not list, although the consumer
                 // is about to take them (G1). By chance alone, that would hardly ever happen.
                 if protocol.has_deferred_partitions(membership)
-                    && !self.settling
+                    && !self.is_converging
                     && groups.rng.random_bool(0.5)
                 {
                     member.profile.topics = missing_topic();
                 }
-                self.counts.taken_by_consumer_protocol += count;
+                self.counts.assigned_by_consumer_protocol += count;
             }
             ClientProtocol::Classic(_) if is_server_assigned => {
-                self.counts.taken_in_mixed_groups += count;
+                self.counts.assigned_in_mixed_groups += count;
             }
             ClientProtocol::Classic(_) => {}
         }
-        note!(
+        trace!(
             self,
             None,
             "member {} reads {}",

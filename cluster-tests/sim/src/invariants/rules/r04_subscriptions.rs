@@ -19,10 +19,10 @@ impl Checker for Subscriptions {
         let Some(replica) = observed.replicas.get(&accepted.node) else {
             return Ok(());
         };
-        match replica.leads_at() {
-            Some(epoch) if epoch != accepted.asked_epoch => Err(format!(
+        match replica.leading_epoch() {
+            Some(epoch) if epoch != accepted.requested_epoch => Err(format!(
                 "node {} leads at epoch {epoch} and accepts a subscription of epoch {}",
-                accepted.node, accepted.asked_epoch
+                accepted.node, accepted.requested_epoch
             )),
             _ => Ok(()),
         }

@@ -11,9 +11,9 @@ use quorate_types::TopicPartition;
 
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
-pub(crate) struct RegistrationIsSound;
+pub(crate) struct ValidRegistration;
 
-impl EntryChecker for RegistrationIsSound {
+impl EntryChecker for ValidRegistration {
     fn name(&self) -> &'static str {
         "R8 the ISR and the ELR"
     }

@@ -10,29 +10,32 @@ use super::checker::Checker;
 use crate::checks::observation::Observation;
 
 #[derive(Default)]
-pub(super) struct OneLeaderAnEpoch {
+pub(super) struct OneLeaderPerEpoch {
     leaders: BTreeMap<LeaderEpoch, (NodeId, u64)>,
 }
 
-impl Checker for OneLeaderAnEpoch {
+impl Checker for OneLeaderPerEpoch {
     fn name(&self) -> &'static str {
         "I1 one leader an epoch"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
-        let Some(epoch) = replica.leads_at() else {
+        let Some(epoch) = replica.leading_epoch() else {
             return Ok(());
         };
-        let (first, life) = *self.leaders.entry(epoch).or_insert((node, replica.life));
-        if (first, life) == (node, replica.life) {
+        let (first, process_id) = *self
+            .leaders
+            .entry(epoch)
+            .or_insert((node, replica.instance));
+        if (first, process_id) == (node, replica.instance) {
             return Ok(());
         }
-        let now = replica.life;
+        let now = replica.instance;
         Err(format!(
-            "epoch {epoch}: node {node} in life {now} leads after node {first} in life {life}"
+            "epoch {epoch}: node {node} in life {now} leads after node {first} in life {process_id}"
         ))
     }
 }

@@ -9,9 +9,9 @@ use quorate_types::NodeId;
 
 use super::checker::{AppliedEntry, EntryChecker, Violation};
 
-pub(super) struct MovesHarmNothing;
+pub(super) struct MoveSafety;
 
-impl EntryChecker for MovesHarmNothing {
+impl EntryChecker for MoveSafety {
     fn name(&self) -> &'static str {
         "I17 moves harm nothing"
     }

@@ -10,11 +10,11 @@ use quorate_metadata::{BrokerState, Command, MetadataImage, VANISHED};
 use quorate_types::{Incarnation, NodeId, RaftIndex, Timestamp};
 
 use super::checker::AppliedEntry;
-use crate::plan::{PULSES, SESSION};
+use crate::plan::{PULSE_TIMING, SESSION_TIMEOUT};
 
 /// What has become of the pulses, by simulated time.
 #[derive(Default)]
-pub struct Silences {
+pub struct MissedPulses {
     /// Since when each observer has run without hearing each other node.
     unheard_since: BTreeMap<(NodeId, NodeId), Duration>,
     /// The sender and the time of the newest pulse that each observer has from each other node.
@@ -30,7 +30,7 @@ pub struct Silences {
 }
 
 /// The limit by the fastest clock.
-const LIMIT: Duration = Duration::from_micros(PULSES.silence.as_micros() as u64 * 9 / 10);
+const LIMIT: Duration = Duration::from_micros(PULSE_TIMING.silence.as_micros() as u64 * 9 / 10);
 
 fn vanished(command: &Command) -> Option<NodeId> {
     match command {
@@ -39,7 +39,7 @@ fn vanished(command: &Command) -> Option<NodeId> {
     }
 }
 
-impl Silences {
+impl MissedPulses {
     pub fn fencings(&self) -> u64 {
         self.fencings
     }
@@ -63,7 +63,7 @@ impl Silences {
     /// short to notice.
     pub fn on_resumed(&mut self, observer: NodeId, pause: Duration, now: Duration) {
         for (pair, since) in &mut self.unheard_since {
-            if pair.0 == observer && pause > PULSES.interval * 4 {
+            if pair.0 == observer && pause > PULSE_TIMING.interval * 4 {
                 *since = now;
             }
         }
@@ -98,7 +98,7 @@ impl Silences {
             return Ok(());
         }
         // A witness's pulse is not older than the last heartbeat, which is within the session.
-        let since = now.saturating_sub(SESSION * 9 / 8);
+        let since = now.saturating_sub(SESSION_TIMEOUT * 9 / 8);
         let others = image
             .brokers()
             .values()
@@ -147,7 +147,7 @@ impl Silences {
         let recent = self
             .fenced
             .iter()
-            .filter(|(_, (_, at))| now < *at + SESSION);
+            .filter(|(_, (_, at))| now < *at + SESSION_TIMEOUT);
         let fenced: Vec<&NodeId> = recent.map(|(id, _)| id).collect();
         if fenced.len() * 2 < entry.after.brokers().len() {
             return Ok(());

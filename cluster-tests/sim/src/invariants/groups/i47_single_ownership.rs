@@ -4,7 +4,7 @@
 //! heartbeat, also while the program sleeps. In the image, only a partition's owner lists it.
 //!
 //! A Kafka consumer does not count its session. It owns the partitions that it reads until the group continues without it,
-//! which `g06_running_members.rs` records.
+//! which `i48_running_members.rs` records.
 //!
 //! Not verified: clocks that drift apart by more than the members' margin, and the exceptions that I47 lists.
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use quorate_metadata::MetadataImage;
 use quorate_types::TopicPartition;
 
-use crate::groups::member::Seat;
+use crate::groups::member::MemberSlot;
 use crate::groups::{Groups, KAFKA_GROUP};
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
@@ -24,7 +24,7 @@ const NAME: &str = "I47 single ownership";
 /// # Errors
 /// A partition that another member still owns.
 pub(crate) fn check(
-    seats: &[Seat],
+    seats: &[MemberSlot],
     taker: usize,
     new: &[TopicPartition],
     now: std::time::Duration,

@@ -10,9 +10,9 @@ use quorate_metadata::{BrokerState, Command};
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 use crate::outcomes::refused_items;
 
-pub(crate) struct MembersAreCurrent;
+pub(crate) struct IsrBrokerEpochs;
 
-impl EntryChecker for MembersAreCurrent {
+impl EntryChecker for IsrBrokerEpochs {
     fn name(&self) -> &'static str {
         "R5 members of an ISR are current"
     }

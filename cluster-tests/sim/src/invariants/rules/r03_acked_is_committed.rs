@@ -6,9 +6,9 @@
 use crate::checks::observation::{Observation, StepEvent};
 use crate::invariants::checker::Checker;
 
-pub(crate) struct SuccessIsCommitted;
+pub(crate) struct AckedIsCommitted;
 
-impl Checker for SuccessIsCommitted {
+impl Checker for AckedIsCommitted {
     fn name(&self) -> &'static str {
         "R3 success means committed"
     }

@@ -11,17 +11,17 @@ use super::checker::Checker;
 use crate::checks::observation::Observation;
 
 #[derive(Default)]
-pub(super) struct OneBatchAPlace {
+pub(super) struct LogMatching {
     places: BTreeMap<(LeaderEpoch, u64), u64>,
 }
 
-impl Checker for OneBatchAPlace {
+impl Checker for LogMatching {
     fn name(&self) -> &'static str {
         "I10 one batch an (epoch, offset)"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         for batch in replica.new_batches() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate_metadata::{BrokerState, Command, DiskState, MetadataImage};
 use quorate_types::{BrokerEpoch, NodeId, TopicPartition};
 
-use crate::invariants::i17_moves_harm_nothing::is_writable;
+use crate::invariants::i17_move_safety::is_writable;
 use crate::invariants::{AppliedEntry, Violation};
 
 /// The controlled shutdowns of a run, by the broker's epoch, which no other registration has.

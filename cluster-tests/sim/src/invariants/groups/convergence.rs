@@ -10,21 +10,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_metadata::{ConsumerMembers, GroupMembers, MetadataImage};
 use quorate_types::{Assignor, MemberId, TopicId, TopicPartition};
 
-use super::g06_running_members::unread_partitions;
-use crate::groups::{Groups, Seat};
+use super::i48_running_members::unread_partitions;
+use crate::groups::{Groups, MemberSlot};
 use crate::world::World;
 
 pub(crate) const NAME: &str = "groups converge";
 
 /// The first reason why the groups have not converged yet.
-pub(crate) fn unsettled(world: &World) -> Option<String> {
+pub(crate) fn why_not_converged(world: &World) -> Option<String> {
     let groups = world.groups.as_deref()?;
     (0..groups.ids.len()).find_map(|number| group_unsettled(world, groups, number))
 }
 
 fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<String> {
     let image = world.quorum.latest();
-    let live: Vec<&Seat> = groups.running_seats(number).collect();
+    let live: Vec<&MemberSlot> = groups.running_seats(number).collect();
     if live.is_empty() {
         return None;
     }
@@ -71,7 +71,11 @@ fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<Stri
     unbalanced(image, &live, group)
 }
 
-fn unbalanced(image: &MetadataImage, live: &[&Seat], group: &ConsumerMembers) -> Option<String> {
+fn unbalanced(
+    image: &MetadataImage,
+    live: &[&MemberSlot],
+    group: &ConsumerMembers,
+) -> Option<String> {
     let mut readers: BTreeMap<TopicId, (u32, Vec<&MemberId>)> = BTreeMap::new();
     for seat in live {
         let topics = seat.topics().iter();

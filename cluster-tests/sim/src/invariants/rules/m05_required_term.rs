@@ -4,9 +4,9 @@ use quorate_metadata::Outcome;
 
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 
-pub(crate) struct NamedTerm;
+pub(crate) struct RequiredTerm;
 
-impl EntryChecker for NamedTerm {
+impl EntryChecker for RequiredTerm {
     fn name(&self) -> &'static str {
         "a command is applied under the term that it names"
     }

@@ -16,7 +16,7 @@ use crate::checks::observation::Observation;
 type SequenceStart = (u64, u16, u32);
 
 #[derive(Default)]
-pub(super) struct SequencesOnce {
+pub(super) struct UniqueSequences {
     logs: BTreeMap<NodeId, ScannedLog>,
     /// The highest offset at which a leader has started with an empty log after an unclean election.
     forgotten_below: u64,
@@ -32,13 +32,13 @@ struct ScannedLog {
     has: BTreeMap<SequenceStart, u64>,
 }
 
-impl Checker for SequencesOnce {
+impl Checker for UniqueSequences {
     fn name(&self) -> &'static str {
         "I7 no sequence twice in a log"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         if let Status::Leader {
@@ -52,7 +52,7 @@ impl Checker for SequencesOnce {
             self.forgotten_below = self.forgotten_below.max(replica.log_start);
         }
 
-        let identity = (replica.life, replica.generation);
+        let identity = (replica.instance, replica.generation);
         let scanned = self.logs.entry(node).or_default();
         if scanned.identity != identity {
             // Another process or a truncated log: check it from the start.

@@ -15,7 +15,7 @@ const UP: Duration = ms(6_000);
 impl World {
     /// Starts the nodes, elects a controller and creates the topics. Most runs apply the registrations
     /// directly, which saves the simulated exchange.
-    pub(super) fn bring_up(&mut self) {
+    pub(super) fn start_cluster(&mut self) {
         for node in self.node_ids() {
             self.start(node);
         }
@@ -38,23 +38,23 @@ impl World {
             }
         }
         self.warm_up_pulses();
-        self.remote_begin();
+        self.start_remote_logs();
         for (number, plan) in self.plan.topics.clone().into_iter().enumerate() {
             let name = TopicName::new(["a", "b", "c"][number % 3]).expect("a good name");
-            self.make_topic(&name, plan);
+            self.create_topic(&name, plan);
         }
         let latest = self.quorum.index();
         for node in self.node_ids() {
             self.image_arrives(node, latest);
         }
-        self.after(ms(1), SimEvent::ConsumerTurn);
-        if self.plan.operator_changes {
+        self.schedule(ms(1), SimEvent::ConsumerTurn);
+        if self.plan.has_operator {
             self.schedule_operator();
         }
         self.schedule_setting_change();
-        self.moves_begin();
-        self.groups_begin();
-        self.transactions_begin();
+        self.start_moves();
+        self.start_groups();
+        self.start_transactions();
     }
 
     fn all_active(&self) -> bool {

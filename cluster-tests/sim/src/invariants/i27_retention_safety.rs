@@ -14,7 +14,7 @@ use quorate_replication::{Replica, Status};
 use quorate_types::{LeaderEpoch, NodeId, Offset, Timestamp, TimestampType};
 
 use crate::environment::disk::NodeDisk;
-use crate::plan::SESSION;
+use crate::plan::SESSION_TIMEOUT;
 
 pub(crate) const NAME: &str = "I27 only the settings remove records";
 
@@ -36,7 +36,7 @@ struct Cursor {
 }
 
 #[derive(Default)]
-pub(crate) struct SettingsProtect {
+pub(crate) struct RetentionSafety {
     batches: BTreeMap<(Offset, LeaderEpoch), ProtectedBatch>,
     /// The end of the batches that have been seen of each epoch.
     epoch_ends: BTreeMap<LeaderEpoch, Offset>,
@@ -50,7 +50,7 @@ pub(crate) struct SettingsProtect {
     size_limit_at: Option<Timestamp>,
 }
 
-impl SettingsProtect {
+impl RetentionSafety {
     pub(crate) fn on_delete_request(&mut self, start: Offset) {
         self.requested_start = self.requested_start.max(start);
     }
@@ -61,7 +61,7 @@ impl SettingsProtect {
             self.size_limit_at = Some(now);
         }
         // R21 lets this limit apply for a session longer, by a clock that may be slow.
-        let grace_ms = (SESSION * 9 / 8).as_millis() as i64;
+        let grace_ms = (SESSION_TIMEOUT * 9 / 8).as_millis() as i64;
         let is_recent = |at: Timestamp| now.millis() - at.millis() <= grace_ms;
         let has_size_limit = self.size_limit_at.is_some_and(is_recent);
 

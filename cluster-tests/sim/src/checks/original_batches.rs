@@ -40,7 +40,7 @@ impl Original {
 
 /// All batches that any replica of a partition has held, by base offset and leader epoch.
 #[derive(Default)]
-pub struct Originals {
+pub struct OriginalBatches {
     batches: BTreeMap<(u64, LeaderEpoch), Original>,
     /// The highest high watermark of any replica.
     committed: u64,
@@ -48,7 +48,7 @@ pub struct Originals {
     horizon: u64,
 }
 
-impl Originals {
+impl OriginalBatches {
     pub(crate) fn on_high_watermark(&mut self, high_watermark: u64) {
         self.committed = self.committed.max(high_watermark);
     }

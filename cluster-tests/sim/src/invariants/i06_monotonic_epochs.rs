@@ -7,15 +7,15 @@ use quorate_replication::Status;
 use super::checker::Checker;
 use crate::checks::observation::Observation;
 
-pub(super) struct EpochsRise;
+pub(super) struct MonotonicEpochs;
 
-impl Checker for EpochsRise {
+impl Checker for MonotonicEpochs {
     fn name(&self) -> &'static str {
         "I6 epochs never fall along a log"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         let first = replica.known.saturating_sub(1);

@@ -16,13 +16,13 @@ use crate::checks::observation::{AckedBatch, Observation};
 type ReplicaVersion = (u64, u64, u64);
 
 #[derive(Default)]
-pub(super) struct ElectableHoldAcked {
+pub(super) struct ElectableCompleteness {
     /// For each replica, how many of the acknowledged batches were looked up in this version of its log,
     /// and how many of them on its disk.
     looked_up: BTreeMap<NodeId, (ReplicaVersion, usize, usize)>,
 }
 
-impl Checker for ElectableHoldAcked {
+impl Checker for ElectableCompleteness {
     fn name(&self) -> &'static str {
         "I8 whoever could be elected holds what was acknowledged"
     }
@@ -39,7 +39,7 @@ impl Checker for ElectableHoldAcked {
                 self.looked_up.remove(node);
                 continue;
             }
-            let now = (replica.life, replica.generation, observed.acked_version);
+            let now = (replica.instance, replica.generation, observed.acked_version);
             let fresh = (now, 0, 0);
             let found = self.looked_up.get(node).copied();
             let known = found.filter(|(then, ..)| *then == now).unwrap_or(fresh);

@@ -18,7 +18,7 @@ use quorate_group::GroupError;
 use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_types::{ErrorCode, GroupId, MemberId, NodeId, PartitionId, TopicPartition};
 
-use super::g01_single_ownership as single_ownership;
+use super::i47_single_ownership as single_ownership;
 use crate::counts::Counts;
 use crate::groups::{CallId, Groups, KAFKA_GROUP};
 use crate::invariants::checker::{AppliedEntry, Violation};

@@ -120,11 +120,12 @@ mod tests {
     use super::*;
     use crate::environment::clock::ms;
     use crate::remote::state::REMOTE_SEEDS;
+    use crate::trace::TraceMode;
 
     /// A cluster that has just started, and a partition whose leader has a remote log and no records.
     fn cluster_with_empty_log(seed: u64) -> Option<(World, TopicPartition)> {
-        let mut world = World::new(seed, false);
-        world.bring_up();
+        let mut world = World::new(seed, TraceMode::HashOnly);
+        world.start_cluster();
         while working_leaders(&world).is_empty() && world.run_next_event(ms(1_000)) {}
 
         let (id, _, view) = working_leaders(&world).pop()?;

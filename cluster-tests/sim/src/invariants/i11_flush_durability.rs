@@ -6,15 +6,15 @@
 use super::checker::Checker;
 use crate::checks::observation::Observation;
 
-pub(super) struct FlushedIsOnDisk;
+pub(super) struct FlushDurability;
 
-impl Checker for FlushedIsOnDisk {
+impl Checker for FlushDurability {
     fn name(&self) -> &'static str {
         "I11 flushed is on the disk"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         if replica.flushed > replica.log_end {

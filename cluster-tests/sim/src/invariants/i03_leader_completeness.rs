@@ -14,24 +14,24 @@ use crate::checks::observation::Observation;
 type LeaderVersion = (u64, u64, LeaderEpoch, u64);
 
 #[derive(Default)]
-pub(super) struct LaterLeadersHoldAcked {
+pub(super) struct LeaderCompleteness {
     /// For each leader, how many of the acknowledged batches were looked up in this version of its log.
     looked_up: BTreeMap<NodeId, (LeaderVersion, usize)>,
 }
 
-impl Checker for LaterLeadersHoldAcked {
+impl Checker for LeaderCompleteness {
     fn name(&self) -> &'static str {
         "I3 every later leader holds what was acknowledged"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
         for (node, replica) in observed.replicas {
-            let Some(epoch) = replica.leads_at() else {
+            let Some(epoch) = replica.leading_epoch() else {
                 self.looked_up.remove(node);
                 continue;
             };
             let now = (
-                replica.life,
+                replica.instance,
                 replica.generation,
                 epoch,
                 observed.acked_version,

@@ -5,9 +5,9 @@
 use crate::invariants::checker::{AppliedEntry, EntryChecker, Violation};
 use quorate_types::Durability;
 
-pub(crate) struct EstablishedUnderFsync;
+pub(crate) struct FsyncEstablished;
 
-impl EntryChecker for EstablishedUnderFsync {
+impl EntryChecker for FsyncEstablished {
     fn name(&self) -> &'static str {
         "R17 on the disks only with fsync"
     }

@@ -8,16 +8,16 @@ use quorate_replication::Status;
 use crate::checks::observation::{Observation, StepEvent};
 use crate::invariants::checker::Checker;
 
-pub(crate) struct ByEpoch;
+pub(crate) struct EpochFencing;
 
-impl Checker for ByEpoch {
+impl Checker for EpochFencing {
     fn name(&self) -> &'static str {
         "R1 only at the epoch that was asked for"
     }
 
     fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
         if let StepEvent::ProduceAcknowledged(answered) = &observed.event
-            && let Some(asked) = answered.asked_epoch
+            && let Some(asked) = answered.requested_epoch
             && asked != answered.acked.epoch
         {
             return Err(format!(
@@ -25,7 +25,7 @@ impl Checker for ByEpoch {
                 answered.node, answered.acked.epoch
             ));
         }
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         let Status::Follower { epoch, .. } = replica.status else {

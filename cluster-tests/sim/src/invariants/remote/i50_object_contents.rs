@@ -8,7 +8,7 @@ use quorate_record::{AbortedBatches, Batch};
 use quorate_replication::ObjectIndex;
 use quorate_types::PartitionId;
 
-use crate::invariants::remote::i52_reads_as_one_log::{compare_batches, compare_outcomes};
+use crate::invariants::remote::i52_consistent_reads::{compare_batches, compare_outcomes};
 use crate::remote::committed_log::{BatchOutcome, CommittedLog};
 use crate::remote::store::SimStore;
 

@@ -6,13 +6,13 @@ use super::checker::Checker;
 use crate::checks::observation::Observation;
 
 #[derive(Default)]
-pub(super) struct DeletedStaysDeleted {
+pub(super) struct DurableDeletions {
     unclean: Option<LeaderEpoch>,
     /// The highest settled log start, and the epoch of the leader that has settled it.
     settled: (u64, LeaderEpoch),
 }
 
-impl Checker for DeletedStaysDeleted {
+impl Checker for DurableDeletions {
     fn name(&self) -> &'static str {
         "I21 no later leader has records that were deleted for good"
     }
@@ -22,7 +22,7 @@ impl Checker for DeletedStaysDeleted {
         if unclean != self.unclean {
             (self.unclean, self.settled) = (unclean, Default::default());
         }
-        let Some((node, replica)) = observed.stepped() else {
+        let Some((node, replica)) = observed.stepped_replica() else {
             return Ok(());
         };
         let isr = observed.committed.map(|registration| &registration.isr);
@@ -36,15 +36,18 @@ impl Checker for DeletedStaysDeleted {
                 replica.flushed_start, self.settled.0
             ));
         }
-        let Some(epoch) = replica.leads_at().filter(|epoch| Some(*epoch) >= unclean) else {
+        let Some(epoch) = replica
+            .leading_epoch()
+            .filter(|epoch| Some(*epoch) >= unclean)
+        else {
             return Ok(());
         };
         let (settled, since) = self.settled;
-        if epoch >= since && replica.exact_start < settled {
+        if epoch >= since && replica.client_log_start < settled {
             return Err(format!(
                 "node {node} leads at epoch {epoch} from {} on, but the leader of epoch {since} had deleted all \
                  before {settled}",
-                replica.exact_start
+                replica.client_log_start
             ));
         }
         if let Some(start) = replica.settled_start.filter(|start| *start > settled) {

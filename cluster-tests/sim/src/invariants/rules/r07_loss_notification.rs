@@ -6,9 +6,9 @@
 use crate::checks::observation::{Observation, StepEvent};
 use crate::invariants::checker::Checker;
 
-pub(crate) struct ReadersAreTold;
+pub(crate) struct LossNotification;
 
-impl Checker for ReadersAreTold {
+impl Checker for LossNotification {
     fn name(&self) -> &'static str {
         "R7 readers are told of lost records"
     }
@@ -23,7 +23,8 @@ impl Checker for ReadersAreTold {
         let batches = &replica.batches;
         let before = batches.get(batches.partition_point(|batch| batch.end < next));
         // If the log begins here, the record before is deleted, though its batch may be there.
-        if let Some(batch) = before.filter(|batch| batch.base < next && next > replica.exact_start)
+        if let Some(batch) =
+            before.filter(|batch| batch.base < next && next > replica.client_log_start)
             && last.is_some_and(|epoch| epoch != batch.epoch)
         {
             return Err(format!(
