@@ -30,7 +30,7 @@ use quorate_log::{DataDirectory, Space, TailBudget};
 use quorate_macros::boxed;
 use quorate_net::{SharedLimit, WorkQueue};
 use quorate_quorum::QuorumHandle;
-use quorate_replication::{StreamId, Timing, ToLeader};
+use quorate_replication::{StreamId, TimeLookup, Timing, ToLeader};
 use quorate_store::Store;
 use quorate_types::{
     BrokerEpoch, Endpoint, Incarnation, Isolation, LeaderEpoch, NodeId, Offset, TopicPartition,
@@ -193,28 +193,15 @@ impl Broker {
         let state = hosted.state();
         state.check_leading(current_epoch)?;
 
-        let record = match position {
-            OffsetPosition::Earliest
-            | OffsetPosition::EarliestLocal
-            | OffsetPosition::LatestRemote
-            | OffsetPosition::Latest
-            | OffsetPosition::RecordsEnd => None,
-            OffsetPosition::Timestamp(_) | OffsetPosition::MaxTimestamp => {
-                let reader = hosted.reader.starting_at(state.log_start);
-                let up_to = state.readable_end(isolation);
-                let look_up = move || match position {
-                    OffsetPosition::Timestamp(at) => reader.offset_for_timestamp(at, up_to),
-                    _ => reader.offset_of_max_timestamp(up_to),
-                };
-                // The lookup may have to decompress a batch.
-                let local = self.search_log(look_up).await;
-                // A truncation makes the search miss records, or fail.
-                hosted.check_not_truncated(&state)?;
-                self.look_up_remote(partition, &hosted, position, local?, up_to)
-                    .await?
-            }
+        let Some(lookup) = TimeLookup::new(state, &hosted.reader, position, isolation) else {
+            return state.listed(position, isolation, None);
         };
 
+        let up_to = lookup.up_to;
+        let local = self.search_log(|| lookup.run()).await??;
+        let record = self
+            .look_up_remote(partition, &hosted, position, local, up_to)
+            .await?;
         state.listed(position, isolation, record)
     }
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_net::SharedPermit;
 use quorate_record::{AbortedTransaction, Batch};
-use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition, TransactionKey};
+use quorate_types::{Acks, LeaderEpoch, Offset, Timestamp, TopicPartition};
 
 pub use quorate_replication::{
-    FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition, SizeLimit,
+    FetchError, FetchPosition, FirstSequence, ListedOffset, OffsetPosition, PartitionTransaction,
+    SizeLimit,
 };
 
 /// One batch to append to one partition.
@@ -94,21 +95,6 @@ pub struct Fetched {
     /// Set if the caller has read records that this log does not have, in which case `bytes` is empty. It holds the last
     /// leader epoch that the caller and this log have in common, and that epoch's end offset in this log (KIP-320).
     pub diverging: Option<(LeaderEpoch, Offset)>,
-}
-
-/// An open transaction in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PartitionTransaction {
-    /// The partition.
-    pub partition: TopicPartition,
-    /// The transaction.
-    pub key: TransactionKey,
-    /// The offset of its first record.
-    pub first_offset: Offset,
-    /// The number of offsets from `first_offset` to the high watermark. `read_committed` consumers cannot read them yet.
-    pub held_back: u64,
-    /// How long the leader has known of it.
-    pub age: Duration,
 }
 
 /// The result of reading a fetch set.

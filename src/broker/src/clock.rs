@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_liveness::Timekeeper;
+use quorate_replication::Clocks;
 use quorate_types::{ClusterTime, Timestamp};
 
 /// Monotonic time since the node started. Failure detection and the replication code use the same time base.
@@ -63,6 +64,17 @@ impl ControllerContact {
 
     pub(crate) fn timekeeper(&self) -> Timekeeper {
         *self.timekeeper.lock()
+    }
+
+    /// Reads all clocks that a replica needs.
+    pub(crate) fn clocks(&self, now: Duration) -> Clocks {
+        let wall = Clock::wall();
+        Clocks {
+            now,
+            wall,
+            controller_contact: self.last(),
+            cluster_time: self.timekeeper().time(now, wall),
+        }
     }
 
     /// The time according to the brokers' wall clocks (R15).

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_log::{LogSlice, ReadError};
 use quorate_net::spawn_metered;
+use quorate_replication::Event;
 use quorate_types::{Offset, TopicPartition};
 use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
@@ -61,7 +62,7 @@ pub(crate) async fn read(
                 && log.try_claim_damage_report()
             {
                 // The replica loop repairs the segment, or gives up the leadership if another replica can lead.
-                sender.notify(Mail::Unreadable { partition, damage });
+                sender.notify(Mail::event(partition, Event::Unreadable(damage)));
             }
             result
         });
@@ -160,7 +161,11 @@ mod tests {
                 assert!(matches!(read, Err(FetchError::Storage(_))), "{read:?}");
             }
             let notice = inbox.notices.try_recv();
-            assert!(matches!(notice, Ok(Mail::Unreadable { .. })), "{report}");
+            let is_report = |event: &Event| matches!(event, Event::Unreadable(_));
+            assert!(
+                matches!(notice, Ok(Mail::Event(_, event)) if is_report(&event)),
+                "{report}"
+            );
             assert!(inbox.notices.try_recv().is_err());
             hosted.accept_damage_reports();
         }

@@ -5,4 +5,3 @@ pub(crate) mod leader_links;
 pub(crate) mod lost_leaders;
 pub(crate) mod read_budget;
 pub(crate) mod receiver;
-pub(crate) mod states;

@@ -12,7 +12,6 @@ pub(crate) mod stopped;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -21,10 +20,7 @@ use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
-use quorate_types::{
-    BootId, BrokerEpoch, ClusterId, DirectoryId, Incarnation, NodeId, RaftIndex, TopicName,
-    TopicPartition,
-};
+use quorate_types::{BootId, BrokerEpoch, ClusterId, DirectoryId, Incarnation, NodeId, RaftIndex};
 use tracing::warn;
 use uuid::Uuid;
 
@@ -32,14 +28,13 @@ use crate::directory::identity::{META, Meta};
 use crate::directory::removal::RemovalThread;
 use crate::directory::replay::open_journal;
 use crate::directory::space::DiskSpace;
-use crate::directory::state::{DirectoryState, FoundPartition};
+use crate::directory::state::DirectoryState;
 use crate::error::{LogError, at};
 use crate::fs::os::{OsDir, SlowDir};
 use crate::fs::replace_file;
 use crate::journal::dir::JournalDir;
 use crate::journal::key::JOURNAL_FILE;
 use crate::journal::options::JournalOptions;
-use crate::recovery::open::RecoveryContext;
 use crate::recovery::scrub::ScrubProgress;
 
 pub(crate) const LOCK: &str = ".lock";
@@ -152,6 +147,11 @@ impl DataDirectory {
         Arc::clone(&self.dir)
     }
 
+    /// The list of the directory's logs, and what their recovery needs to know.
+    pub fn state(&self) -> &DirectoryState<Disk> {
+        &self.directory_state
+    }
+
     /// The disk space for the directory.
     pub fn space(&self) -> &DiskSpace {
         &self.space
@@ -251,21 +251,6 @@ impl DataDirectory {
         self.meta.lock().cluster
     }
 
-    /// The information about the previous run that recovery needs.
-    pub fn recovery_context(&self) -> RecoveryContext {
-        self.directory_state.recovery_context()
-    }
-
-    /// Durably records that all logs have been recovered and synced during this boot, and removes the `clean-shutdown`
-    /// file (R9). Must be called before the first append. If the process dies before this call, the next process sees
-    /// the same [`RecoveryContext`] as this one did.
-    ///
-    /// # Errors
-    /// A disk error.
-    pub fn mark_logs_opened(&self) -> Result<(), LogError> {
-        self.directory_state.mark_logs_opened()
-    }
-
     /// Durably records which cluster the directory belongs to.
     ///
     /// # Errors
@@ -300,14 +285,6 @@ impl DataDirectory {
         self.directory_state.mark_clean_shutdown(epoch)
     }
 
-    /// The partitions with a directory here. Directories with other names are ignored.
-    ///
-    /// # Errors
-    /// A disk error.
-    pub fn partitions(&self) -> Result<Vec<FoundPartition>, LogError> {
-        self.directory_state.partitions()
-    }
-
     /// Starts removing the directories of deleted partitions in the background, `grace` after their
     /// deletion.
     pub fn remove_deleted_after(&self, grace: Duration) {
@@ -322,39 +299,11 @@ impl DataDirectory {
         }
     }
 
-    /// The partitions that have, or had, a log here.
-    pub fn hosted(&self) -> BTreeSet<TopicPartition> {
-        self.directory_state.hosted()
-    }
-
-    /// Durably records that these partitions have a log here. If such a log is missing later, its replica is reported
-    /// as damaged (R9). Must be called before any of their replicas on this node becomes a leader or follower.
-    ///
-    /// # Errors
-    /// A disk error, in which case none of them is recorded.
-    pub fn note_hosted(
-        &self,
-        ids: impl IntoIterator<Item = TopicPartition>,
-    ) -> Result<(), LogError> {
-        self.directory_state.note_hosted(ids)
-    }
-
-    /// The path of a partition's directory.
-    pub fn partition_path(&self, topic: &TopicName, id: &TopicPartition) -> String {
-        self.directory_state.partition_path(topic, id)
-    }
-
-    /// Durably renames the partitions' directories, so that they are never opened again. They are removed later (see
-    /// [`Self::remove_deleted_after`], R14).
-    ///
-    /// # Errors
-    /// A disk error. If one directory cannot be renamed, the others still are.
-    pub fn mark_deleted(&self, ids: &BTreeSet<TopicPartition>) -> Result<(), LogError> {
-        let result = self.directory_state.mark_deleted(ids);
+    /// Schedules the removal of the directories that [`DirectoryState::mark_deleted`] has renamed (R14).
+    pub fn on_deleted(&self) {
         if let Some(removal) = self.removal.get() {
             removal.wake();
         }
-        result
     }
 }
 

@@ -98,6 +98,11 @@ pub trait Dir: Send + Sync + 'static {
         false
     }
 
+    /// The number of threads that open or close logs at once. A disk can handle several requests at a time.
+    fn threads(&self) -> usize {
+        8
+    }
+
     /// Does the slow part of renaming or replacing these files and directories in advance, for all of them at once.
     /// Unless one of the files is flushed again, the renames then do not wait for the disk (J5).
     ///

@@ -123,6 +123,15 @@ pub trait Streams {
     }
 }
 
+/// A reading of a node's clocks. The fields are those of [`Context`].
+#[derive(Debug, Clone, Copy)]
+pub struct Clocks {
+    pub now: Duration,
+    pub wall: Timestamp,
+    pub controller_contact: Duration,
+    pub cluster_time: ClusterTime,
+}
+
 /// The state of the node during a step.
 pub struct Context<'a> {
     /// Monotonic time.

@@ -21,6 +21,7 @@ mod copying;
 mod divergence;
 mod events;
 mod follower;
+mod host;
 mod hosting;
 mod leader;
 mod messages;
@@ -37,10 +38,16 @@ pub use beats::{Beats, DueBeats};
 pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
-    Action, ConfirmedImage, Context, Event, FirstSequence, NoStreams, Peer, Produce, ProduceError,
-    Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit, ReadTicket, RequestId,
-    SizeLimit, Status, StreamId, Streams, Timing,
+    Action, Clocks, ConfirmedImage, Context, Event, FirstSequence, NoStreams, Peer, Produce,
+    ProduceError, Produced, ProposalId, ProposalResult, ReadDone, ReadKind, ReadPermit, ReadTicket,
+    RequestId, SizeLimit, Status, StreamId, Streams, Timing,
 };
+pub use host::ReplicaHost;
+pub use host::disk_jobs::{DiskJob, DiskJobDone};
+pub use host::options::{DeferralOptions, HostOptions};
+pub use host::recovery::{RecoveredLog, Recovery};
+pub use host::shell::{Input, Output, Shell};
+pub use host::transactions::PartitionTransaction;
 pub use hosting::log_options::log_options;
 pub use hosting::{Hosting, HostingAction, OpenFailure};
 pub use leader::kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
@@ -50,6 +57,7 @@ pub use messages::{
     OutOfRange, Subscribe, SubscriptionError, ToFollower, ToLeader, Unsubscribe,
 };
 pub use read::fetch::{FetchError, FetchPosition, ListedOffset, OffsetPosition};
+pub use read::lookup::TimeLookup;
 pub use read::reads::{ReadHistory, ReadView, Readable};
 pub use read::tenure::Tenure;
 pub use remote::claims::{

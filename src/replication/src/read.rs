@@ -2,5 +2,6 @@
 
 pub(crate) mod fetch;
 mod follower_reads;
+pub(crate) mod lookup;
 pub(crate) mod reads;
 pub(crate) mod tenure;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_log::LogStart;
 use quorate_macros::boxed;
 use quorate_metadata::{AlterRemoteLog, RemoteChange};
-use quorate_replication::{ProposalResult, ReadView, StoreError};
+use quorate_replication::{Event, ProposalResult, ReadView, StoreError};
 use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 use tokio::time::timeout;
 
@@ -60,11 +60,8 @@ impl Broker {
                 let batch = self
                     .search_log(move || reader.base_of_batch_at(offset))
                     .await?;
-                let mail = Mail::DeleteBefore {
-                    partition,
-                    epoch,
-                    start: LogStart { offset, batch },
-                };
+                let start = LogStart { offset, batch };
+                let mail = Mail::event(partition, Event::DeleteBefore { epoch, start });
                 self.inner.mailbox.send(mail).await;
             }
 

@@ -541,7 +541,7 @@ impl FetchSet {
         state: &ReadView,
         slice: &LogSlice,
     ) -> Result<(), FetchError> {
-        hosted.check_not_truncated(state)?;
+        state.check_not_truncated(&hosted.reader)?;
 
         if state.serves_as_follower {
             hosted.note_follower_read();

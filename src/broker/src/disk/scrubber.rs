@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use metrics::{Counter, counter};
 use quorate_log::{DataDirectory, ReadError, ScrubProgress};
+use quorate_replication::Event;
 use quorate_types::{Offset, Timestamp, TopicPartition};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -106,8 +107,8 @@ impl Scrubber {
             info!(partition = %id, why = damage.why, "a closed segment is damaged");
 
             if hosted.try_claim_damage_report() {
-                let partition = id;
-                self.mailbox.notify(Mail::Unreadable { partition, damage });
+                self.mailbox
+                    .notify(Mail::event(id, Event::Unreadable(damage)));
             }
 
             let start = Instant::now();

@@ -1,6 +1,5 @@
 //! Runs the replica loop's disk work on other threads, so that the loop never waits for a disk (S1). This includes reads
-//! for followers, creating and deleting logs, compaction, repairs, and *steps*. In a step, a replica is lent to another
-//! thread to handle one event that requires syncing files.
+//! for followers, compaction, repairs, and the host's [`DiskJob`]s.
 
 use std::future::ready;
 use std::io;
@@ -11,18 +10,18 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use metrics::counter;
-use quorate_log::{CompactionTicket, LogError, OffsetMap, RepairTicket};
-use quorate_replication::{Context, Event, NoStreams, ReadTicket};
+use quorate_log::{CompactionTicket, DataDirectory, LogError, OffsetMap, RepairTicket};
+use quorate_replication::{DiskJob, DiskJobDone, Event, ReadTicket};
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
+use tracing::info_span;
 
 use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
 use crate::disk::compaction_turns::{CompactionOwner, CompactionTurns};
 use crate::disk::repairs::Repairer;
-use crate::replicas::mailbox::{DiskWorkDone, Mail, Mailbox};
-use crate::replicas::slot::{ReturnedReplica, Slot};
+use crate::replicas::mailbox::{Mail, Mailbox};
 use crate::streams::read_budget::ReadShare;
 
 /// Threads for work that changes logs.
@@ -95,10 +94,6 @@ pub(crate) struct DiskWork {
     repairs: Arc<Semaphore>,
     repairer: Repairer,
     has_stopped: Arc<AtomicBool>,
-    /// The number of unfinished jobs that change logs.
-    pub(crate) writes: usize,
-    /// The number of those jobs that are replica steps.
-    pub(crate) steps: usize,
 }
 
 impl DiskWork {
@@ -113,8 +108,6 @@ impl DiskWork {
             repairs: Arc::new(Semaphore::new(1)),
             repairer,
             has_stopped: Arc::default(),
-            writes: 0,
-            steps: 0,
         }
     }
 
@@ -135,19 +128,27 @@ impl DiskWork {
                 Err(error) => {
                     // A cancelled task means that the runtime is shutting down, and the replica loop with it.
                     if let Ok(panic) = error.try_into_panic() {
-                        mailbox.notify(Mail::DiskWorkDone(DiskWorkDone::Panicked(panic)));
+                        mailbox.notify(Mail::Panicked(panic));
                     }
                 }
             }
         });
     }
 
-    /// Runs work that changes logs.
-    pub(crate) fn write(&mut self, work: impl FnOnce() + Send + 'static) {
-        self.writes += 1;
+    /// Runs a job that changes logs.
+    pub(crate) fn write(
+        &self,
+        job: DiskJob<Disk>,
+        directory: Arc<DataDirectory>,
+        clock: Clock,
+        contact: ControllerContact,
+    ) {
         self.run(&self.writers, ready(()), move |()| {
-            work();
-            Mail::DiskWorkDone(DiskWorkDone::Other)
+            let done = job.run(directory.state(), contact.clocks(clock.now()));
+            if matches!(done, DiskJobDone::Deleted(_)) {
+                directory.on_deleted();
+            }
+            Mail::DiskJobDone(done)
         });
     }
 
@@ -159,7 +160,8 @@ impl DiskWork {
         share: impl Future<Output = ReadShare> + Send + 'static,
     ) {
         self.run(&self.readers, share, move |share| {
-            Mail::Read(partition, ticket.run(|bytes| share.charge(bytes)))
+            let done = ticket.run(|bytes| share.charge(bytes));
+            Mail::event(partition, Event::Read(done))
         });
     }
 
@@ -187,7 +189,10 @@ impl DiskWork {
             };
 
             let log = ticket.log();
-            let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue);
+            let pass = || {
+                let _span = info_span!("compaction", %partition).entered();
+                ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue)
+            };
             let result = with_low_priority(pass)
                 .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
 
@@ -199,7 +204,8 @@ impl DiskWork {
             if let Ok(Some(compacted)) = &result {
                 counter!("quorate_compacted_bytes_total").increment(compacted.removed_bytes);
             }
-            Mail::Compacted(partition, log, result.map(|compacted| compacted.is_some()))
+            let result = result.map(|compacted| compacted.is_some());
+            Mail::event(partition, Event::Compacted { log, result })
         });
     }
 
@@ -213,51 +219,16 @@ impl DiskWork {
         let repairer = self.repairer.clone();
         let has_stopped = Arc::clone(&self.has_stopped);
         self.run(&self.repairs, ready(()), move |()| {
+            let _span = info_span!("repair", %partition).entered();
             let log = ticket.log();
             let result = repairer.run(partition, ticket, &sources, &has_stopped);
-            Mail::Repaired(partition, log, result)
+            Mail::event(partition, Event::Repaired { log, result })
         });
     }
 
     /// Stops the running compaction passes and repair, and prevents new ones.
     pub(crate) fn stop_compaction(&self) {
         self.has_stopped.store(true, Ordering::Release);
-    }
-
-    /// Lets a replica handle one event on another thread, then returns the replica to the replica loop.
-    pub(crate) fn step(
-        &mut self,
-        partition: TopicPartition,
-        mut slot: Slot,
-        event: Event,
-        clock: Clock,
-        contact: ControllerContact,
-    ) {
-        assert!(
-            !matches!(event, Event::Produce(_)),
-            "a batch for {partition} would be appended without checking its transaction"
-        );
-
-        self.writes += 1;
-        self.steps += 1;
-        self.run(&self.writers, ready(()), move |()| {
-            let now = clock.now();
-            let cx = Context {
-                now,
-                wall: Clock::wall(),
-                controller_contact: contact.last(),
-                cluster_time: contact.cluster_time(now),
-                streams: &NoStreams,
-                // Only produce requests and `Replica::settle` use the transactions, and neither is handled here.
-                transactions: &Default::default(),
-                confirmed_image: None,
-            };
-
-            let mut actions = Vec::new();
-            slot.replica.handle(&cx, event, &mut actions);
-            let returned = Box::new(ReturnedReplica { slot, actions });
-            Mail::DiskWorkDone(DiskWorkDone::Step(partition, returned))
-        });
     }
 }
 

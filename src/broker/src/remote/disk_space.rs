@@ -8,6 +8,7 @@ use quorate_log::{DataDirectory, SegmentSummary, Space};
 use quorate_metadata::MetadataImage;
 use quorate_net::aligned_interval;
 use quorate_quorum::QuorumHandle;
+use quorate_replication::Event;
 use quorate_types::{Offset, Timestamp, TopicPartition};
 
 use crate::remote::leaders::RemoteLeaders;
@@ -123,10 +124,8 @@ pub(crate) async fn free_uploaded_space(
         }
 
         for segment in uploaded_segments(&image, &hosted) {
-            let mail = Mail::DeleteUploaded {
-                partition: segment.partition,
-                before: segment.end,
-            };
+            let before = segment.end;
+            let mail = Mail::event(segment.partition, Event::DeleteUploaded { before });
             mailbox.send(mail).await;
 
             excess = excess.saturating_sub(segment.size);

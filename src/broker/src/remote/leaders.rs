@@ -13,8 +13,8 @@ use quorate_metadata::{AlterRemoteLog, Delta, DiskState, MetadataImage};
 use quorate_net::{SharedLimit, WorkQueue, aligned_interval};
 use quorate_quorum::QuorumHandle;
 use quorate_replication::{
-    ObjectSizes, ProposalResult, RemoteCleaner, RemoteError, RemoteHost, RemoteState, SpaceNeed,
-    Uploader, remote_retry_delay,
+    Event, ObjectSizes, ProposalResult, RemoteCleaner, RemoteError, RemoteHost, RemoteState,
+    SpaceNeed, Uploader, remote_retry_delay,
 };
 use quorate_store::Store;
 use quorate_types::{NodeId, TopicPartition};
@@ -397,7 +397,7 @@ impl RemoteHost for LeaderHost<'_> {
             self.shared
                 .parts
                 .mailbox
-                .notify(Mail::Unreadable { partition, damage });
+                .notify(Mail::event(partition, Event::Unreadable(damage)));
         }
         Err(RemoteError::Log(error.to_string()))
     }

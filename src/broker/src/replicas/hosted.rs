@@ -12,7 +12,6 @@ use quorate_replication::{ReadHistory, ReadView};
 use quorate_types::{Isolation, LeaderEpoch, Offset, PartitionId, TopicId, TopicPartition};
 
 use crate::Disk;
-use crate::calls::FetchError;
 use crate::fetch::changes::Changes;
 use crate::remote::status::RemoteProgress;
 
@@ -60,7 +59,7 @@ struct TopicTraffic {
 
 /// A hosted partition as the fetch path reads it.
 pub(crate) struct HostedReplica {
-    id: TopicPartition,
+    pub(crate) id: TopicPartition,
     pub(crate) reader: LogReader<Disk>,
     state: RwLock<ReadView>,
     /// The changed-partition lists of the fetches that watch this partition. [`Self::publish`] adds the partition to each.
@@ -83,15 +82,6 @@ impl HostedReplica {
     /// The state that the replica loop last published.
     pub(crate) fn state(&self) -> ReadView {
         *self.state.read()
-    }
-
-    /// Checks, after a read, that no truncation has begun since `state` was published. A truncation may be older than
-    /// the read, because a replica publishes nothing while another thread truncates its log.
-    pub(crate) fn check_not_truncated(&self, state: &ReadView) -> Result<(), FetchError> {
-        if self.reader.generation() != state.generation {
-            return Err(FetchError::NotLeader);
-        }
-        Ok(())
     }
 
     pub(crate) fn count_written(&self, bytes: usize) {
@@ -349,42 +339,5 @@ impl HostedReplicas {
             .values()
             .filter(|hosted| hosted.state().leading.is_some());
         u32::try_from(leaders.count()).unwrap_or(u32::MAX)
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
-mod tests {
-    use std::time::Duration;
-
-    use quorate_log::{DataDirectory, LogOptions, PartitionLog, RecoveryContext};
-    use quorate_record::{BatchBuilder, Compression};
-    use quorate_types::{NodeId, Timestamp};
-
-    use super::*;
-
-    #[test]
-    fn a_truncation_is_detected_before_the_replica_has_published_it() {
-        let root = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
-        let options = LogOptions::default();
-        let cx = RecoveryContext::default();
-        let (mut log, _) = PartitionLog::open(directory.dir(), "p", options, cx).unwrap();
-        let mut builder = BatchBuilder::new(Compression::None);
-        builder.push(Timestamp::default(), None, Some(b"value"), &[]);
-        let batch = builder.build().stamped(Offset::ZERO, LeaderEpoch::ZERO);
-        log.append(&batch, Timestamp::default()).unwrap();
-
-        let partition = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
-        let hosted = HostedReplicas::default().insert(partition, log.reader());
-        hosted.publish(ReadView {
-            generation: log.generation(),
-            ..ReadView::default()
-        });
-        assert!(hosted.check_not_truncated(&hosted.state()).is_ok());
-
-        log.truncate_to(Offset::ZERO).unwrap();
-        let result = hosted.check_not_truncated(&hosted.state());
-        assert!(matches!(result, Err(FetchError::NotLeader)), "{result:?}");
     }
 }

@@ -1,23 +1,21 @@
 //! The replica loop's mailbox, its limits, and the messages that it carries.
 
 use std::any::Any;
-use std::fmt;
 use std::sync::Arc;
 
-use quorate_log::{Damage, FlushDone, LogError, LogStart, PartitionLog, RecoveryReport, Repaired};
+use quorate_log::FlushDone;
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
 use quorate_record::ProducerState;
 use quorate_replication::{
-    LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult, ReadDone, StreamId,
-    ToFollower, ToLeader,
+    DiskJobDone, Event, LeaderMessage, ProduceError, Produced, ProposalId, ProposalResult,
+    StreamId, ToFollower, ToLeader,
 };
-use quorate_types::{BrokerEpoch, LeaderEpoch, NodeId, Offset, TopicPartition};
+use quorate_types::{BrokerEpoch, NodeId, TopicPartition};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Disk;
 use crate::calls::{PartitionTransaction, ProduceCall};
-use crate::replicas::slot::ReturnedReplica;
 use crate::streams::follower_queue::FollowerQueue;
 
 /// The maximum number of requests and stream messages that wait for the replica loop.
@@ -33,37 +31,12 @@ const BYTES_PER_TURN: usize = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LinkId(pub(crate) u64);
 
-pub(crate) type OpenResult = Result<(PartitionLog<Disk>, RecoveryReport), LogError>;
-
-/// The logs of new replicas, or an error if none of them may be used.
-pub(crate) struct OpenedLogs {
-    pub(crate) ids: Vec<TopicPartition>,
-    pub(crate) logs: Result<Vec<OpenResult>, LogError>,
-}
-
-impl fmt::Debug for OpenedLogs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(&self.ids).finish()
-    }
-}
-
 /// The results of the proposals of several replicas.
 #[derive(Debug)]
 pub(crate) struct EndedProposals {
     pub(crate) results: Vec<(TopicPartition, ProposalId, ProposalResult)>,
     /// Whether these are ISR changes, which were batched into one proposal to the quorum.
     pub(crate) is_isr_batch: bool,
-}
-
-/// The completion of a job on a disk thread.
-#[derive(Debug)]
-pub(crate) enum DiskWorkDone {
-    /// Any job other than `Step`. It has already sent its result as separate mail.
-    Other,
-    /// A replica that was lent to another thread has handled its event there, and returns to the replica loop.
-    Step(TopicPartition, Box<ReturnedReplica>),
-    /// The thread panicked with this value.
-    Panicked(Box<dyn Any + Send>),
 }
 
 /// A query about transactions or producers, with the channel for its response.
@@ -75,7 +48,6 @@ pub(crate) enum Inspection {
 }
 
 /// A message to the replica loop.
-#[derive(Debug)]
 pub(crate) enum Mail {
     Image(Arc<MetadataImage>),
     /// This process is registered as a broker, at this epoch.
@@ -119,34 +91,12 @@ pub(crate) enum Mail {
         link: LinkId,
         message: ToFollower,
     },
-    /// A reader found a damaged batch on the disk. Not sent again before the replica loop has handled it.
-    Unreadable {
-        partition: TopicPartition,
-        damage: Damage,
-    },
-    /// Delete records of a partition that this node leads at this epoch.
-    DeleteBefore {
-        partition: TopicPartition,
-        epoch: LeaderEpoch,
-        start: LogStart,
-    },
-    /// Delete segments whose records are in the object store.
-    DeleteUploaded {
-        partition: TopicPartition,
-        before: Offset,
-    },
+    /// An infrequent event for one replica. It is boxed, because it would otherwise make all mail larger.
+    Event(TopicPartition, Box<Event>),
     Flushed(Vec<(TopicPartition, FlushDone)>),
-    /// The logs of new replicas are open.
-    Opened(OpenedLogs),
-    /// The logs of these replicas are marked as deleted.
-    Deleted(Vec<TopicPartition>),
-    /// A compaction pass has ended. The fields after the first are those of [`quorate_replication::Event::Compacted`].
-    Compacted(TopicPartition, u64, Result<bool, LogError>),
-    /// A repair has ended. The fields after the first are those of [`quorate_replication::Event::Repaired`].
-    Repaired(TopicPartition, u64, Result<Repaired, String>),
-    /// Batches for a follower were read.
-    Read(TopicPartition, ReadDone),
-    DiskWorkDone(DiskWorkDone),
+    DiskJobDone(DiskJobDone<Disk>),
+    /// A thread that did disk work has panicked with this value.
+    Panicked(Box<dyn Any + Send>),
     /// The quorum has decided on the replicas' proposals, or did not respond in time.
     ProposalsEnded(EndedProposals),
     Inspect(Inspection),
@@ -155,6 +105,10 @@ pub(crate) enum Mail {
 }
 
 impl Mail {
+    pub(crate) fn event(partition: TopicPartition, event: Event) -> Self {
+        Self::Event(partition, Box::new(event))
+    }
+
     /// The size of the batches in the message.
     fn bytes(&self) -> usize {
         match self {

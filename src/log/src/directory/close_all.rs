@@ -8,9 +8,6 @@ use crate::parallel::parallel_map;
 use crate::partition::log::PartitionLog;
 use crate::sync::SYNC_ALL_ABOVE;
 
-/// The number of threads that close logs.
-const THREADS: usize = 8;
-
 /// A log that is being closed, or the error with which closing it has failed.
 type Closing<D> = Result<PartitionLog<D>, LogError>;
 
@@ -21,7 +18,7 @@ fn sync_all<D: Dir>(dir: &Arc<D>, logs: Vec<Closing<D>>) -> Vec<Closing<D>> {
     let files: Vec<_> = files.collect();
     let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files);
 
-    parallel_map(logs, THREADS, |log| {
+    parallel_map(logs, dir.threads(), |log| {
         let mut log = log?;
         if is_synced {
             log.on_synced();
@@ -40,13 +37,13 @@ impl<D: Dir> PartitionLog<D> {
         logs: Vec<Self>,
         on_progress: impl Fn() + Sync,
     ) -> Vec<Result<(), LogError>> {
-        let logs = parallel_map(logs, THREADS, |mut log| {
+        let logs = parallel_map(logs, dir.threads(), |mut log| {
             on_progress();
             log.save_before_close()?;
             Ok(log)
         });
 
-        let logs = parallel_map(sync_all(dir, logs), THREADS, |log| {
+        let logs = parallel_map(sync_all(dir, logs), dir.threads(), |log| {
             on_progress();
             let mut log = log?;
             assert_eq!(

@@ -10,9 +10,6 @@ use crate::partition::log::PartitionLog;
 use crate::recovery::open::{RecoveryContext, RecoveryReport};
 use crate::sync::SYNC_ALL_ABOVE;
 
-/// The number of threads that open logs.
-const THREADS: usize = 8;
-
 impl<D: Dir> PartitionLog<D> {
     /// Opens the logs in these directories on several threads, like [`Self::open`]. If many need a sync, they are
     /// synced together. Calls `on_opened` after each log. The results are in the order of the paths.
@@ -23,7 +20,7 @@ impl<D: Dir> PartitionLog<D> {
         cx: RecoveryContext,
         on_opened: impl Fn() + Sync,
     ) -> Vec<Result<(Self, RecoveryReport), LogError>> {
-        let logs = parallel_map(paths, THREADS, |path| {
+        let logs = parallel_map(paths, dir.threads(), |path| {
             let log = Self::recover(Arc::clone(dir), &path, options, cx);
             on_opened();
             log
@@ -34,7 +31,7 @@ impl<D: Dir> PartitionLog<D> {
         let files: Vec<_> = opened().flat_map(Self::dirty_files).collect();
         let is_synced = unsynced.count() > SYNC_ALL_ABOVE && dir.sync_all(&files);
 
-        parallel_map(logs, THREADS, |result| {
+        parallel_map(logs, dir.threads(), |result| {
             let (mut log, report) = result?;
             log.sync_recovered(is_synced)?;
             Ok((log, report))

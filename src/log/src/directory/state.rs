@@ -121,6 +121,11 @@ impl<D: Dir> DirectoryState<D> {
         })
     }
 
+    /// The directory tree that contains the logs.
+    pub fn dir(&self) -> &Arc<D> {
+        &self.dir
+    }
+
     /// The number of times that the directory has been opened, including this time.
     pub fn start(&self) -> u64 {
         self.start

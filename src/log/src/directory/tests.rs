@@ -47,7 +47,7 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
             .to_string()
             .contains("another process")
     );
-    first.mark_logs_opened().unwrap();
+    first.state().mark_logs_opened().unwrap();
     first.mark_clean_shutdown(BrokerEpoch::new(77)).unwrap();
     let directory = first.directory_id();
     drop(first);
@@ -65,8 +65,8 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
         second.clean_shutdown_epoch().map(|epoch| epoch.get()),
         Some(77)
     );
-    assert!(second.recovery_context().same_boot);
-    second.mark_logs_opened().unwrap();
+    assert!(second.state().recovery_context().same_boot);
+    second.state().mark_logs_opened().unwrap();
     drop(second);
     assert_eq!(open(1).unwrap().clean_shutdown_epoch(), None);
 }
@@ -90,7 +90,7 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     let root = TempDir::new().unwrap();
     let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
     let first = start();
-    first.mark_logs_opened().unwrap();
+    first.state().mark_logs_opened().unwrap();
     let epoch = BrokerEpoch::new(7);
     first.mark_clean_shutdown(epoch).unwrap();
     drop(first);
@@ -110,12 +110,12 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     drop(start());
     let second = start();
     assert_eq!(second.clean_shutdown_epoch(), Some(epoch));
-    let (log, report) = open(&root, second.recovery_context());
+    let (log, report) = open(&root, second.state().recovery_context());
     assert_eq!((report.damaged, log.log_end()), (None, Offset::new(1)));
-    second.mark_logs_opened().unwrap();
+    second.state().mark_logs_opened().unwrap();
     drop(second);
     let third = start();
-    assert!(third.recovery_context().same_boot);
+    assert!(third.state().recovery_context().same_boot);
     assert_eq!(third.clean_shutdown_epoch(), None);
 }
 
@@ -126,11 +126,11 @@ fn a_damaged_state_file_is_named_and_prevents_the_start() {
         let root = TempDir::new().unwrap();
         let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO);
         let first = start().unwrap();
-        first.note_hosted([id]).unwrap();
+        first.state().note_hosted([id]).unwrap();
         drop(first);
         let again = start().unwrap();
         assert_eq!(again.incarnation().start, 2);
-        assert_eq!(again.hosted().into_iter().collect::<Vec<_>>(), [id]);
+        assert_eq!(again.state().hosted().into_iter().collect::<Vec<_>>(), [id]);
         drop(again);
         let whole = fs::read(root.path().join(name)).unwrap();
         let mut flipped = whole.clone();
@@ -141,8 +141,8 @@ fn a_damaged_state_file_is_named_and_prevents_the_start() {
             assert!(why.contains(name) && why.contains("new member"), "{why}");
         }
         fs::write(root.path().join(name), whole).unwrap();
-        start().unwrap().mark_deleted(&[id].into()).unwrap();
-        assert!(start().unwrap().hosted().is_empty());
+        start().unwrap().state().mark_deleted(&[id].into()).unwrap();
+        assert!(start().unwrap().state().hosted().is_empty());
     }
 }
 
@@ -152,18 +152,18 @@ fn a_deleted_partition_is_not_listed() {
     let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
     let topic = TopicName::new("orders.v1-eu").unwrap();
     let id = TopicPartition::new(TopicId::from_bytes([7; 16]), PartitionId::new(3));
-    let path = directory.partition_path(&topic, &id);
+    let path = directory.state().partition_path(&topic, &id);
     let (log, _) = PartitionLog::open(directory.dir(), &path, options(), AFTER_KILL).unwrap();
     assert_eq!(log.name(), "orders.v1-eu-3", "as people know it");
     drop(log);
-    let found = directory.partitions().unwrap();
+    let found = directory.state().partitions().unwrap();
     assert_eq!(found.len(), 1);
     assert_eq!(
         (&found[0].topic, found[0].id, &found[0].path),
         (&topic.to_string(), id, &path)
     );
-    directory.mark_deleted(&[id].into()).unwrap();
-    assert!(directory.partitions().unwrap().is_empty());
+    directory.state().mark_deleted(&[id].into()).unwrap();
+    assert!(directory.state().partitions().unwrap().is_empty());
     let left = || fs::read_dir(root.path().join("logs")).unwrap().count();
     assert_eq!(left(), 1);
 }
@@ -177,12 +177,12 @@ fn only_deleted_partitions_are_removed_in_the_background() {
         let topic = TopicId::from_bytes([7; 16]);
         TopicPartition::new(topic, PartitionId::new(number))
     };
-    let paths = [0, 1].map(|number| directory.partition_path(&topic, &id(number)));
+    let paths = [0, 1].map(|number| directory.state().partition_path(&topic, &id(number)));
     for path in &paths {
         directory.dir().create_dir(path).unwrap();
     }
     directory.remove_deleted_after(Duration::ZERO);
-    directory.mark_deleted(&[id(0)].into()).unwrap();
+    directory.state().mark_deleted(&[id(0)].into()).unwrap();
     let names = || directory.dir().list("logs").unwrap();
     let until = std::time::Instant::now() + Duration::from_secs(10);
     while names().len() > 1 && std::time::Instant::now() < until {

@@ -76,7 +76,7 @@ fn data(root: &Path, ended: Ended) -> String {
         .unwrap();
     let topic = TopicName::new("orders").unwrap();
     let id = TopicPartition::new(TopicId::from_bytes([7; 16]), PartitionId::new(0));
-    let path = directory.partition_path(&topic, &id);
+    let path = directory.state().partition_path(&topic, &id);
     let options = LogOptions {
         segment_bytes: 1_200,
         index_interval_bytes: 200,
@@ -88,7 +88,7 @@ fn data(root: &Path, ended: Ended) -> String {
     };
     let dir = Arc::clone(&directory.dir());
     let (mut log, _) = PartitionLog::open(dir, &path, options, cx).unwrap();
-    directory.mark_logs_opened().unwrap();
+    directory.state().mark_logs_opened().unwrap();
     fill(&mut log, ended);
     if ended == Ended::Closed {
         log.close().unwrap();
@@ -459,7 +459,7 @@ fn a_listed_partition_without_a_directory_is_reported() {
     let path = data(root.path(), Ended::Closed);
     let id = TopicPartition::new(TopicId::from_bytes([7; 16]), PartitionId::new(0));
     let directory = DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
-    directory.note_hosted([id]).unwrap();
+    directory.state().note_hosted([id]).unwrap();
     drop(directory);
     let said = |severity| {
         let (found, _) = verify(root.path());

@@ -203,6 +203,10 @@ impl<D: Dir> Dir for JournalDir<D> {
         Ok(self.file(handle))
     }
 
+    fn threads(&self) -> usize {
+        self.0.journal.dir.threads()
+    }
+
     fn create_dir(&self, path: &str) -> io::Result<()> {
         self.0.journal.dir.create_dir(path)
     }

@@ -51,7 +51,7 @@ impl TestNode {
             )
         };
         let (logs, reports) = (0..3).map(|partition| open(partition).unwrap()).unzip();
-        directory.mark_logs_opened().unwrap();
+        directory.state().mark_logs_opened().unwrap();
         Self {
             root: root.path().to_owned(),
             directory,
@@ -198,7 +198,7 @@ fn deleting_many_logs_takes_two_frames() {
     let mut node = TestNode::start(&root);
     node.write(1);
     let ids = [0, 2].map(|number| TopicPartition::new(TOPIC, PartitionId::new(number)));
-    node.directory.mark_deleted(&ids.into()).unwrap();
+    node.directory.state().mark_deleted(&ids.into()).unwrap();
 
     assert_eq!(node.journal_len(), 3 * BLOCK);
     assert_eq!(node.journaled_paths(), [segment(1)]);

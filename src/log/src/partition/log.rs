@@ -129,6 +129,11 @@ impl<D: Dir> PartitionLog<D> {
         folder.rsplit_once('.').map_or(folder, |(name, _)| name)
     }
 
+    /// The path of the log's directory.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
     /// The first offset of the active segment, and whether it has records.
     pub fn active_segment(&self) -> (Offset, bool) {
         (self.active.base, self.active.size() > 0)

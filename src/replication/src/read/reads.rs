@@ -7,7 +7,7 @@
 
 use std::ops::Deref;
 
-use quorate_log::Dir;
+use quorate_log::{Dir, LogReader};
 use quorate_metadata::DataLoss;
 use quorate_record::LeaderEpochCache;
 use quorate_types::{Bug, Isolation, LeaderEpoch, Offset, Timestamp, is_injected};
@@ -150,6 +150,18 @@ impl ReadView {
             Some(epoch) if epoch > current => Err(FetchError::UnknownEpoch { current }),
             _ => self.leading.ok_or(FetchError::NotLeader),
         }
+    }
+
+    /// Checks, after a read, that no truncation has begun since this view was published. A truncation may be older than
+    /// the read, because a replica publishes nothing while another thread truncates its log.
+    ///
+    /// # Errors
+    /// [`FetchError::NotLeader`].
+    pub fn check_not_truncated<D: Dir>(&self, reader: &LogReader<D>) -> Result<(), FetchError> {
+        if reader.generation() != self.generation {
+            return Err(FetchError::NotLeader);
+        }
+        Ok(())
     }
 
     /// The offset at which reads with this isolation level end.

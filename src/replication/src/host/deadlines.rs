@@ -7,14 +7,14 @@ use quorate_types::TopicPartition;
 
 /// At most one deadline for each replica, as a time of the node's clock.
 #[derive(Default)]
-pub(crate) struct Deadlines {
+pub(super) struct Deadlines {
     by_partition: BTreeMap<TopicPartition, Duration>,
     by_time: BTreeSet<(Duration, TopicPartition)>,
 }
 
 impl Deadlines {
     /// Sets the deadline of a replica, unless it already has an earlier one.
-    pub(crate) fn schedule(&mut self, partition: TopicPartition, at: Duration) {
+    pub(super) fn schedule(&mut self, partition: TopicPartition, at: Duration) {
         let deadline = self.by_partition.entry(partition).or_insert(Duration::MAX);
         if at < *deadline {
             self.by_time.remove(&(*deadline, partition));
@@ -24,12 +24,12 @@ impl Deadlines {
     }
 
     /// The earliest deadline.
-    pub(crate) fn next_at(&self) -> Option<Duration> {
+    pub(super) fn next_at(&self) -> Option<Duration> {
         self.by_time.first().map(|(at, _)| *at)
     }
 
     /// Removes the deadlines that have passed, and returns their partitions.
-    pub(crate) fn take_due(&mut self, now: Duration) -> BTreeSet<TopicPartition> {
+    pub(super) fn take_due(&mut self, now: Duration) -> BTreeSet<TopicPartition> {
         let mut due = BTreeSet::new();
         while let Some(&(at, partition)) = self.by_time.first()
             && at <= now

@@ -7,38 +7,22 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_replication::{Event, LeaderMessage, StreamId};
 use quorate_types::{NodeId, TopicPartition};
 
-/// A replica is idle if it has received no records for this long.
-const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// The number of idle replicas that receive a tick in one turn of the replica loop.
-pub(crate) const TICKS_PER_TURN: usize = 256;
-/// The delay before idle replicas are notified of a broken stream, which leaves the CPU to the failover of busy ones.
-const DELAY_AFTER_CLOSE: Duration = Duration::from_millis(100);
-/// The delay before idle replicas receive their new views if there are more than [`MANY_VIEWS`]. Otherwise, their
-/// subscriptions to the new leaders would delay the subscriptions of the busy replicas.
-const DELAY_AFTER_MANY_VIEWS: Duration = Duration::from_millis(40);
-const MANY_VIEWS: usize = 256;
-/// Both delays grow by this much per replica, because each node needs about this long to apply a change to a partition.
-const DELAY_PER_REPLICA: Duration = Duration::from_micros(10);
-/// The limit of both delays. It is far below the time after which a silent follower leaves the ISR (R6).
-const MAX_DELAY: Duration = Duration::from_millis(250);
-
-fn scaled_delay(base: Duration, replicas: usize) -> Duration {
-    (base + DELAY_PER_REPLICA * replicas as u32).min(MAX_DELAY)
-}
+use crate::events::{Event, StreamId};
+use crate::host::options::DeferralOptions;
+use crate::messages::LeaderMessage;
 
 /// The opening or closing of a stream, which may concern any replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StreamChange {
+pub(super) enum StreamChange {
     FollowerClosed(StreamId),
     LeaderOpened(NodeId),
     LeaderClosed(NodeId),
 }
 
 impl StreamChange {
-    pub(crate) fn event(self) -> Event {
+    pub(super) fn event(self) -> Event {
         match self {
             Self::FollowerClosed(stream) => Event::FollowerStreamClosed { stream },
             Self::LeaderOpened(leader) => Event::LeaderStreamOpened { leader },
@@ -47,7 +31,7 @@ impl StreamChange {
     }
 
     /// Whether the change concerns a replica that follows the leader `followed`, or that follows no one.
-    pub(crate) fn concerns(self, followed: Option<NodeId>) -> bool {
+    pub(super) fn concerns(self, followed: Option<NodeId>) -> bool {
         match self {
             Self::FollowerClosed(_) => true,
             Self::LeaderOpened(leader) | Self::LeaderClosed(leader) => followed == Some(leader),
@@ -56,22 +40,22 @@ impl StreamChange {
 }
 
 /// The events that idle replicas have not received yet. Adding a stream change takes constant time.
-#[derive(Default)]
-pub(crate) struct DeferredEvents {
+pub(super) struct DeferredEvents {
+    options: DeferralOptions,
     /// When each busy replica last received records.
-    pub(crate) written_at: BTreeMap<TopicPartition, Duration>,
+    pub(super) written_at: BTreeMap<TopicPartition, Duration>,
     /// The stream changes since the start of the last completed sweep over all replicas.
-    pub(crate) changes: VecDeque<StreamChange>,
+    pub(super) changes: VecDeque<StreamChange>,
     /// The number of earlier changes, which were dropped from `changes` because every replica has received them.
-    pub(crate) dropped_changes: u64,
+    pub(super) dropped_changes: u64,
     /// The last replica that the current sweep has visited, and the number of changes when the sweep started.
-    pub(crate) sweep: Option<(TopicPartition, u64)>,
+    pub(super) sweep: Option<(TopicPartition, u64)>,
     /// The earliest time at which to continue sweeping.
-    pub(crate) sweep_due_at: Duration,
+    pub(super) sweep_due_at: Duration,
     /// Replicas that have not yet received the newest view (the metadata of their partition).
-    pub(crate) views: BTreeSet<TopicPartition>,
+    pub(super) views: BTreeSet<TopicPartition>,
     /// The earliest time at which to deliver `views`.
-    pub(crate) views_due_at: Duration,
+    pub(super) views_due_at: Duration,
     /// Idle replicas that are waiting for a tick, in the order in which they became due.
     ticks: VecDeque<TopicPartition>,
     /// The replicas in `ticks`, so that each is queued only once.
@@ -82,7 +66,7 @@ pub(crate) struct DeferredEvents {
 }
 
 /// Whether the event brings records to a replica.
-pub(crate) fn brings_records(event: &Event) -> bool {
+pub(super) fn brings_records(event: &Event) -> bool {
     matches!(
         event,
         Event::Produce(_)
@@ -93,22 +77,42 @@ pub(crate) fn brings_records(event: &Event) -> bool {
     )
 }
 
-pub(crate) fn is_view(event: &Event) -> bool {
+pub(super) fn is_view(event: &Event) -> bool {
     matches!(event, Event::View(_))
 }
 
 impl DeferredEvents {
-    pub(crate) fn on_records(&mut self, partition: TopicPartition, now: Duration) {
+    pub(super) fn new(options: DeferralOptions) -> Self {
+        Self {
+            options,
+            written_at: BTreeMap::new(),
+            changes: VecDeque::new(),
+            dropped_changes: 0,
+            sweep: None,
+            sweep_due_at: Duration::ZERO,
+            views: BTreeSet::new(),
+            views_due_at: Duration::ZERO,
+            ticks: VecDeque::new(),
+            queued_ticks: BTreeSet::new(),
+            ticks_due_at: Duration::ZERO,
+        }
+    }
+
+    fn scaled_delay(&self, base: Duration, replicas: usize) -> Duration {
+        (base + self.options.delay_per_replica * replicas as u32).min(self.options.max_delay)
+    }
+
+    pub(super) fn on_records(&mut self, partition: TopicPartition, now: Duration) {
         self.written_at.insert(partition, now);
     }
 
     /// The total number of stream changes so far.
-    pub(crate) fn change_count(&self) -> u64 {
+    pub(super) fn change_count(&self) -> u64 {
         self.dropped_changes + self.changes.len() as u64
     }
 
     /// When the next deferred events are due.
-    pub(crate) fn next_at(&self) -> Option<Duration> {
+    pub(super) fn next_at(&self) -> Option<Duration> {
         let sweep = (!self.changes.is_empty()).then_some(self.sweep_due_at);
         let views = (!self.views.is_empty()).then_some(self.views_due_at);
         let ticks = (!self.ticks.is_empty()).then_some(self.ticks_due_at);
@@ -117,8 +121,9 @@ impl DeferredEvents {
 
     /// Delays the sweep for a closed stream. `replicas` is the number of replicas on this node, or `None` if no replica
     /// used the stream, as after a failed attempt to connect. No failover follows then, so ticks continue.
-    pub(crate) fn delay_after_close(&mut self, replicas: Option<usize>, now: Duration) {
-        self.sweep_due_at = now + scaled_delay(DELAY_AFTER_CLOSE, replicas.unwrap_or(0));
+    pub(super) fn delay_after_close(&mut self, replicas: Option<usize>, now: Duration) {
+        self.sweep_due_at =
+            now + self.scaled_delay(self.options.delay_after_close, replicas.unwrap_or(0));
         // A stream that keeps breaking must not extend the delay, or idle replicas would never get a tick.
         if replicas.is_some() && now >= self.ticks_due_at {
             self.ticks_due_at = self.sweep_due_at;
@@ -127,8 +132,8 @@ impl DeferredEvents {
 
     /// Delays the idle replicas if many partitions have new views, and some replicas are busy. Further views do not extend
     /// the delay.
-    pub(crate) fn delay_after_views(&mut self, partitions: usize, now: Duration) {
-        if partitions <= MANY_VIEWS
+    pub(super) fn delay_after_views(&mut self, partitions: usize, now: Duration) {
+        if partitions <= self.options.many_views
             || !self.views.is_empty()
             || now < self.views_due_at
             || self.prune_and_list_busy(now).is_empty()
@@ -136,7 +141,8 @@ impl DeferredEvents {
             return;
         }
 
-        self.views_due_at = now + scaled_delay(DELAY_AFTER_MANY_VIEWS, partitions);
+        self.views_due_at =
+            now + self.scaled_delay(self.options.delay_after_many_views, partitions);
         self.ticks_due_at = self.ticks_due_at.max(self.views_due_at);
         // A sweep delivers views too, so one that has not begun waits for them.
         if self.sweep_due_at > now {
@@ -145,9 +151,9 @@ impl DeferredEvents {
     }
 
     /// Queues the tick of a replica if it is idle. Returns whether it did.
-    pub(crate) fn defer_tick(&mut self, partition: TopicPartition, now: Duration) -> bool {
+    pub(super) fn defer_tick(&mut self, partition: TopicPartition, now: Duration) -> bool {
         let written_at = self.written_at.get(&partition);
-        let is_idle = written_at.is_none_or(|at| now >= *at + IDLE_AFTER);
+        let is_idle = written_at.is_none_or(|at| now >= *at + self.options.idle_after);
         if is_idle && self.queued_ticks.insert(partition) {
             self.ticks.push_back(partition);
         }
@@ -155,12 +161,12 @@ impl DeferredEvents {
     }
 
     /// Removes and returns the idle replicas that receive their tick in this turn.
-    pub(crate) fn take_ticks(&mut self, now: Duration) -> Vec<TopicPartition> {
+    pub(super) fn take_ticks(&mut self, now: Duration) -> Vec<TopicPartition> {
         if now < self.ticks_due_at {
             return Vec::new();
         }
 
-        let count = self.ticks.len().min(TICKS_PER_TURN);
+        let count = self.ticks.len().min(self.options.ticks_per_turn);
         let partitions: Vec<_> = self.ticks.drain(..count).collect();
         for partition in &partitions {
             self.queued_ticks.remove(partition);
@@ -169,8 +175,9 @@ impl DeferredEvents {
     }
 
     /// Forgets the replicas that have become idle, and returns the busy ones.
-    pub(crate) fn prune_and_list_busy(&mut self, now: Duration) -> Vec<TopicPartition> {
-        self.written_at.retain(|_, at| now < *at + IDLE_AFTER);
+    pub(super) fn prune_and_list_busy(&mut self, now: Duration) -> Vec<TopicPartition> {
+        self.written_at
+            .retain(|_, at| now < *at + self.options.idle_after);
         self.written_at.keys().copied().collect()
     }
 }
@@ -180,6 +187,18 @@ mod tests {
     use quorate_types::{PartitionId, TopicId};
 
     use super::*;
+    use crate::host::options::HostOptions;
+
+    const MAX_DELAY: Duration = Duration::from_millis(250);
+    const TICKS_PER_TURN: usize = 3;
+
+    fn deferred_events() -> DeferredEvents {
+        DeferredEvents::new(DeferralOptions {
+            max_delay: MAX_DELAY,
+            ticks_per_turn: TICKS_PER_TURN,
+            ..HostOptions::default().deferral
+        })
+    }
 
     fn partition(index: usize) -> TopicPartition {
         TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::new(index as u32))
@@ -188,7 +207,7 @@ mod tests {
     #[test]
     fn only_idle_replicas_wait_for_their_ticks_during_a_failover() {
         let end = MAX_DELAY;
-        let mut deferred = DeferredEvents::default();
+        let mut deferred = deferred_events();
         deferred.on_records(partition(0), Duration::ZERO);
         deferred.delay_after_close(Some(100_000), Duration::ZERO);
 
@@ -202,7 +221,7 @@ mod tests {
 
     #[test]
     fn further_views_and_failed_connections_do_not_delay_ticks_any_longer() {
-        let mut deferred = DeferredEvents::default();
+        let mut deferred = deferred_events();
         deferred.on_records(partition(0), Duration::ZERO);
         deferred.defer_tick(partition(1), Duration::ZERO);
         deferred.delay_after_views(100_000, Duration::ZERO);
@@ -215,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_stream_that_breaks_again_does_not_delay_ticks_any_longer() {
-        let mut deferred = DeferredEvents::default();
+        let mut deferred = deferred_events();
         deferred.defer_tick(partition(1), Duration::ZERO);
         deferred.delay_after_close(Some(100_000), Duration::ZERO);
 
@@ -225,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_is_due_again_waits_behind_the_others_and_is_queued_once() {
-        let mut deferred = DeferredEvents::default();
+        let mut deferred = deferred_events();
         for index in 0..=TICKS_PER_TURN {
             deferred.defer_tick(partition(index), Duration::ZERO);
         }

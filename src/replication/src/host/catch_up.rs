@@ -4,19 +4,18 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use quorate_replication::{Event, Peer};
+use quorate_log::Dir;
 use quorate_types::TopicPartition;
 
-use crate::replicas::deferred_events::StreamChange;
-use crate::replicas::replica_loop::ReplicaLoop;
+use crate::events::{Event, Peer};
+use crate::host::ReplicaHost;
+use crate::host::deferred_events::StreamChange;
+use crate::host::shell::Shell;
 
-/// The number of idle replicas that receive their views or stream changes in one turn of the replica loop.
-const IDLE_PER_TURN: usize = 64;
-
-impl ReplicaLoop {
+impl<D: Dir, P> ReplicaHost<D, P> {
     /// Notifies all replicas that a stream has opened or closed.
-    pub(crate) fn on_stream_change(&mut self, change: StreamChange) {
-        let now = self.clock.now();
+    pub(super) fn on_stream_change(&mut self, shell: &mut impl Shell<D, P>, change: StreamChange) {
+        let now = shell.now();
         let deferred = &mut self.deferred;
         let busy = deferred.prune_and_list_busy(now);
         let closed = match change {
@@ -27,7 +26,7 @@ impl ReplicaLoop {
         match closed {
             None => deferred.sweep_due_at = now,
             Some(peer) if deferred.changes.is_empty() && !busy.is_empty() => {
-                let was_used = !self.streams.beats.subscribed(peer).is_empty();
+                let was_used = !self.beats.subscribed(peer).is_empty();
                 deferred.delay_after_close(was_used.then_some(self.slots.len()), now);
             }
             Some(_) => {}
@@ -38,14 +37,18 @@ impl ReplicaLoop {
             absence.events.push(change.event());
         }
         for partition in busy {
-            self.catch_up(partition);
+            self.catch_up(shell, partition);
         }
     }
 
     /// Notifies these replicas that their partition's metadata has changed.
-    pub(crate) fn on_new_views(&mut self, partitions: Vec<TopicPartition>) {
+    pub(super) fn on_new_views(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        partitions: Vec<TopicPartition>,
+    ) {
         self.deferred
-            .delay_after_views(partitions.len(), self.clock.now());
+            .delay_after_views(partitions.len(), shell.now());
 
         let is_urgent = |id: &TopicPartition| {
             self.deferred.written_at.contains_key(id) || self.absent.contains_key(id)
@@ -53,12 +56,16 @@ impl ReplicaLoop {
         let urgent: Vec<_> = partitions.iter().copied().filter(is_urgent).collect();
         self.deferred.views.extend(partitions);
         for partition in urgent {
-            self.catch_up(partition);
+            self.catch_up(shell, partition);
         }
     }
 
     /// Delivers all deferred events to a replica. Returns whether they included a new view.
-    pub(crate) fn catch_up(&mut self, partition: TopicPartition) -> bool {
+    pub(super) fn catch_up(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        partition: TopicPartition,
+    ) -> bool {
         let deferred = &mut self.deferred;
         let mut events = Vec::new();
         if !deferred.changes.is_empty()
@@ -84,24 +91,25 @@ impl ReplicaLoop {
         }
 
         for event in events {
-            self.step(partition, event);
+            self.step(shell, partition, event);
         }
         has_view
     }
 
     /// Delivers the deferred events of the next few idle replicas.
-    pub(crate) fn pass_deferred_events(&mut self) {
-        let now = self.clock.now();
+    pub(super) fn pass_deferred_events(&mut self, shell: &mut impl Shell<D, P>) {
+        let now = shell.now();
         let deferred = &mut self.deferred;
+        let limit = self.options.deferral.replicas_per_turn;
         let mut partitions = Vec::new();
         if !deferred.views.is_empty() && deferred.views_due_at <= now {
-            partitions.extend(deferred.views.iter().take(IDLE_PER_TURN));
+            partitions.extend(deferred.views.iter().take(limit));
         } else if !deferred.changes.is_empty() && deferred.sweep_due_at <= now {
             let (after, count_at_start) = match deferred.sweep.take() {
                 Some((last, count)) => (Excluded(last), count),
                 None => (Unbounded, deferred.change_count()),
             };
-            let next = self.slots.range((after, Unbounded)).take(IDLE_PER_TURN);
+            let next = self.slots.range((after, Unbounded)).take(limit);
             partitions.extend(next.map(|(id, _)| *id));
             deferred.sweep = partitions.last().map(|last| (*last, count_at_start));
             if partitions.is_empty() {
@@ -111,7 +119,7 @@ impl ReplicaLoop {
                     // Only the beats show that the follower of an idle partition was caught up until its stream closed
                     // (R5). If they were forgotten earlier, the leader would remove it from the ISR at once.
                     if let StreamChange::FollowerClosed(stream) = change {
-                        self.streams.beats.on_closed(Peer::Follower(stream));
+                        self.beats.on_closed(Peer::Follower(stream));
                     }
                 }
                 deferred.dropped_changes = count_at_start;
@@ -119,10 +127,10 @@ impl ReplicaLoop {
         }
 
         for partition in partitions {
-            self.catch_up(partition);
+            self.catch_up(shell, partition);
         }
         for partition in self.deferred.take_ticks(now) {
-            self.step(partition, Event::Tick);
+            self.step(shell, partition, Event::Tick);
         }
     }
 }

@@ -1,0 +1,256 @@
+//! Carries out the outputs of the replica loop's [`ReplicaHost`](quorate_replication::ReplicaHost) with real clocks,
+//! streams and threads. It must decide nothing about replicas, because the simulator does not run it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics::histogram;
+use quorate_log::{DataDirectory, Flusher, OsDir, PartitionLog, Saver, SlowDir, TailBudget};
+use quorate_metadata::MetadataImage;
+use quorate_net::SharedPermit;
+use quorate_quorum::QuorumHandle;
+use quorate_replication::{
+    Clocks, Event, Output, ProduceError, Produced, RequestId, Shell, StreamId, Timing, ToFollower,
+};
+use quorate_types::{NodeId, TopicPartition};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot};
+use tracing::warn;
+
+use crate::Disk;
+use crate::clock::{Clock, ControllerContact};
+use crate::disk::compaction_turns::CompactionOwner;
+use crate::disk::flush_times::FlushTimes;
+use crate::disk::repairs::Repairer;
+use crate::disk::work::DiskWork;
+use crate::groups::expiries::Expiries;
+use crate::metrics::ProduceMetrics;
+use crate::progress::Progress;
+use crate::quorum::proposals::Proposals;
+use crate::quorum::transaction_changes::TransactionChanges;
+use crate::replicas::hosted::{HostedReplica, HostedReplicas, NewLeader};
+use crate::replicas::mailbox::{Mail, Mailbox};
+use crate::streams::follower_queue::FollowerQueue;
+use crate::streams::leader_links::{LeaderLinks, SendResult};
+use crate::totals::TotalCounters;
+
+/// The parts of the broker that the replica loop uses.
+pub(crate) struct ReplicaLoopParts {
+    pub(crate) me: NodeId,
+    pub(crate) timing: Timing,
+    pub(crate) directory: Arc<DataDirectory>,
+    pub(crate) hosted: HostedReplicas,
+    pub(crate) tails: Arc<TailBudget>,
+    pub(crate) links: LeaderLinks,
+    pub(crate) quorum: QuorumHandle,
+    pub(crate) runtime: Handle,
+    pub(crate) mailbox: Mailbox,
+    pub(crate) clock: Clock,
+    pub(crate) contact: ControllerContact,
+    pub(crate) progress: Progress,
+    pub(crate) totals: Arc<TotalCounters>,
+    pub(crate) flush_times: Arc<FlushTimes>,
+    pub(crate) expiries: Arc<Expiries>,
+    pub(crate) transaction_changes: Arc<TransactionChanges>,
+    /// Starts the tasks of remote logs. The receiver only spawns them, so the channel cannot fill up.
+    pub(crate) remote_leaders: mpsc::UnboundedSender<NewLeader>,
+}
+
+/// A produce request that is waiting for its response, whatever its `acks`.
+pub(super) struct UnansweredProduce {
+    pub(super) reply_tx: oneshot::Sender<Result<Produced, ProduceError>>,
+    /// The batch's size and number of records, for the metrics.
+    pub(super) bytes: usize,
+    pub(super) records: u32,
+    /// When the replica loop took it from the mailbox, for the metrics.
+    pub(super) started: Duration,
+    pub(super) _permit: SharedPermit,
+}
+
+/// The threads, queues and channels of a replica loop.
+pub(super) struct BrokerShell {
+    pub(super) parts: ReplicaLoopParts,
+    pub(super) flusher: Flusher<SlowDir<OsDir>>,
+    pub(super) saver: Saver<Disk>,
+    pub(super) disk_work: DiskWork,
+    pub(super) proposals: Proposals,
+    pub(super) followers: BTreeMap<StreamId, FollowerQueue>,
+    broken_links: BTreeSet<NodeId>,
+    pub(super) unanswered: BTreeMap<RequestId, UnansweredProduce>,
+    pub(super) metrics: ProduceMetrics,
+}
+
+impl BrokerShell {
+    /// Starts the threads that flush and save files.
+    pub(super) fn start(parts: ReplicaLoopParts) -> io::Result<Self> {
+        let mailbox = parts.mailbox.clone();
+        let flush_times = Arc::clone(&parts.flush_times);
+        let flusher = Flusher::start(parts.directory.dir(), move |flushes, duration| {
+            flush_times.add(parts.clock.now(), duration);
+            mailbox.notify(Mail::Flushed(flushes));
+        })?;
+        let repairer = Repairer {
+            me: parts.me,
+            transport: parts.links.transport(),
+            quorum: parts.quorum.clone(),
+            runtime: parts.runtime.clone(),
+        };
+
+        Ok(Self {
+            flusher,
+            saver: Saver::start()?,
+            disk_work: DiskWork::new(parts.mailbox.clone(), repairer),
+            proposals: Proposals::new(
+                parts.quorum.clone(),
+                parts.runtime.clone(),
+                parts.mailbox.clone(),
+            ),
+            followers: BTreeMap::new(),
+            broken_links: BTreeSet::new(),
+            unanswered: BTreeMap::new(),
+            metrics: ProduceMetrics::new(Arc::clone(&parts.totals)),
+            parts,
+        })
+    }
+
+    fn send_to_follower(&mut self, stream: StreamId, message: ToFollower) {
+        if let Some(outgoing) = self.followers.get(&stream)
+            && !outgoing.send(message)
+        {
+            warn!(
+                follower = %outgoing.follower,
+                "closed a follower's stream because the follower disconnected or is reading too slowly"
+            );
+            // Dropping the queue ends the stream, and its receiving end then reports the close.
+            self.followers.remove(&stream);
+        }
+    }
+
+    fn respond(&mut self, id: RequestId, result: Result<Produced, ProduceError>) {
+        if let Some(produce) = self.unanswered.remove(&id) {
+            let latency = self.now().saturating_sub(produce.started);
+            self.metrics
+                .record_answer(&result, produce.bytes, produce.records, latency);
+            let _gone = produce.reply_tx.send(result);
+        }
+    }
+}
+
+impl Shell<Disk, Arc<HostedReplica>> for BrokerShell {
+    fn perform(&mut self, output: Output<'_, Disk, Arc<HostedReplica>>) {
+        let parts = &mut self.parts;
+        match output {
+            Output::ToFollower(stream, message) => self.send_to_follower(stream, message),
+            Output::ToLeader(leader, message, image) => {
+                let endpoint = image.broker(leader).map(|broker| &broker.internal);
+                if parts.links.send(leader, endpoint, message) == SendResult::Broken {
+                    self.broken_links.insert(leader);
+                }
+            }
+            Output::Propose(partition, id, command) => {
+                self.proposals.propose(partition, id, command);
+            }
+            Output::ProposeAndForget(command) => self.proposals.propose_and_forget(command),
+            Output::AbortTransaction(key) => parts.transaction_changes.abort(key),
+            Output::Flush(partition, ticket) => self.flusher.add(partition, ticket),
+            Output::SubmitFlushes => self.flusher.submit(),
+            Output::Read(partition, ticket) => {
+                if let Some(queue) = self.followers.get(&ticket.stream) {
+                    let share = queue.share_for_read(ticket.max, ticket.kind, ticket.is_paced);
+                    self.disk_work.read(partition, ticket, share);
+                }
+            }
+            Output::FileWork(work) => self.saver.submit(work),
+            Output::Compact(partition, ticket, image) => {
+                let owner = CompactionOwner::of(image, partition.topic_id);
+                self.disk_work.compact(partition, owner, ticket);
+            }
+            Output::Repair(partition, ticket, sources) => {
+                self.disk_work.repair(partition, ticket, sources);
+            }
+            Output::DiskJob(job) => {
+                let directory = Arc::clone(&parts.directory);
+                self.disk_work
+                    .write(job, directory, parts.clock, parts.contact.clone());
+            }
+            Output::Publish {
+                published: hosted,
+                view,
+                is_repairing,
+            } => {
+                parts
+                    .expiries
+                    .before_publishing(hosted.id, &hosted.state(), &view);
+                if let Some(leader) = hosted.publish(view) {
+                    let _stopped = parts.remote_leaders.send(leader);
+                }
+                hosted.set_repairing(is_repairing);
+            }
+            Output::PublishHistory(hosted, history) => *hosted.history.write() = history,
+            Output::Retire(hosted) => {
+                parts.hosted.remove(&hosted.id);
+                hosted.retire();
+            }
+            Output::Respond(id, result) => self.respond(id, result),
+            Output::MarkersWritten { count, elapsed } => {
+                histogram!("quorate_transaction_marker_duration_seconds")
+                    .record_many(elapsed, count);
+            }
+        }
+    }
+
+    fn add_replica(&mut self, id: TopicPartition, log: &PartitionLog<Disk>) -> Arc<HostedReplica> {
+        log.share_tail(Arc::clone(&self.parts.tails));
+        self.parts.hosted.insert(id, log.reader())
+    }
+
+    fn now(&self) -> Duration {
+        self.parts.clock.now()
+    }
+
+    fn clocks(&self) -> Clocks {
+        self.parts.contact.clocks(self.now())
+    }
+
+    fn newest_image(&self) -> Arc<MetadataImage> {
+        self.parts.quorum.image()
+    }
+
+    fn confirmed_image(&self) -> (Arc<MetadataImage>, Duration) {
+        // Read the contact time before the image. The controller's response is recorded as contact only once the image has
+        // caught up with that response, so the image is then current as of the contact time.
+        let contact = self.parts.contact.last();
+        (self.newest_image(), contact)
+    }
+
+    fn free_bytes(&self, stream: StreamId) -> usize {
+        let queue = self.followers.get(&stream);
+        queue.map_or(0, FollowerQueue::free_bytes)
+    }
+
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        let quorum = &self.parts.quorum;
+        let leader = quorum.leadership().borrow().leader;
+        leader.is_some_and(|controller| {
+            quorum.with_pulses(|pulses, now| pulses.is_link_cut(node, controller, now))
+        })
+    }
+
+    fn take_broken_links(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.broken_links)
+    }
+
+    fn take_follower_reads(&self, hosted: &Arc<HostedReplica>) -> bool {
+        hosted.take_follower_reads()
+    }
+
+    fn before_step(&mut self, hosted: &Arc<HostedReplica>, event: Option<&Event>, now: Duration) {
+        self.parts.progress.record_at(now);
+        // Counted here and not on arrival, when the replica may be absent.
+        if let Some(Event::Produce(produce)) = event {
+            hosted.count_written(produce.batch.size());
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! Handles the streams to followers and leaders on other nodes. Most of their messages concern one replica. The
+//! exception is a *beat*, which is one heartbeat for all partitions on a stream.
+
+use quorate_log::Dir;
+use quorate_types::{ErrorCode, NodeId};
+
+use crate::events::{Event, Peer, StreamId};
+use crate::host::ReplicaHost;
+use crate::host::deferred_events::StreamChange;
+use crate::host::shell::{Output, Shell};
+use crate::messages::{FollowerMessage, LeaderMessage, SubscriptionError, ToFollower, ToLeader};
+
+impl<D: Dir, P> ReplicaHost<D, P> {
+    pub(super) fn on_follower_stream_opened(&mut self, stream: StreamId) {
+        self.follower_streams.insert(stream);
+        self.beats.on_opened(Peer::Follower(stream));
+    }
+
+    pub(super) fn on_follower_stream_closed(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        stream: StreamId,
+    ) {
+        // The stream's beats are kept until the idle replicas have been notified too.
+        self.on_stream_change(shell, StreamChange::FollowerClosed(stream));
+        self.follower_streams.remove(&stream);
+    }
+
+    pub(super) fn on_follower_message(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        stream: StreamId,
+        from: NodeId,
+        message: ToLeader,
+    ) {
+        // The notice that a stream has closed can overtake its last messages, which must then be ignored.
+        if !self.follower_streams.contains(&stream) {
+            return;
+        }
+
+        match message {
+            ToLeader::Replica(FollowerMessage::Subscribe(subscribe))
+                if !self.slots.contains_key(&subscribe.partition)
+                    && !self.is_absent(&subscribe.partition) =>
+            {
+                // The replica may be about to be created, and the follower will retry shortly.
+                let error = LeaderMessage::Error(SubscriptionError {
+                    partition: subscribe.partition,
+                    subscription: subscribe.subscription,
+                    code: ErrorCode::NotLeaderOrFollower,
+                });
+                shell.perform(Output::ToFollower(stream, ToFollower::Replica(error)));
+            }
+            ToLeader::Replica(message) => {
+                let partition = message.partition();
+                let event = Event::FromFollower {
+                    stream,
+                    from,
+                    message,
+                };
+                self.feed(shell, partition, event);
+            }
+            ToLeader::Beat(answer) => {
+                for partition in self.beats.on_answer(stream, &answer) {
+                    self.feed(shell, partition, Event::HeartbeatDue { stream });
+                }
+            }
+        }
+    }
+
+    /// Resumes pushing to a follower whose queue was full.
+    pub(super) fn on_stream_writable(&mut self, shell: &mut impl Shell<D, P>, stream: StreamId) {
+        for partition in self.beats.subscribed(Peer::Follower(stream)) {
+            self.feed(shell, partition, Event::StreamWritable { stream });
+        }
+    }
+
+    pub(super) fn on_leader_stream_opened(&mut self, shell: &mut impl Shell<D, P>, leader: NodeId) {
+        self.beats.on_opened(Peer::Leader(leader));
+        self.on_stream_change(shell, StreamChange::LeaderOpened(leader));
+    }
+
+    pub(super) fn on_leader_stream_closed(&mut self, shell: &mut impl Shell<D, P>, leader: NodeId) {
+        self.on_stream_change(shell, StreamChange::LeaderClosed(leader));
+        self.beats.on_closed(Peer::Leader(leader));
+    }
+
+    pub(super) fn on_leader_message(
+        &mut self,
+        shell: &mut impl Shell<D, P>,
+        from: NodeId,
+        message: ToFollower,
+    ) {
+        match message {
+            ToFollower::Replica(message) => {
+                if let LeaderMessage::Batches(batches) = &message {
+                    self.unsettled_bytes += batches.bytes.len();
+                }
+                let partition = message.partition();
+                self.feed(shell, partition, Event::FromLeader { from, message });
+            }
+            ToFollower::Beat(beat) => {
+                let answer = self.beats.on_beat(from, &beat, shell.now());
+                self.beat_answers.push((from, answer));
+            }
+        }
+    }
+
+    pub(super) fn answer_beats(&mut self, shell: &mut impl Shell<D, P>) {
+        for (leader, answer) in std::mem::take(&mut self.beat_answers) {
+            self.send_to_leader(shell, leader, ToLeader::Beat(answer));
+        }
+    }
+
+    pub(super) fn send_to_leader(
+        &self,
+        shell: &mut impl Shell<D, P>,
+        leader: NodeId,
+        message: ToLeader,
+    ) {
+        shell.perform(Output::ToLeader(leader, message, self.image()));
+    }
+}
