@@ -1,4 +1,6 @@
-//! Running the checkers of a partition after every step that touches it.
+//! Runs the checkers of a partition after every step that touches it.
+//!
+//! The modules here collect what the checkers need to know. Most checkers themselves are in `invariants`.
 
 pub(crate) mod compacted_reader;
 mod conditional_appends;
@@ -13,14 +15,14 @@ use quorate_metadata::{Delta, MetadataImage};
 use quorate_types::{NodeId, TopicPartition};
 
 use super::invariants::i27_retention_safety;
-use super::trace::trace;
+use super::trace::note;
 use super::world::World;
 use crate::environment::clock::true_time;
-use monitor::PartitionMonitor;
+use monitor::{Compaction, PartitionMonitor};
 use observation::{Observation, ObservedReplica, StepEvent, UnreportedLoss};
 
 impl World {
-    /// The quorum has applied an entry: updates the monitors of the changed partitions and checks them.
+    /// Updates and checks the partitions that an entry of the metadata log has changed.
     pub(super) fn on_committed(&mut self, old: &MetadataImage, new: &MetadataImage, delta: &Delta) {
         for id in &delta.deleted {
             let monitor = self.partitions.remove(id);
@@ -39,10 +41,15 @@ impl World {
                 Some(changes) => changes.may_compact,
                 None => topic.is_some_and(|topic| topic.settings.cleanup.compacts),
             };
+            let compaction = match (compacts, &self.transactions) {
+                (false, _) => Compaction::Never,
+                (true, None) => Compaction::WithoutTransactions,
+                (true, Some(_)) => Compaction::WithTransactions,
+            };
+
             let time_lag_ms = self.time_lag_ms();
             let entry = self.partitions.entry(*id);
-            let monitor = entry
-                .or_insert_with(|| PartitionMonitor::new(compacts, self.transactions.is_some()));
+            let monitor = entry.or_insert_with(|| PartitionMonitor::new(compaction));
             monitor.retention_safety.time_lag_ms = time_lag_ms;
             for topic in old.topic(id.topic_id).into_iter().chain(topic) {
                 monitor
@@ -52,37 +59,36 @@ impl World {
             monitor.page_cache = !registration.fsync_established;
             let may_lack_batches = monitor.may_lack_batches();
             let before = old.partition(id);
-            let unclean = registration.unclean_epoch;
-            if let Some(epoch) = unclean
+            if let Some(epoch) = registration.unclean_epoch
                 && monitor.unclean.map(|unclean| unclean.epoch) < Some(epoch)
             {
                 monitor.on_unclean_election(epoch);
                 self.counts.unclean_elections += 1;
             }
-            if before.is_some_and(|former| former.leader_epoch != registration.leader_epoch) {
+            if before.is_some_and(|before| before.leader_epoch != registration.leader_epoch) {
                 self.counts.elections += 1;
             }
-            trace!(
+            note!(
                 self,
                 Some(*id),
                 "registration: {:?} copies {:?} leader {:?} epoch {} isr {:?} elr {:?} partition epoch {}{}",
-                numbers(&registration.nodes().collect::<Vec<_>>()),
-                numbers(&registration.copies),
+                node_numbers(&registration.nodes().collect::<Vec<_>>()),
+                node_numbers(&registration.copies),
                 registration.leader.map(NodeId::get),
                 registration.leader_epoch,
-                numbers(&registration.isr),
-                numbers(&registration.elr),
+                node_numbers(&registration.isr),
+                node_numbers(&registration.elr),
                 registration.partition_epoch,
                 if registration.fsync_established {
-                    ", on disks"
+                    ", fsync established"
                 } else {
                     ""
                 }
             );
             self.check_remote_change(*id, old, new);
-            if let Some(former) = before {
-                self.check_copies(*id, former, registration);
-                if registration.tombstone_horizon > former.tombstone_horizon {
+            if let Some(before) = before {
+                self.check_copies(*id, before, registration);
+                if registration.tombstone_horizon > before.tombstone_horizon {
                     self.on_horizon_raised(*id, registration);
                 }
             }
@@ -116,32 +122,33 @@ impl World {
         let entry = monitor.replicas.entry(node);
         let replica = entry.or_insert_with(|| ObservedReplica::new(hosted.number));
         let generation = replica.generation;
-        // The quorum hears of what the disk lost by the node's registration (R9).
+        // The quorum learns of the disk's losses only when the node registers (R9).
         let unreported = UnreportedLoss {
             cache: process.epoch.is_none() || state.has_failed_sync,
             damage: state.has_replaced_disk
                 || process.damaged.iter().any(|damage| damage.partition == id),
         };
         let registration = self.quorum.latest().partition(&id);
-        let horizon = registration.map_or(0, |known| known.tombstone_horizon.get());
+        let horizon = registration.map_or(0, |registration| registration.tombstone_horizon.get());
         let originals = monitor
             .originals
             .as_mut()
             .map(|originals| (originals, horizon));
         let observe = || replica.observe(hosted, unreported, &state.disk, originals);
-        let unexplained = state.disk.without_bit_rot(observe);
+        let result = state.disk.without_bit_rot(observe);
         let truncations = u64::from(replica.generation > generation);
         let positions = replica.log_end << 20 ^ replica.high_watermark << 10 ^ replica.flushed;
         monitor.highest_log_start = monitor.highest_log_start.max(replica.log_start);
         monitor.confirm_doubtful(node);
         self.counts.truncations += truncations;
         self.trace.mix(positions);
-        if let Err(why) = unexplained {
-            let what = format!("I22 a compacted log tells the same: node {node}: {why}");
-            self.report_violation(Some(id), what);
+        if let Err(reason) = result {
+            let message =
+                format!("I22 compaction removes only obsolete records: node {node}: {reason}");
+            self.report_violation(Some(id), message);
         }
         self.observe_remote_replica(id, node, truncations > 0);
-        self.check_protection(id, node);
+        self.check_retention_safety(id, node);
         let mut step_events = std::mem::take(&mut self.step_events);
         if step_events.is_empty() {
             self.check_partition(id, Some(node), StepEvent::None);
@@ -152,14 +159,17 @@ impl World {
         self.step_events = step_events;
     }
 
-    /// Checks I27 for a replica that has stepped.
-    fn check_protection(&mut self, id: TopicPartition, node: NodeId) {
+    /// Checks that a replica has removed only records that the topic's settings allow it to remove (I27).
+    fn check_retention_safety(&mut self, id: TopicPartition, node: NodeId) {
         if self.setting_changes.is_none() && self.remote.is_none() {
             return;
         }
         let time_lag_ms = self.time_lag_ms();
         let state = &self.nodes[&node];
-        let replica = state.process.as_ref().and_then(|it| it.replicas.get(&id));
+        let replica = state
+            .process
+            .as_ref()
+            .and_then(|process| process.replicas.get(&id));
         let topic = self.quorum.latest().topic(id.topic_id);
         let (Some(replica), Some(topic), Some(monitor)) =
             (replica, topic, self.partitions.get_mut(&id))
@@ -174,50 +184,54 @@ impl World {
                 .retention_safety
                 .check(node, &replica.core, &topic.settings, now)
         };
-        if let Err(why) = state.disk.without_bit_rot(check) {
-            self.report_violation(Some(id), format!("{}: {why}", i27_retention_safety::NAME));
+        if let Err(reason) = state.disk.without_bit_rot(check) {
+            self.report_violation(
+                Some(id),
+                format!("{}: {reason}", i27_retention_safety::NAME),
+            );
         }
     }
 
-    /// Runs every checker of a partition; reports the first violation.
+    /// Runs every checker of a partition, and reports the first violation.
     pub(super) fn check_partition(
         &mut self,
         id: TopicPartition,
-        changed: Option<NodeId>,
+        stepped_node: Option<NodeId>,
         event: StepEvent,
     ) {
         let Some(monitor) = self.partitions.get_mut(&id) else {
             return;
         };
         let registration = self.quorum.latest().partition(&id);
-        let observed = Observation {
-            changed,
+        let observation = Observation {
+            stepped_node,
             page_cache: monitor.page_cache,
             replicas: &monitor.replicas,
-            committed: registration.map(|known| &**known),
+            registration: registration.map(|registration| &**registration),
             acked: &monitor.acked,
             acked_version: monitor.acked_version,
             unclean: monitor.unclean,
             event,
         };
-        let mut found = None;
+        let mut violation = None;
         for checker in &mut monitor.checkers {
-            if let Err(why) = checker.check(&observed) {
-                found.get_or_insert_with(|| format!("{}: {why}", checker.name()));
+            if let Err(reason) = checker.check(&observation) {
+                violation.get_or_insert_with(|| format!("{}: {reason}", checker.name()));
             }
         }
-        if let Err(why) = monitor.conditions.check(&observed) {
-            found.get_or_insert_with(|| format!("{}: {why}", conditional_appends::NAME));
+        if let Err(reason) = monitor.conditions.check(&observation) {
+            violation.get_or_insert_with(|| format!("{}: {reason}", conditional_appends::NAME));
         }
-        if let (Some(node), StepEvent::ProduceRefused(refusal)) = (changed, observed.event) {
+        if let (Some(node), StepEvent::ProduceRefused(refusal)) = (stepped_node, observation.event)
+        {
             monitor.acknowledge_end(node, refusal.end);
         }
-        if let Some(what) = found {
-            self.report_violation(Some(id), what);
+        if let Some(message) = violation {
+            self.report_violation(Some(id), message);
         }
     }
 }
 
-fn numbers(nodes: &[NodeId]) -> Vec<u32> {
+fn node_numbers(nodes: &[NodeId]) -> Vec<u32> {
     nodes.iter().map(|node| node.get()).collect()
 }

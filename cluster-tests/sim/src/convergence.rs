@@ -1,5 +1,6 @@
-//! The end of a run: faults stop, except perhaps one that a cluster of three must tolerate, and the
-//! cluster must converge within a bound (I9).
+//! The last phase of a run, in which the cluster must converge within a time limit (I9).
+//!
+//! All faults end, except perhaps one permanent fault that a cluster of three nodes must tolerate.
 
 use std::time::Duration;
 
@@ -9,33 +10,35 @@ use quorate_types::{NodeId, TopicPartition};
 use super::events::SimEvent;
 use super::invariants::Violation;
 use super::plan::{PermanentFault, Plan};
-use super::trace::trace;
+use super::trace::note;
 use super::world::World;
 use crate::environment::clock::ms;
 use crate::environment::network::{BlockRule, Traffic};
-use crate::invariants::groups::convergence as groups_converge;
+use crate::invariants::groups::convergence as group_convergence;
 use crate::invariants::i09_liveness as liveness;
 use crate::invariants::remote::i54_liveness::pending_upload;
 
 /// The cluster must converge within this time.
 const CONVERGENCE_TIMEOUT: Duration = ms(20_000);
-/// Events between two checks for convergence.
-const LOOK: u64 = 24;
+/// The number of events between two checks for convergence.
+const EVENTS_PER_CHECK: u64 = 24;
 
 impl World {
-    /// Ends all faults but the lasting one, and runs until the cluster has converged.
+    /// Ends all faults except the permanent one, and runs until the cluster has converged.
     pub(super) fn converge(&mut self) {
         if self.violation.is_some() {
             return;
         }
         self.is_converging = true;
-        // Else the lasting fault could take the last intact copy of a damaged segment.
+        // Otherwise the permanent fault could take away the last intact copy of a damaged segment.
         self.nodes
             .values()
             .for_each(|node| node.disk.undo_bit_rot());
-        trace!(
+        note!(
             self,
-            None, "faults are over, but for {:?}", self.plan.permanent_fault
+            None,
+            "the faults end; permanent fault: {:?}",
+            self.plan.permanent_fault
         );
         self.network.heal();
         self.quorum.available_at = self.now;
@@ -47,20 +50,20 @@ impl World {
         }
         self.lift_produce_limits();
         self.correct_wrong_clock();
-        self.restart_where_nothing_else_helps();
-        self.begin_lasting_fault();
+        self.restart_stuck_nodes();
+        self.begin_permanent_fault();
         self.send_last_batches();
         self.end_group_faults();
         let end = self.now + CONVERGENCE_TIMEOUT;
-        let mut looks = 0;
+        let mut event_count = 0;
         while self.violation.is_none() {
-            looks += 1;
-            if looks % LOOK == 0 {
+            event_count += 1;
+            if event_count % EVENTS_PER_CHECK == 0 {
                 if self.why_not_converged().is_none() {
                     return;
                 }
                 // A late command may have changed a topic's durability.
-                self.restart_where_nothing_else_helps();
+                self.restart_stuck_nodes();
                 self.accept_losses();
             }
             if !self.run_next_event(end) {
@@ -68,34 +71,36 @@ impl World {
             }
         }
         if self.violation.is_none()
-            && let Some((partition, why)) = self.why_not_converged()
+            && let Some((partition, reason)) = self.why_not_converged()
         {
-            self.report_violation(partition, why);
+            self.report_violation(partition, reason);
         }
     }
 
     /// The first reason why the cluster has not converged yet.
     fn why_not_converged(&self) -> Option<Violation> {
-        let why_not_converged = liveness::why_not_converged(self);
-        let here = why_not_converged.map(|(id, why)| (id, format!("{}: {why}", liveness::NAME)));
-        let moving = here.or_else(|| self.pending_move());
-        let uploading = moving
+        if let Some((id, reason)) = liveness::why_not_converged(self) {
+            return Some((id, format!("{}: {reason}", liveness::NAME)));
+        }
+
+        self.pending_move()
             .or_else(|| self.open_transaction())
-            .or_else(|| pending_upload(self));
-        uploading.or_else(|| {
-            let why = groups_converge::why_not_converged(self)?;
-            Some((None, format!("{}: {why}", groups_converge::NAME)))
-        })
+            .or_else(|| pending_upload(self))
+            .or_else(|| {
+                let reason = group_convergence::why_not_converged(self)?;
+                Some((None, format!("{}: {reason}", group_convergence::NAME)))
+            })
     }
 
     /// Restarts nodes with a failed or corrupt disk, as an operator would, if they do not recover without it.
-    fn restart_where_nothing_else_helps(&mut self) {
+    fn restart_stuck_nodes(&mut self) {
         for node in self.node_ids() {
-            let in_vain = self.is_permanently_blocked(node);
+            let is_restart_useless = self.is_permanently_blocked(node);
             let state = self.node(node);
-            let needs_restart = (state.has_failed_sync && self.needs_a_restart(node))
+            let needs_restart = (state.has_failed_sync
+                && self.needs_restart_after_failed_sync(node))
                 || (state.has_flipped_bit && self.has_damaged_replica(node));
-            if needs_restart && !in_vain {
+            if needs_restart && !is_restart_useless {
                 self.kill(node);
                 self.schedule(ms(1), SimEvent::Start { node });
             }
@@ -109,30 +114,34 @@ impl World {
         })
     }
 
-    /// After a failed sync, only a restart settles records that may be in the page cache only (R13), damaged
-    /// replicas, and directories that could not be set aside (R14). Other replicas recover by themselves.
-    fn needs_a_restart(&self, node: NodeId) -> bool {
+    /// Whether a node whose sync has failed recovers only by a restart. That is so if it has records that may be only
+    /// in the page cache (R13), damaged replicas, or directories that could not be set aside (R14).
+    fn needs_restart_after_failed_sync(&self, node: NodeId) -> bool {
         let Some(process) = self.process(node) else {
             return true;
         };
-        // A replica notices a hanging disk when it writes, and this one may have nothing to write.
-        let hangs = self.plan.permanent_fault == PermanentFault::DiskStalled(node);
+        // A replica notices a stalled disk only when it writes, and this one may have nothing to write.
+        let is_disk_stalled = self.plan.permanent_fault == PermanentFault::DiskStalled(node);
         let image = self.quorum.latest();
-        let here = |id: &TopicPartition| {
+        let is_assigned = |id: &TopicPartition| {
             image
                 .partition(id)
-                .is_some_and(|known| known.has_replica(node))
+                .is_some_and(|registration| registration.has_replica(node))
         };
-        hangs
+        is_disk_stalled
             || self.has_damaged_replica(node)
-            || process.directory_state.hosted().iter().any(|id| !here(id))
+            || process
+                .directory_state
+                .hosted()
+                .iter()
+                .any(|id| !is_assigned(id))
             || self.replicas_on(node).iter().any(|id| {
                 let registration = image.partition(id);
-                registration.is_none_or(|known| !known.fsync_established)
+                registration.is_none_or(|registration| !registration.fsync_established)
             })
     }
 
-    fn begin_lasting_fault(&mut self) {
+    fn begin_permanent_fault(&mut self) {
         match self.plan.permanent_fault {
             PermanentFault::None => {}
             PermanentFault::Down(node) => {
@@ -153,6 +162,7 @@ impl World {
         }
     }
 
+    /// Permanently blocks a node's `traffic`, or all its traffic, in both directions.
     pub(super) fn cut_off(&mut self, node: NodeId, traffic: Option<Traffic>) {
         self.cut_off_until(node, traffic, Plan::FOREVER);
     }
@@ -174,12 +184,12 @@ impl World {
         self.break_streams_between(node, None);
     }
 
-    /// Whether the lasting fault cuts off the node.
+    /// Whether the permanent fault disconnects the node from all others.
     pub(super) fn is_cut_off(&self, node: NodeId) -> bool {
         self.is_converging && self.plan.permanent_fault == PermanentFault::CutOff(node)
     }
 
-    /// Whether the node runs and has no lasting fault.
+    /// Whether the node is running and has no permanent fault.
     pub(super) fn is_healthy(&self, node: NodeId) -> bool {
         self.plan.permanent_fault.node() != Some(node) && self.process(node).is_some()
     }

@@ -1,4 +1,4 @@
-//! Statistics of runs, which show whether a change of the simulator keeps its faults effective.
+//! Statistics of runs. They show whether the scenarios that a test relies on still occur after a change.
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
 /// The totals of one run or of several.
@@ -6,7 +6,7 @@
 pub struct Counts {
     /// Events that changed something, in all phases.
     pub steps: u64,
-    /// Steps during which faults struck.
+    /// Steps of the phase in which faults are injected.
     pub steps_with_faults: u64,
     pub events: u64,
     pub faults: u64,
@@ -14,7 +14,7 @@ pub struct Counts {
     pub acked: u64,
     /// Acknowledgments of conditional batches (I57).
     pub conditional_appends: u64,
-    /// Those of them that answered a retry of a batch that was already acknowledged.
+    /// Acknowledgments of conditional batches that had been acknowledged before.
     pub conditional_retries: u64,
     /// Requests that were refused because the log did not end where they expected.
     pub conditional_refusals: u64,
@@ -22,15 +22,14 @@ pub struct Counts {
     pub follower_reads: u64,
     /// Changes of a partition's leader epoch.
     pub elections: u64,
-    /// Unclean elections.
     pub unclean_elections: u64,
     /// Truncations of logs in running processes.
     pub truncations: u64,
     /// Processes started.
     pub starts: u64,
-    /// Second processes started with the id of a node (M32).
+    /// Duplicate processes that were started with the ID of a node (M32).
     pub duplicates: u64,
-    /// Those of them that registered.
+    /// Duplicate processes that managed to register.
     pub takeovers: u64,
     /// Replicas found damaged.
     pub damaged: u64,
@@ -38,28 +37,27 @@ pub struct Counts {
     pub repaired: u64,
     /// Checkpoints of journals.
     pub journal_checkpoints: u64,
-    /// Topics deleted.
     pub topics_deleted: u64,
     pub groups_deleted: u64,
     /// Offset commits with a known outcome.
     pub commits: u64,
     /// Partitions assigned to members of groups.
     pub assigned: u64,
-    /// Those of them that members with Kafka's consumer protocol took.
+    /// Partitions assigned to members that use Kafka's consumer protocol.
     pub assigned_by_consumer_protocol: u64,
-    /// Those of them that the coordinator assigned to classic consumers (G8).
+    /// Partitions that the coordinator assigned to classic consumers (G8).
     pub assigned_in_mixed_groups: u64,
     /// Classic groups converted (G9).
     pub conversions: u64,
-    /// Those of them in which a cooperative member still had to revoke a partition.
+    /// Conversions during which a cooperative member still had to revoke a partition.
     pub conversions_between_rounds: u64,
-    /// Static members that took the place of one that was away, in groups with Kafka consumers (G5).
+    /// Static members that replaced an absent predecessor, in groups with Kafka consumers (G5).
     pub static_returns: u64,
     /// Restarts of Kafka consumers after the faults, for which I48 was checked.
     pub fault_free_restarts: u64,
-    /// Answers that clients take as final, given after the quorum confirmed them (R18).
+    /// Answers that clients treat as final, given after the quorum confirmed them (R18).
     pub final_answers: u64,
-    /// Brokers fenced for silence (M28).
+    /// Brokers fenced for missed pulses (M28).
     pub vanished_brokers: u64,
     /// Transactions committed.
     pub transactions: u64,
@@ -73,7 +71,7 @@ pub struct Counts {
 /// The totals of runs with remote logs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoteCounts {
-    /// Objects that the image has noted as stored.
+    /// Objects that the image has recorded as stored.
     pub objects: u64,
     pub deleted_objects: u64,
     /// Writes and deletions that took effect long after their timeout.

@@ -17,7 +17,8 @@ use crate::checks::observation::UnconfirmedAnswer;
 use crate::cluster::quorum::Election;
 use crate::environment::disk::{NodeDisk, SimDisk};
 
-/// An event with a `process_id` is for the process of that number only.
+/// Something that happens at a point in simulated time. An event with a `process_id` is dropped if that process has
+/// ended.
 pub(super) enum SimEvent {
     Start {
         node: NodeId,
@@ -174,7 +175,7 @@ pub(super) enum SimEvent {
         controller: NodeId,
         process_id: u64,
         connection: ConnectionId,
-        /// By the sender's clock.
+        /// When the heartbeat was sent, by the sender's clock.
         sent: Duration,
         sender_process_id: u64,
         beat: Heartbeat,
@@ -236,7 +237,7 @@ pub(super) enum SimEvent {
     StopCompaction {
         topic_id: TopicId,
     },
-    /// Kills a node before its pass of compaction runs.
+    /// Kills a node before its compaction pass runs.
     InterruptCompaction {
         node: NodeId,
     },
@@ -259,7 +260,7 @@ pub(super) enum SimEvent {
         client: usize,
         batch_id: u64,
     },
-    /// The quorum has told a node its last index (`reached`), or has not answered in time.
+    /// The quorum has returned its last index to a node (`reached`), or the request has timed out.
     GiveFinalAnswer {
         node: NodeId,
         process_id: u64,
@@ -307,6 +308,7 @@ impl Ord for QueuedEvent {
     }
 }
 
+/// The pending events. Those that are due at the same time run in the order in which they were scheduled.
 #[derive(Default)]
 pub(super) struct EventQueue {
     heap: BinaryHeap<QueuedEvent>,
@@ -321,12 +323,12 @@ impl EventQueue {
         self.heap.push(QueuedEvent { at, number, event });
     }
 
-    /// Drops the events for which `keeps` is false.
-    pub(super) fn retain(&mut self, keeps: impl Fn(&SimEvent) -> bool) {
-        self.heap.retain(|queued| keeps(&queued.event));
+    /// Keeps only the events that satisfy `predicate`.
+    pub(super) fn retain(&mut self, predicate: impl Fn(&SimEvent) -> bool) {
+        self.heap.retain(|queued| predicate(&queued.event));
     }
 
-    /// The next event, unless it is due after `end`.
+    /// Removes and returns the next event, unless it is due after `end`.
     pub(super) fn pop(&mut self, end: Duration) -> Option<(Duration, SimEvent)> {
         if self.heap.peek()?.at > end {
             return None;

@@ -1,5 +1,7 @@
-//! Injecting faults. Each run has only a few kinds, drawn from its seed, so that frequent faults do not
-//! drown a rare combination (swarm testing).
+//! Injects faults.
+//!
+//! Each run has only a few kinds of faults, drawn from its seed, so that frequent faults do not mask a rare combination
+//! (swarm testing).
 
 mod blocked;
 mod disk;
@@ -16,7 +18,7 @@ use rand::seq::IndexedRandom;
 
 use super::events::SimEvent;
 use super::plan::Fault;
-use super::trace::trace;
+use super::trace::note;
 use super::world::World;
 use crate::cluster::quorum::Delivery;
 use crate::environment::clock::{ms, us};
@@ -30,65 +32,67 @@ impl World {
         }
     }
 
-    fn any_partition(&mut self) -> Option<TopicPartition> {
+    fn draw_partition(&mut self) -> Option<TopicPartition> {
         let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
         ids.choose(&mut self.rng).copied()
     }
 
-    fn any_node(&mut self) -> NodeId {
-        // A fault of a leader is the most likely to break something.
-        let id = self.any_partition();
+    fn draw_node(&mut self) -> NodeId {
+        // Prefer leaders, because their faults are the most likely to break something.
+        let id = self.draw_partition();
         let registration = id.and_then(|partition| self.quorum.latest().partition(&partition));
-        match registration.and_then(|known| known.leader) {
+        match registration.and_then(|registration| registration.leader) {
             Some(leader) if self.rng.random_bool(0.4) => leader,
             _ => NodeId::new(self.rng.random_range(1..=self.plan.nodes)),
         }
     }
 
-    /// Partitions that are assigned to a node.
+    /// The partitions that are assigned to a node.
     pub(super) fn replicas_on(&self, node: NodeId) -> Vec<TopicPartition> {
         let partitions = self.quorum.latest().partitions().iter();
-        let here = partitions.filter(|(_, registration)| registration.has_replica(node));
-        here.map(|(id, _)| *id).collect()
+        let assigned = partitions.filter(|(_, registration)| registration.has_replica(node));
+        assigned.map(|(id, _)| *id).collect()
     }
 
     /// Whether a partition has two replicas or more, and all are running, registered and in the ISR.
-    fn all_in_sync(&self, id: TopicPartition) -> bool {
+    fn are_all_replicas_in_sync(&self, id: TopicPartition) -> bool {
         let Some(registration) = self.quorum.latest().partition(&id) else {
             return false;
         };
-        let members = registration.isr.len();
-        let lives = |node: &NodeId| {
+        let isr_size = registration.isr.len();
+        let is_healthy = |node: &NodeId| {
             let process = self.process(*node);
-            process.is_some_and(|running| running.epoch.is_some())
+            process.is_some_and(|process| process.epoch.is_some())
                 && !self.node(*node).has_failed_sync
         };
-        members > 1 && members == registration.replicas.len() && registration.isr.iter().all(lives)
+        isr_size > 1
+            && isr_size == registration.replicas.len()
+            && registration.isr.iter().all(is_healthy)
     }
 
     /// Whether each partition of a node has another member of the ISR that runs and is not damaged.
     pub(super) fn has_redundant_replicas(&self, node: NodeId) -> bool {
         self.replicas_on(node).iter().all(|id| {
             let registration = self.quorum.latest().partition(id);
-            let isr = registration.map_or(&[][..], |known| &known.isr);
+            let isr = registration.map_or(&[][..], |registration| &registration.isr);
             let mut others = isr.iter().filter(|other| **other != node);
-            let whole = |other: &NodeId| {
+            let is_intact = |other: &NodeId| {
                 let process = self.process(*other);
-                process.is_some_and(|running| running.epoch.is_some())
+                process.is_some_and(|process| process.epoch.is_some())
                     && !self.node(*other).has_flipped_bit
                     && !self.damage_marks.contains(&(*other, *id))
             };
-            others.any(whole)
+            others.any(is_intact)
         })
     }
 
-    fn any_stream(&mut self) -> Option<StreamId> {
+    fn draw_stream(&mut self) -> Option<StreamId> {
         let streams: Vec<StreamId> = self.streams.open.keys().copied().collect();
         streams.choose(&mut self.rng).copied()
     }
 
     fn inject(&mut self, fault: Fault) {
-        let node = self.any_node();
+        let node = self.draw_node();
         let until = self.now + us(self.rng.random_range(3_000..200_000));
         match fault {
             Fault::Kill => {
@@ -108,7 +112,7 @@ impl World {
             Fault::BlockReplicaLoop => self.block_replica_loop_for(node, until - self.now),
             Fault::Shutdown => self.begin_shutdown(node),
             Fault::BreakStream => {
-                if let Some(stream) = self.any_stream() {
+                if let Some(stream) = self.draw_stream() {
                     self.break_stream(stream);
                 }
             }
@@ -122,18 +126,18 @@ impl World {
             Fault::FenceLiveBroker => self.fence_live_broker(node),
             Fault::NewTerm => self.elect(),
             Fault::QuorumUnavailable => {
-                trace!(self, None, "the quorum is away");
+                note!(self, None, "the quorum is unavailable");
                 self.quorum.available_at = until;
             }
-            Fault::StallDisk => self.stall(node, until),
+            Fault::StallDisk => self.stall_disk(node, until),
             Fault::FailSync => self.fail_sync(node),
             Fault::FillDisk => {
-                trace!(self, None, "node {node}: its disk is full");
+                note!(self, None, "node {node}: its disk is full");
                 self.node(node).disk.set_full(true);
                 self.schedule(until - self.now, SimEvent::FreeDiskSpace { node });
             }
             Fault::CongestStream => {
-                if let Some(stream) = self.any_stream() {
+                if let Some(stream) = self.draw_stream() {
                     self.streams.congested.insert(stream);
                     self.schedule(until - self.now, SimEvent::StreamWritable { stream });
                 }
@@ -143,36 +147,40 @@ impl World {
             Fault::RestoreBackup => self.back_up_or_restore(node),
             Fault::JumpWallClock if self.wrong_clock.is_some() => self.disturb_wrong_clock(),
             Fault::JumpWallClock => {
-                let by = self.rng.random_range(-100_000..100_000);
-                trace!(self, None, "node {node}: its wall clock jumps by {by} ms");
-                self.node_mut(node).clock.wall_error_ms += by;
+                let jump_ms = self.rng.random_range(-100_000..100_000);
+                note!(
+                    self,
+                    None,
+                    "node {node}: its wall clock jumps by {jump_ms} ms"
+                );
+                self.node_mut(node).clock.wall_error_ms += jump_ms;
             }
             Fault::Silence => self.silence(node),
             Fault::DeleteRecords => self.delete_before(node),
         }
     }
 
-    fn stall(&mut self, node: NodeId, until: Duration) {
-        trace!(self, None, "node {node}: its disk stalls");
+    pub(crate) fn stall_disk(&mut self, node: NodeId, until: Duration) {
+        note!(self, None, "node {node}: its disk stalls");
         let state = self.node_mut(node);
         state.stalled_until = state.stalled_until.max(until);
     }
 
-    /// Cuts a node's power: at once, or after a few milliseconds if a topic acknowledges from the page
-    /// cache, so that acknowledged records are lost.
+    /// Cuts a node's power. If a topic acknowledges from the page cache, this first stalls the disk for a few
+    /// milliseconds, so that the node loses acknowledged records.
     fn schedule_power_loss(&mut self, node: NodeId) {
-        let page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
-        if !page_cache {
+        let relies_on_page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
+        if !relies_on_page_cache {
             return self.cut_power(node);
         }
         // The stalled disk keeps records in the page cache, where they can be lost.
-        let soon = ms(self.rng.random_range(2..40));
-        self.stall(node, self.now + soon);
+        let delay = ms(self.rng.random_range(2..40));
+        self.stall_disk(node, self.now + delay);
         self.hold_streams_of(node);
         // Without new batches, the lost records stay at the end of the log.
-        let quiet = self.now + soon * 2 / 3;
-        self.clients.quiet = quiet..quiet + ms(150);
-        self.schedule(soon, SimEvent::CutPower { node });
+        let quiet_from = self.now + delay * 2 / 3;
+        self.clients.quiet = quiet_from..quiet_from + ms(150);
+        self.schedule(delay, SimEvent::CutPower { node });
     }
 
     /// Whether a node may lose its page cache. If another replica is missing too, the two together may lose
@@ -180,13 +188,13 @@ impl World {
     fn can_lose_page_cache(&self, node: NodeId) -> bool {
         self.replicas_on(node).iter().all(|id| {
             let monitor = self.partitions.get(id);
-            monitor.is_none_or(|known| !known.page_cache) || self.all_in_sync(*id)
+            monitor.is_none_or(|monitor| !monitor.page_cache) || self.are_all_replicas_in_sync(*id)
         })
     }
 
     fn fail_sync(&mut self, node: NodeId) {
         if self.process(node).is_some() && self.can_lose_page_cache(node) {
-            trace!(self, None, "node {node}: its syncs fail");
+            note!(self, None, "node {node}: its syncs fail");
             let state = self.node_mut(node);
             state.has_failed_sync = true;
             state.may_have_damage_mark = true;
@@ -214,9 +222,9 @@ impl World {
 
     /// Cuts the power of all nodes, unless acknowledged records may be in page caches only.
     pub(super) fn cut_power_everywhere(&mut self) {
-        let page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
-        let flipped = self.nodes.values().any(|node| node.has_flipped_bit);
-        if page_cache || flipped || self.is_converging {
+        let relies_on_page_cache = self.partitions.values().any(|monitor| monitor.page_cache);
+        let has_flipped_bit = self.nodes.values().any(|node| node.has_flipped_bit);
+        if relies_on_page_cache || has_flipped_bit || self.is_converging {
             return;
         }
         for node in self.node_ids() {
@@ -238,14 +246,14 @@ impl World {
             1 => Some(Traffic::Control),
             _ => Some(Traffic::Replication),
         };
-        let (there, back) =
+        let (blocks_outgoing, blocks_incoming) =
             [(true, true), (true, true), (true, false), (false, true)][self.rng.random_range(0..4)];
-        trace!(
+        note!(
             self,
             None,
-            "nodes {node} and {other:?} are apart for {traffic:?}: there {there}, back {back}"
+            "node {node} is cut off from {other:?} for {traffic:?}: out {blocks_outgoing}, in {blocks_incoming}"
         );
-        if there {
+        if blocks_outgoing {
             self.network.add(BlockRule {
                 from: Some(node),
                 to: other,
@@ -253,7 +261,7 @@ impl World {
                 until,
             });
         }
-        if back {
+        if blocks_incoming {
             self.network.add(BlockRule {
                 from: other,
                 to: Some(node),
@@ -268,9 +276,10 @@ impl World {
     }
 
     pub(super) fn break_streams_between(&mut self, node: NodeId, other: Option<NodeId>) {
-        let meets = |end: NodeId, far: NodeId| end == node && other.is_none_or(|o| o == far);
+        let matches =
+            |end: NodeId, peer: NodeId| end == node && other.is_none_or(|other| other == peer);
         let streams = self.streams_where(|state| {
-            meets(state.leader, state.follower) || meets(state.follower, state.leader)
+            matches(state.leader, state.follower) || matches(state.follower, state.leader)
         });
         for stream in streams {
             self.break_stream(stream);

@@ -2,11 +2,11 @@
 //! invariant's checker looks at the cluster after every step.
 //!
 //! The log, the replication core, `Liveness`, `Pulses`, the planner, the metadata image, the group coordinator and the group
-//! members are the shipped code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
+//! members are the production code. Network, disks, clocks, the quorum's log, the broker's shell and the clients are
 //! simulated, together with their faults: messages are late, lost, repeated and reordered; processes
 //! crash and pause; a power loss takes what was not synced; syncs fail and stall; disks fill up, flip
 //! bits and are replaced; clocks drift; topic settings change. Clients also ask former leaders that do not know it yet.
-//! Second processes start with the ids of nodes. The quorum is destroyed, and recovered from an earlier image.
+//! Second processes start with the IDs of nodes. The quorum is destroyed, and recovered from an earlier image.
 //! The uploads, deletions and reads of remote logs run against an object store that loses and delays requests.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the

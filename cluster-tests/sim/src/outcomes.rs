@@ -9,13 +9,15 @@ pub(crate) fn refused_items(
     outcome: &Outcome,
     number: u32,
 ) -> impl Iterator<Item = (usize, ErrorCode)> + '_ {
-    let (whole, some) = match outcome {
+    let (command_refusal, item_refusals) = match outcome {
         Outcome::Refused(refusal) => (Some((0, refusal.code)), &[][..]),
         Outcome::Judged { refused } => (None, &refused[..]),
         _ => (None, &[][..]),
     };
-    let items = some.iter().filter(move |item| item.group == number);
-    whole
+    let items = item_refusals
+        .iter()
+        .filter(move |item| item.group == number);
+    command_refusal
         .into_iter()
         .chain(items.map(|item| (item.item as usize, item.code)))
 }

@@ -13,7 +13,7 @@ use crate::environment::clock::{has_wrong_clock, ms, us};
 
 /// The controller fences a broker after this time without a heartbeat.
 pub(super) const SESSION_TIMEOUT: Duration = ms(150);
-/// Fewer pulses for a session than in a real cluster, which would be most events of a run.
+/// A session has fewer pulses than in a real cluster, because they would otherwise be most events of a run.
 pub(super) const PULSE_TIMING: PulseTiming = PulseTiming {
     interval: ms(8),
     silence: ms(40),
@@ -28,17 +28,16 @@ pub(super) struct TopicPlan {
     pub(super) min_isr: u32,
     pub(super) page_cache: bool,
     pub(super) unclean: bool,
-    /// Its records have keys, and only the last one of each stays.
+    /// Whether the topic is compacted.
     pub(super) compacts: bool,
-    /// `delete.retention.ms`.
     delete_retention_ms: u64,
 }
 
 impl TopicPlan {
-    fn draw(rng: &mut StdRng, nodes: u32, small: bool) -> Self {
+    fn draw(rng: &mut StdRng, nodes: u32, is_small: bool) -> Self {
         let replication_factor = [3, 3, 3, 3, 2, 1][rng.random_range(0..6)];
         Self {
-            partitions: if small { 1 } else { rng.random_range(1..=3) },
+            partitions: if is_small { 1 } else { rng.random_range(1..=3) },
             replication_factor: replication_factor.min(nodes),
             min_isr: if rng.random_bool(0.75) { 2 } else { 1 },
             page_cache: rng.random_bool(0.35),
@@ -48,24 +47,24 @@ impl TopicPlan {
         }
     }
 
-    fn draw_all(rng: &mut StdRng, nodes: u32, small: bool) -> Vec<Self> {
-        let count = if small { 1 } else { rng.random_range(1..=3) };
+    fn draw_all(rng: &mut StdRng, nodes: u32, is_small: bool) -> Vec<Self> {
+        let count = if is_small { 1 } else { rng.random_range(1..=3) };
         let topics = (0..count).map(|_| {
-            let mut topic = Self::draw(rng, nodes, small && count == 1);
+            let mut topic = Self::draw(rng, nodes, is_small);
             if rng.random_bool(0.3) {
-                topic.compact(rng);
+                topic.enable_compaction(rng);
             }
             topic
         });
         topics.collect()
     }
 
-    fn compact(&mut self, rng: &mut StdRng) {
+    fn enable_compaction(&mut self, rng: &mut StdRng) {
         self.compacts = true;
         self.delete_retention_ms = rng.random_range(0..100);
     }
 
-    /// As Kafka's names and values.
+    /// The topic's settings, with Kafka's names and values.
     pub(super) fn settings(&self) -> [(&'static str, String); 6] {
         let durability = if self.page_cache {
             "page-cache"
@@ -116,7 +115,7 @@ pub(super) enum Fault {
     RestoreBackup,
     JumpWallClock,
     DeleteRecords,
-    /// Only in runs with pulses.
+    /// Makes a node miss pulses. Only runs with pulses have this fault.
     Silence,
 }
 
@@ -147,7 +146,7 @@ const FAULTS: [Fault; 24] = [
     Fault::DeleteRecords,
 ];
 
-/// The one fault that stays when the others are over.
+/// The one fault that remains while the cluster converges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PermanentFault {
     None,
@@ -155,11 +154,11 @@ pub(super) enum PermanentFault {
     Down(NodeId),
     /// One node's disk never syncs again.
     DiskStalled(NodeId),
-    /// One node reaches no other.
+    /// One node cannot reach any other.
     CutOff(NodeId),
     /// One node's replicas are cut off from the others, but the node reaches the quorum.
     ReplicationCutOff(NodeId),
-    /// One node's replica loop never moves again, but the node still sends heartbeats.
+    /// One node's replica loop is blocked forever, but the node still sends heartbeats.
     ReplicaLoopBlocked(NodeId),
 }
 
@@ -187,18 +186,20 @@ impl PermanentFault {
     }
 }
 
+/// The parameters of a run.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) nodes: u32,
     pub(super) topics: Vec<TopicPlan>,
+    /// The kinds of faults to draw from. A kind that is listed twice is twice as likely.
     pub(super) faults: Vec<Fault>,
     /// The longest gap between two faults, in steps.
     pub(super) max_fault_gap: u64,
     /// The longest pause of a producer, in microseconds.
     pub(super) max_pause_us: u64,
-    /// Probability that a message on a stream is slow.
+    /// The probability that a message on a stream is slow.
     pub(super) slow_message_rate: f64,
-    /// Probability that a replica settles some time after an event instead of at once.
+    /// The probability that a replica's turn ends some time after an event instead of immediately.
     pub(super) late_turn_end_rate: f64,
     pub(super) segment_bytes: u64,
     pub(super) timing: Timing,
@@ -217,17 +218,17 @@ pub(super) struct Plan {
     /// An operator changes settings, and deletes and recreates topics.
     pub(super) has_operator: bool,
     pub(super) permanent_fault: PermanentFault,
-    /// Multiplies the steps during which faults strike.
+    /// Multiplies the number of steps during which faults are injected.
     pub(super) step_factor: u64,
 }
 
 impl Plan {
     fn draw_faults(rng: &mut StdRng, topics: &[TopicPlan], has_pulses: bool) -> Vec<Fault> {
-        // Few kinds of faults reach states that many kinds would keep each other from.
-        let often = [0.08, 0.2, 0.4][rng.random_range(0..3)];
+        // With few kinds of faults, a run reaches states that other kinds would prevent.
+        let probability = [0.08, 0.2, 0.4][rng.random_range(0..3)];
         let mut faults: Vec<Fault> = FAULTS
             .into_iter()
-            .filter(|_| rng.random_bool(often))
+            .filter(|_| rng.random_bool(probability))
             .collect();
         if topics.iter().any(|topic| topic.page_cache) {
             faults.extend([Fault::PowerLoss, Fault::StallDisk]);
@@ -253,8 +254,8 @@ impl Plan {
         let has_pulses = rng.random_bool(0.55);
         let has_moves = has_pulses && rng.random_bool(0.5);
         let nodes = Self::draw_nodes(rng, has_moves);
-        let small = rng.random_bool(0.65);
-        let topics = TopicPlan::draw_all(rng, nodes, small);
+        let is_small = rng.random_bool(0.65);
+        let topics = TopicPlan::draw_all(rng, nodes, is_small);
         let faults = Self::draw_faults(rng, &topics, has_pulses);
         let heartbeat_interval = ms(rng.random_range(20..50));
         let timing = Timing {
@@ -268,7 +269,7 @@ impl Plan {
             window_bytes: rng.random_range(200..4_000),
             push_bytes: rng.random_range(100..1_500),
             checkpoint_interval: ms(rng.random_range(5..60)),
-            // The defaults are longer than a run, and its producers retry for all of it.
+            // The remaining defaults are longer than a run, so producers can retry throughout it.
             ..Timing::default()
         };
         let liveness = LivenessTiming {
@@ -279,9 +280,9 @@ impl Plan {
             rebalance_batch: 16,
             rebalance_pause: SESSION_TIMEOUT * 2,
         };
-        let any = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));
-        let lagging_node = rng.random_bool(0.3).then(|| any(rng));
-        let permanent_fault = PermanentFault::draw(any(rng), rng);
+        let draw_node = |rng: &mut StdRng| NodeId::new(rng.random_range(1..=nodes));
+        let lagging_node = rng.random_bool(0.3).then(|| draw_node(rng));
+        let permanent_fault = PermanentFault::draw(draw_node(rng), rng);
         Self {
             nodes,
             topics,
@@ -320,12 +321,12 @@ impl Plan {
     pub(super) const FOREVER: Duration = us(u64::MAX / 8);
 }
 
-/// The node whose wall clock is days wrong, and the choices for it. `faults/wrong_clock.rs` carries them out.
+/// The node whose wall clock is off by days, and the state of that fault. `faults/wrong_clock.rs` injects it.
 pub(crate) struct WrongClock {
     pub(crate) rng: StdRng,
     pub(crate) node: NodeId,
-    /// The most by which the delays of heartbeats have made that node's time lag. A record that it has dated may
-    /// expire that much too early.
+    /// The largest lag of that node's cluster time that delayed heartbeats have caused. A record with a timestamp from
+    /// this node may expire that much too early.
     pub(crate) lag_ms: u64,
 }
 

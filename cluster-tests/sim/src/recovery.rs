@@ -22,7 +22,7 @@ use crate::cluster::quorum::Election;
 use crate::environment::clock::ms;
 use crate::environment::network::{BlockRule, Traffic};
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::workload::clients::Load;
 use crate::world::World;
 
@@ -37,8 +37,11 @@ impl World {
         }
 
         let cluster_id = ClusterId::from_bytes(self.rng.random());
-        let level = 1;
-        self.apply_now(Command::BootstrapCluster { cluster_id, level });
+
+        self.apply_now(Command::BootstrapCluster {
+            cluster_id,
+            level: 1,
+        });
 
         let first_step = self.counts.steps + self.rng.random_range(0..faulty_steps * 3 / 4);
         let mut due_steps = vec![first_step];
@@ -73,23 +76,23 @@ impl World {
         let outcome = self.apply_now(Command::AllocateProducerIds { count: 10 });
         if let Outcome::ProducerIds { first, count } = outcome
             && let Some(recoveries) = &mut self.recoveries
-            && let Err(why) = recoveries.numbers.on_producer_ids(first, count)
+            && let Err(reason) = recoveries.numbers.on_producer_ids(first, count)
         {
-            self.report_violation(None, why);
+            self.report_violation(None, reason);
         }
     }
 
-    /// Checks I20 for the image that follows `before`.
+    /// Checks that a new image reuses no index, epoch or ID (I20).
     pub(crate) fn check_numbers(&mut self, before: &MetadataImage, after: &MetadataImage) {
         if let Some(recoveries) = &mut self.recoveries
-            && let Err(why) = recoveries.numbers.on_image(before, after)
+            && let Err(reason) = recoveries.numbers.on_image(before, after)
         {
-            self.report_violation(None, why);
+            self.report_violation(None, reason);
         }
     }
 
-    /// The operator runs `partition recover --accept-loss` for each partition that waits in vain, once all nodes that
-    /// still exist are active.
+    /// Runs `partition recover --accept-loss` for each partition that waits for a lost node, as an operator would. It
+    /// does so only when all remaining nodes are active.
     pub(crate) fn accept_losses(&mut self) {
         let image = Arc::clone(self.quorum.latest());
         let mut nodes = self.nodes.iter();
@@ -101,11 +104,11 @@ impl World {
 
         for (id, registration) in image.partitions() {
             let is_lost = |node: &NodeId| self.node(*node).is_lost;
-            let waits_in_vain = match &registration.election {
+            let is_stuck = match &registration.election {
                 Some(election) => election.awaited.iter().all(is_lost),
                 None => registration.leader.is_none(),
             };
-            if waits_in_vain && !registration.nodes().all(|node| is_lost(&node)) {
+            if is_stuck && !registration.nodes().all(|node| is_lost(&node)) {
                 self.apply_now(Command::RecoverPartition { partition: *id });
             }
         }
@@ -123,33 +126,37 @@ impl World {
         let mut survivors = others.split_off(lost_count.min(others.len()));
         survivors.push(survivor);
 
-        // The operator may overlook a lost node, or give up one that returns.
-        let mut given_up = BTreeSet::new();
+        // The operator may overlook a lost node, or declare a node lost that later returns.
+        let mut declared_lost = BTreeSet::new();
         for node in self.node_ids() {
             let is_mistaken = node != survivor && self.rng.random_bool(0.1);
             if survivors.contains(&node) == is_mistaken {
-                given_up.insert(node);
+                declared_lost.insert(node);
             }
         }
 
         if self.rng.random_bool(0.3) {
-            self.strand_a_leader();
+            self.strand_leader();
         }
         self.stop_all_nodes();
-        let image = self.recovered_image(survivor, &given_up);
+        let image = self.recovered_image(survivor, &declared_lost);
         for node in &survivors {
             self.join(*node, &image);
         }
-        let awaited = survivors.iter().filter(|node| !given_up.contains(node));
+        let awaited = survivors
+            .iter()
+            .filter(|node| !declared_lost.contains(node));
         self.start_new_quorum(image, &awaited.copied().collect());
     }
 
     /// Stops a leader that has unreplicated records, and waits until its successor has acknowledged others in their place.
     /// The outdated log is then often the longest one.
-    fn strand_a_leader(&mut self) {
+    fn strand_leader(&mut self) {
         let image = Arc::clone(self.quorum.latest());
         let mut partitions = image.partitions().iter();
-        let Some((id, leader)) = partitions.find_map(|(id, it)| Some((*id, it.leader?))) else {
+        let Some((id, leader)) =
+            partitions.find_map(|(id, registration)| Some((*id, registration.leader?)))
+        else {
             return;
         };
 
@@ -164,15 +171,16 @@ impl World {
         self.node_mut(leader).is_lost = true;
         self.kill(leader);
 
-        let acked_count = |world: &Self| world.partitions.get(&id).map(|it| it.acked.len());
+        let acked_count =
+            |world: &Self| world.partitions.get(&id).map(|monitor| monitor.acked.len());
         let old_count = acked_count(self);
         let end = self.now + ms(200);
         while acked_count(self) == old_count && self.run_next_event(end) {}
     }
 
-    /// Stops every node for good. [`Self::join`] revives the survivors.
+    /// Stops every node and marks it as lost. [`Self::join`] revives the survivors.
     fn stop_all_nodes(&mut self) {
-        trace!(self, None, "the quorum is destroyed");
+        note!(self, None, "the quorum is destroyed");
         for node in self.node_ids() {
             self.node_mut(node).is_lost = true;
             self.kill(node);
@@ -189,23 +197,30 @@ impl World {
     }
 
     /// Runs `recover --new-quorum` on one of the recent images.
-    fn recovered_image(&mut self, survivor: NodeId, given_up: &BTreeSet<NodeId>) -> MetadataImage {
-        let earliest = self.recoveries.as_ref().map_or(0, |it| it.earliest_image);
+    fn recovered_image(
+        &mut self,
+        survivor: NodeId,
+        declared_lost: &BTreeSet<NodeId>,
+    ) -> MetadataImage {
+        let earliest = self
+            .recoveries
+            .as_ref()
+            .map_or(0, |recoveries| recoveries.earliest_image);
         let max_lost_entries = [0, 3, 15, 60, 1_000][self.rng.random_range(0..5)];
         let latest = self.quorum.index();
         let position = latest.saturating_sub(self.rng.random_range(0..=max_lost_entries));
         let old = Arc::clone(&self.quorum.images[position.max(earliest)]);
-        trace!(
+        note!(
             self,
             None,
-            "node {survivor} recovers from entry {}; lost are {given_up:?}",
+            "node {survivor} recovers from entry {}; lost nodes: {declared_lost:?}",
             old.applied().index
         );
 
         let recovery = Recovery {
             cluster_id: ClusterId::from_bytes(self.rng.random()),
             survivor,
-            lost: given_up.clone(),
+            lost: declared_lost.clone(),
             seen_index: self.node(survivor).seen,
             other_former_ids: Vec::new(),
             time: Timestamp::from_millis(self.now.as_millis() as i64),
@@ -226,13 +241,14 @@ impl World {
         state.disk.revive();
         state.disk.fail_syncs(0);
 
-        let keeps = |id: &TopicPartition| image.keeps_log(former, node, id);
-        let moved = set_aside_logs(&state.disk, former.cluster_id, keeps).expect("the disk works");
-        trace!(self, None, "node {node} joins, and sets aside {moved:?}");
+        let keeps_log = |id: &TopicPartition| image.keeps_log(former, node, id);
+        let moved =
+            set_aside_logs(&state.disk, former.cluster_id, keeps_log).expect("the disk works");
+        note!(self, None, "node {node} joins, and sets aside {moved:?}");
         self.start_later(node);
     }
 
-    /// Makes `image` the first one of the quorum, and tells the checkers what the lost entries have taken back.
+    /// Makes `image` the new quorum's first image, and tells the checkers what the lost entries have undone.
     fn start_new_quorum(&mut self, image: MetadataImage, survivors: &BTreeSet<NodeId>) {
         self.counts.recoveries += 1;
         self.restore_topics(&image);

@@ -8,21 +8,21 @@ use quorate_types::NodeId;
 use rand::Rng;
 
 use super::events::SimEvent;
-use super::trace::trace;
+use super::trace::note;
 use super::world::World;
 use crate::cluster::quorum::concerns_only_groups;
 
 impl World {
-    /// Runs until the cluster has converged or an invariant breaks. Faults strike during the first `steps`.
+    /// Runs until the cluster has converged or an invariant is violated. Faults are injected during the first `steps`.
     pub(super) fn run(&mut self, steps: u64) {
-        trace!(self, None, "{:?} {:?}", self.plan, self.journal_options);
+        note!(self, None, "{:?} {:?}", self.plan, self.journal_options);
         self.set_wrong_clock();
         self.start_cluster();
-        let begun = self.counts.steps;
+        let first_step = self.counts.steps;
         let faulty_steps = steps * self.plan.step_factor;
-        self.next_fault_step = begun + 5;
+        self.next_fault_step = first_step + 5;
         self.schedule_recoveries(faulty_steps);
-        while self.violation.is_none() && self.counts.steps < begun + faulty_steps {
+        while self.violation.is_none() && self.counts.steps < first_step + faulty_steps {
             if self.counts.steps >= self.next_fault_step {
                 let gap = self.plan.max_fault_gap;
                 self.next_fault_step = self.counts.steps + self.rng.random_range(3..=gap);
@@ -34,7 +34,7 @@ impl World {
             self.maybe_start_duplicate();
             self.recovery_turn();
         }
-        self.counts.steps_with_faults = self.counts.steps - begun;
+        self.counts.steps_with_faults = self.counts.steps - first_step;
         self.converge();
         if self.violation.is_none() {
             self.resume_consumers();
@@ -47,7 +47,7 @@ impl World {
         self.check_failover_time();
     }
 
-    /// Runs the next event; false if none is due by `end`.
+    /// Runs the next event. Returns `false` if none is due by `end`.
     pub(super) fn run_next_event(&mut self, end: Duration) -> bool {
         let Some((at, event)) = self.events.pop(end) else {
             return false;
@@ -67,7 +67,7 @@ impl World {
         Some((state.follower, state.leader))
     }
 
-    /// The node that an event is for, and the process number if only that process may take it.
+    /// The node that receives an event, and the ID of its process if no other process may receive it.
     fn recipient(&self, event: &SimEvent) -> Option<(NodeId, Option<u64>)> {
         match event {
             SimEvent::Register { node, process_id }
@@ -173,8 +173,7 @@ impl World {
     /// Runs an event. Drops it if its process has ended, and defers it if its process is paused.
     pub(super) fn handle(&mut self, event: SimEvent) {
         if let Some((node, process_id)) = self.recipient(&event) {
-            let now = self.process_id(node);
-            if process_id.is_some_and(|current| current != now) {
+            if process_id.is_some_and(|process_id| process_id != self.process_id(node)) {
                 self.made_progress = false;
                 return;
             }
@@ -257,7 +256,7 @@ impl World {
             SimEvent::CutPower { node } => self.cut_power(node),
             SimEvent::CutPowerEverywhere => self.cut_power_everywhere(),
             SimEvent::FreeDiskSpace { node } => {
-                trace!(self, None, "node {node}: its disk has room again");
+                note!(self, None, "node {node}: its disk has free space again");
                 self.node(node).disk.set_full(false);
             }
             SimEvent::ProposalArrives(envelope) => {

@@ -1,4 +1,4 @@
-//! Running seeds, on as many threads as the machine has cores.
+//! Selects seeds by the features of their runs, and runs them on all cores.
 #![allow(missing_docs)] // Fields without a comment are named after what they hold.
 
 use std::ops::Range;
@@ -25,35 +25,37 @@ use crate::environment::clock::has_wrong_clock;
 use crate::workload::clients::CONDITIONAL_SEEDS;
 use crate::workload::settings_plan::has_setting_changes;
 
-/// Steps of a run while faults strike, unless `STEPS` says otherwise.
-const STEPS: u64 = 500;
+/// The number of steps during which faults are injected, unless the variable `STEPS` is set.
+const DEFAULT_STEPS: u64 = 500;
 
 /// The result of one run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// The partition, if it concerns one, and the invariant that broke.
+    /// The violated invariant, with its partition if it concerns one.
     pub violation: Option<(Option<TopicPartition>, String)>,
-    /// Equal for equal runs.
+    /// A fingerprint of the run. The same seed always gives the same hash.
     pub hash: u64,
     /// The trace, if the run was traced.
     pub lines: Vec<Line>,
     pub counts: Counts,
 }
 
-/// A seed that broke an invariant.
+/// A seed whose run violated an invariant.
 #[derive(Debug, Clone)]
 pub struct Failure {
     pub seed: u64,
     pub violation: String,
-    /// The end of the trace: lines of the partition concerned, of nodes and of the quorum.
+    /// The end of the trace, limited to the affected partition, the nodes and the quorum.
     pub trace: String,
     steps: u64,
 }
 
-fn number(name: &str) -> Option<u64> {
-    let given = std::env::var(name).ok()?;
-    let number = given.parse();
-    Some(number.unwrap_or_else(|_| panic!("{name}={given}: expected a number")))
+fn steps_from_environment() -> u64 {
+    let Ok(text) = std::env::var("STEPS") else {
+        return DEFAULT_STEPS;
+    };
+    text.parse()
+        .unwrap_or_else(|_| panic!("STEPS={text}: expected a number"))
 }
 
 /// The kinds of seeds that have a test of their own.
@@ -144,7 +146,7 @@ pub fn run(bug: Option<Bug>, seed: u64, trace_mode: TraceMode) -> Run {
         return run_without_cluster(result, queue.trace);
     }
 
-    let steps = number("STEPS").unwrap_or(STEPS);
+    let steps = steps_from_environment();
     let mut world = World::new(seed, trace_mode);
     if let Err(panic) = catch_panic(|| world.run(steps)) {
         world.report_violation(None, panic);
@@ -177,7 +179,7 @@ fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Runs a failed seed again for its trace; the whole trace if `SIM_TRACE` is set.
+/// Runs a failed seed again to get its trace. Keeps the whole trace if `SIM_TRACE` is set.
 fn explain(bug: Option<Bug>, seed: u64) -> Failure {
     let run = run(bug, seed, TraceMode::Full);
     let (partition, violation) = run.violation.unwrap_or_default();
@@ -187,12 +189,12 @@ fn explain(bug: Option<Bug>, seed: u64) -> Failure {
     } else {
         excerpt(&run.lines, partition)
     };
-    let place = partition.map_or_else(String::new, |id| format!("{}: ", short_name(id)));
+    let prefix = partition.map_or_else(String::new, |id| format!("{}: ", short_name(id)));
     Failure {
         seed,
-        violation: format!("{place}{violation}"),
+        violation: format!("{prefix}{violation}"),
         trace,
-        steps: number("STEPS").unwrap_or(STEPS),
+        steps: steps_from_environment(),
     }
 }
 
@@ -230,7 +232,7 @@ pub fn seeds_with_kafka_consumers() -> impl Iterator<Item = u64> {
     SeedKind::KafkaConsumers.seeds_in(0..u64::MAX)
 }
 
-/// The seeds whose runs start second processes of nodes.
+/// The seeds whose runs start duplicate processes of nodes.
 pub fn seeds_with_duplicates() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| has_duplicates(*seed))
 }
@@ -245,7 +247,7 @@ pub fn seeds_with_setting_changes() -> impl Iterator<Item = u64> {
     (0..).filter(|seed| has_setting_changes(*seed))
 }
 
-/// Those of `seeds` whose runs give one node a clock that is days wrong. They must have setting changes, remote logs or a
+/// Keeps the seeds in whose runs one node's clock is off by days. `seeds` must have setting changes, remote logs or a
 /// queue, because nothing depends on the time in other runs.
 pub fn with_wrong_clock(seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
     seeds.filter(|seed| has_wrong_clock(*seed))
@@ -335,7 +337,8 @@ pub fn seeds_with_compaction_and_losses() -> impl Iterator<Item = u64> {
     })
 }
 
-/// Runs seeds, given in rising order, with `bug` injected until one fails. Returns the totals if none does.
+/// Runs seeds with `bug` injected until one fails, and returns the totals if none does. The seeds must be in ascending
+/// order.
 ///
 /// # Errors
 /// The failure of the lowest seed that failed.
@@ -343,31 +346,32 @@ pub fn first_failure(
     bug: Option<Bug>,
     seeds: impl Iterator<Item = u64> + Send,
 ) -> Result<Totals, Box<Failure>> {
-    let queue = Mutex::new(seeds);
-    let failed = AtomicU64::new(u64::MAX);
+    let seeds = Mutex::new(seeds);
+    let lowest_failed_seed = AtomicU64::new(u64::MAX);
     let totals = Mutex::new(Totals::default());
     let threads = thread::available_parallelism().map_or(1, usize::from);
     thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 loop {
-                    let next = queue.lock().ok().and_then(|mut left| left.next());
-                    let Some(seed) = next.filter(|seed| *seed <= failed.load(Ordering::Relaxed))
+                    let next = seeds.lock().ok().and_then(|mut seeds| seeds.next());
+                    let Some(seed) =
+                        next.filter(|seed| *seed <= lowest_failed_seed.load(Ordering::Relaxed))
                     else {
                         return;
                     };
                     let run = run(bug, seed, TraceMode::HashOnly);
                     if run.violation.is_some() {
-                        failed.fetch_min(seed, Ordering::Relaxed);
-                    } else if let Ok(mut sum) = totals.lock() {
-                        sum.seeds += 1;
-                        sum.counts.add(&run.counts);
+                        lowest_failed_seed.fetch_min(seed, Ordering::Relaxed);
+                    } else if let Ok(mut totals) = totals.lock() {
+                        totals.seeds += 1;
+                        totals.counts.add(&run.counts);
                     }
                 }
             });
         }
     });
-    match failed.into_inner() {
+    match lowest_failed_seed.into_inner() {
         u64::MAX => Ok(totals.into_inner().unwrap_or_default()),
         seed => Err(Box::new(explain(bug, seed))),
     }
@@ -384,7 +388,7 @@ pub struct Totals {
 impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let seeds = self.seeds.max(1) as f64;
-        let each = |count: u64| count as f64 / seeds;
+        let average = |count: u64| count as f64 / seeds;
         let Counts {
             steps,
             steps_with_faults,
@@ -428,44 +432,44 @@ impl std::fmt::Display for Totals {
              {:.2} duplicates, {:.3} takeovers, \
              {:.3} damaged, {:.3} repaired, {:.1} journal checkpoints, \
              {:.3} topics and {:.3} groups deleted, {:.1} commits, {:.1} partitions \
-             taken by members ({:.2} with the consumer protocol, {:.2} by classic members of mixed groups), \
-             {:.3} conversions ({:.3} between two rounds), {:.3} returns of static members, {:.2} calm restarts, \
-             {:.3} final answers, {:.3} fencings for silence, {:.2} transactions, {:.2} moves, \
+             assigned to members ({:.2} with the consumer protocol, {:.2} to classic members of mixed groups), \
+             {:.3} conversions ({:.3} between two rounds), {:.3} returns of static members, {:.2} fault-free restarts, \
+             {:.3} final answers, {:.3} vanished brokers, {:.2} transactions, {:.2} moves, \
              {:.2} recoveries, {:.1} conditional appends ({:.2} retries), {:.1} refused",
             self.seeds,
-            each(steps_with_faults),
-            each(steps),
-            each(events),
-            each(faults),
-            each(acked),
-            each(follower_reads),
-            each(elections),
-            each(unclean_elections),
-            each(truncations),
-            each(starts),
-            each(duplicates),
-            each(takeovers),
-            each(damaged),
-            each(repaired),
-            each(journal_checkpoints),
-            each(topics_deleted),
-            each(groups_deleted),
-            each(commits),
-            each(assigned),
-            each(assigned_by_consumer_protocol),
-            each(assigned_in_mixed_groups),
-            each(conversions),
-            each(conversions_between_rounds),
-            each(static_returns),
-            each(fault_free_restarts),
-            each(final_answers),
-            each(vanished_brokers),
-            each(transactions),
-            each(moves),
-            each(recoveries),
-            each(conditional_appends),
-            each(conditional_retries),
-            each(conditional_refusals)
+            average(steps_with_faults),
+            average(steps),
+            average(events),
+            average(faults),
+            average(acked),
+            average(follower_reads),
+            average(elections),
+            average(unclean_elections),
+            average(truncations),
+            average(starts),
+            average(duplicates),
+            average(takeovers),
+            average(damaged),
+            average(repaired),
+            average(journal_checkpoints),
+            average(topics_deleted),
+            average(groups_deleted),
+            average(commits),
+            average(assigned),
+            average(assigned_by_consumer_protocol),
+            average(assigned_in_mixed_groups),
+            average(conversions),
+            average(conversions_between_rounds),
+            average(static_returns),
+            average(fault_free_restarts),
+            average(final_answers),
+            average(vanished_brokers),
+            average(transactions),
+            average(moves),
+            average(recoveries),
+            average(conditional_appends),
+            average(conditional_retries),
+            average(conditional_refusals)
         )?;
         if remote.objects > 0 {
             write!(f, "; in all seeds: {remote:?}")?;
@@ -476,12 +480,13 @@ impl std::fmt::Display for Totals {
 
 impl std::fmt::Display for Failure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (seed, steps) = (self.seed, self.steps);
+        let seed = self.seed;
+        let steps = self.steps;
         writeln!(f, "seed {seed}: {}", self.violation)?;
         f.write_str(&self.trace)?;
         write!(
             f,
-            "again, with the whole trace: SIM_TRACE=1 STEPS={steps} SEEDS={seed}..{} cargo test -p quorate-sim --test sim_cluster seeds_hold -- --exact --nocapture",
+            "to repeat it with the whole trace: SIM_TRACE=1 STEPS={steps} SEEDS={seed}..{} cargo test -p quorate-sim --test sim_cluster seeds_hold -- --exact --nocapture",
             seed + 1
         )
     }

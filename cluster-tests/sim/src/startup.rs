@@ -1,4 +1,4 @@
-//! The start of a run: brokers come up, topics are created.
+//! Starts a run: boots the nodes, creates the topics and starts the clients.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::world::World;
 use crate::environment::clock::ms;
 
 /// All brokers must be active within this time.
-const UP: Duration = ms(6_000);
+const STARTUP_TIMEOUT: Duration = ms(6_000);
 
 impl World {
     /// Starts the nodes, elects a controller and creates the topics. Most runs apply the registrations
@@ -32,20 +32,23 @@ impl World {
                 }
             }
         }
-        while self.violation.is_none() && !self.all_active() {
-            if !self.run_next_event(UP) || self.now >= UP {
-                return self.report_violation(None, "the brokers never came up".to_owned());
+        while self.violation.is_none() && !self.are_all_brokers_active() {
+            if !self.run_next_event(STARTUP_TIMEOUT) || self.now >= STARTUP_TIMEOUT {
+                return self.report_violation(
+                    None,
+                    "the brokers did not become active in time".to_owned(),
+                );
             }
         }
         self.warm_up_pulses();
         self.start_remote_logs();
         for (number, plan) in self.plan.topics.clone().into_iter().enumerate() {
-            let name = TopicName::new(["a", "b", "c"][number % 3]).expect("a good name");
+            let name = TopicName::new(["a", "b", "c"][number % 3]).expect("the name is valid");
             self.create_topic(&name, plan);
         }
-        let latest = self.quorum.index();
+        let index = self.quorum.index();
         for node in self.node_ids() {
-            self.image_arrives(node, latest);
+            self.image_arrives(node, index);
         }
         self.schedule(ms(1), SimEvent::ConsumerTurn);
         if self.plan.has_operator {
@@ -57,7 +60,7 @@ impl World {
         self.start_transactions();
     }
 
-    fn all_active(&self) -> bool {
+    fn are_all_brokers_active(&self) -> bool {
         let brokers = self.quorum.latest().brokers();
         let active = brokers
             .values()

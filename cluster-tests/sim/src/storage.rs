@@ -22,10 +22,10 @@ use crate::storage::files::{ExpectedFiles, folder_paths};
 use crate::storage::process::StorageProcess;
 use crate::trace::{Trace, TraceMode};
 
-/// The runs of these seeds test the journal alone.
+/// The seeds whose runs test the journal alone.
 pub(crate) const STORAGE_SEEDS: Range<u64> = 2_000_000_000..3_000_000_000;
 
-const PROCESSES: usize = 4;
+const PROCESSES_PER_RUN: usize = 4;
 
 pub(crate) struct StorageRun {
     rng: StdRng,
@@ -52,14 +52,14 @@ impl StorageRun {
         }
     }
 
-    fn note(&mut self, text: String) {
+    fn trace_step(&mut self, text: String) {
         self.trace.push(Duration::ZERO, None, text);
     }
 
-    /// Returns the violation, if there is one.
+    /// Runs several processes in turn, and checks the files after each restart. Returns the first violation.
     pub(crate) fn run(&mut self) -> Result<(), String> {
         let mut corruption = None;
-        for _ in 0..PROCESSES {
+        for _ in 0..PROCESSES_PER_RUN {
             let dir = self.start(corruption)?;
             self.disk.kill_after(self.rng.random_range(0..120));
             let mut process = StorageProcess::new(dir, &self.disk, &mut self.expected);
@@ -73,7 +73,7 @@ impl StorageRun {
                 }
             };
             drop(process);
-            self.note(format!("the process ends: {error}"));
+            self.trace_step(format!("the process ends: {error}"));
 
             corruption = None;
             if self.rng.random_bool(0.7) {
@@ -82,7 +82,7 @@ impl StorageRun {
                 if may_corrupt && self.rng.random_bool(0.5) {
                     corruption = flip_bit(&self.disk, &mut self.rng);
                 }
-                self.note(format!("the power is lost; damage: {corruption:?}"));
+                self.trace_step(format!("the power is lost; damage: {corruption:?}"));
             }
         }
         self.start(corruption).map(drop)
@@ -99,11 +99,11 @@ impl StorageRun {
 
             match open_journal(self.disk.clone(), self.options, self.rng.random()) {
                 Ok(dir) => break dir,
-                Err(error) => self.note(format!("the start is interrupted: {error}")),
+                Err(error) => self.trace_step(format!("the start is interrupted: {error}")),
             }
             if self.rng.random_bool(0.5) {
                 self.disk.lose_power(&mut self.rng);
-                self.note("the power is lost".to_owned());
+                self.trace_step("the power is lost".to_owned());
             }
         };
         self.disk.revive();
@@ -119,7 +119,9 @@ impl StorageRun {
             let may_lack_bytes = is_damaged || corruption == Some(Corruption::NewestAppends);
             self.expected.check(&self.disk, &folder, may_lack_bytes)?;
         }
-        self.expected.settle(&self.disk).expect("the disk works");
+        self.expected
+            .adopt_disk_state(&self.disk)
+            .expect("the disk works");
         Ok(dir)
     }
 }
@@ -140,14 +142,17 @@ mod tests {
 
     /// Starts a process after a kill, and opens a log that has one batch in each segment.
     fn open_log(disk: &SimDisk, secret: u128) -> (Arc<NodeDisk>, PartitionLog<NodeDisk>) {
-        let same_boot = true;
-        reopen_log(disk, secret, same_boot)
+        let context = RecoveryContext {
+            same_boot: true,
+            was_clean: false,
+        };
+        reopen_log(disk, secret, context)
     }
 
     fn reopen_log(
         disk: &SimDisk,
         secret: u128,
-        same_boot: bool,
+        context: RecoveryContext,
     ) -> (Arc<NodeDisk>, PartitionLog<NodeDisk>) {
         let dir = open_journal(disk.clone(), JournalOptions::default(), secret);
         let dir = Arc::new(dir.expect("the disk works"));
@@ -155,11 +160,8 @@ mod tests {
             segment_bytes: 1,
             ..LogOptions::default()
         };
-        let cx = RecoveryContext {
-            same_boot,
-            was_clean: false,
-        };
-        let opened = PartitionLog::open(Arc::clone(&dir), "logs/t-0", options, cx);
+
+        let opened = PartitionLog::open(Arc::clone(&dir), "logs/t-0", options, context);
         let (log, _) = opened.expect("the disk works");
         (dir, log)
     }
@@ -248,8 +250,11 @@ mod tests {
             drop(log);
 
             disk.lose_power(&mut StdRng::seed_from_u64(seed));
-            let same_boot = false;
-            let (_, log) = reopen_log(&disk, 2, same_boot);
+            let context = RecoveryContext {
+                same_boot: false,
+                was_clean: false,
+            };
+            let (_, log) = reopen_log(&disk, 2, context);
             assert_eq!(log.log_end(), Offset::new(11), "seed {seed}");
         }
     }

@@ -1,18 +1,18 @@
-//! The trace of a run: a hash, to prove that a seed gives the same run again, and lines for people,
-//! which are formatted only if they are kept.
+//! The trace of a run. Its hash shows that a seed always gives the same run, and its lines explain a failure. Lines are
+//! formatted only if they are kept.
 
 use std::time::Duration;
 
 use quorate_types::TopicPartition;
 
-/// The most lines to print of a failed run.
-const SHOWN: usize = 80;
+/// The maximum number of lines that are printed for a failed run.
+const EXCERPT_LINES: usize = 80;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line {
-    /// In simulated time.
+    /// The simulated time.
     pub at: Duration,
-    /// None for events of nodes and of the quorum.
+    /// `None` for events of nodes and of the quorum.
     pub partition: Option<TopicPartition>,
     /// What happened.
     pub text: String,
@@ -54,6 +54,7 @@ impl Trace {
         }
     }
 
+    /// Adds a number to the hash.
     pub fn mix(&mut self, number: u64) {
         let mixed = (self.hash ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.hash = mixed.rotate_left(29);
@@ -68,24 +69,24 @@ impl Trace {
     }
 }
 
-/// The last lines. With a partition, only its own and those of nodes and the quorum.
+/// Formats the last lines of a trace. If a partition is given, the lines of other partitions are omitted.
 pub fn excerpt(lines: &[Line], partition: Option<TopicPartition>) -> String {
-    let concerned: Vec<&Line> = lines
+    let relevant: Vec<&Line> = lines
         .iter()
         .filter(|line| {
             line.partition.is_none() || partition.is_none_or(|id| line.partition == Some(id))
         })
         .collect();
-    let from = concerned.len().saturating_sub(SHOWN);
-    let mut out = format!(
+    let start = relevant.len().saturating_sub(EXCERPT_LINES);
+    let mut text = format!(
         "({} earlier lines)\n",
-        lines.len() - (concerned.len() - from)
+        lines.len() - (relevant.len() - start)
     );
-    for line in &concerned[from..] {
-        out.push_str(&line.to_string());
-        out.push('\n');
+    for line in &relevant[start..] {
+        text.push_str(&line.to_string());
+        text.push('\n');
     }
-    out
+    text
 }
 
 impl std::fmt::Display for Line {
@@ -98,7 +99,7 @@ impl std::fmt::Display for Line {
     }
 }
 
-/// A partition's short name: `t`, the topic's number, `-`, the partition's number.
+/// A partition's name in the trace, such as `t2-0` for partition 0 of the second topic.
 pub(super) fn short_name(id: TopicPartition) -> String {
     let bytes = id.topic_id.as_bytes();
     format!(
@@ -109,7 +110,7 @@ pub(super) fn short_name(id: TopicPartition) -> String {
 }
 
 /// Adds a line to a world's trace if lines are kept.
-macro_rules! trace {
+macro_rules! note {
     ($world:expr, $partition:expr, $($text:tt)+) => {
         if $world.trace.is_kept() {
             let text = format!($($text)+);
@@ -117,4 +118,4 @@ macro_rules! trace {
         }
     };
 }
-pub(super) use trace;
+pub(super) use note;

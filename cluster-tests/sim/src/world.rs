@@ -1,5 +1,6 @@
-//! The state of a run: the simulated cluster, its clients and its checkers. Every choice comes from
-//! one seed.
+//! The state of a run: the simulated cluster, its clients and its checkers.
+//!
+//! Every random choice derives from the seed. Other modules add methods to [`World`], each for its own subject.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use super::invariants::{self, EntryChecker, MissedPulses, Violation};
 use super::plan::{Plan, SimTopic, WrongClock};
 use super::recovery::state::Recoveries;
 use super::remote::state::{REMOTE_SEEDS, RemoteRun};
-use super::trace::{Trace, TraceMode, trace};
+use super::trace::{Trace, TraceMode, note};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;
 use crate::checks::observation::StepEvent;
@@ -41,8 +42,8 @@ pub(super) struct World {
     pub(super) streams: Streams,
     pub(super) last_connection: u64,
     pub(super) clients: Clients,
-    /// The choices of consumers that read from followers. They are a separate stream, so that these reads do not change
-    /// the rest of the run.
+    /// The random numbers for reads from followers. They are a separate stream, so that these reads do not change the
+    /// rest of the run.
     pub(super) follower_reads_rng: StdRng,
     /// The limits of the nodes' journals. In half of the runs their capacity is 0, because a failed sync otherwise mostly
     /// stops the node (J7), which leaves the recovery of a single log untested (R13).
@@ -52,23 +53,23 @@ pub(super) struct World {
     pub(super) topics: Vec<SimTopic>,
     pub(super) topics_created: u16,
     pub(super) partitions: BTreeMap<TopicPartition, PartitionMonitor>,
-    /// Damaged replicas that the quorum has not heard of: a start may find them damaged again.
+    /// Damaged replicas whose marks are still on disk, so that the next start may report them again.
     pub(super) damage_marks: BTreeSet<(NodeId, TopicPartition)>,
-    /// None in runs without consumer groups.
+    /// `None` in runs without consumer groups.
     pub(super) groups: Option<Box<Groups>>,
-    /// None in runs without transactions.
+    /// `None` in runs without transactions.
     pub(super) transactions: Option<Box<Transactions>>,
-    /// None in runs without second processes of nodes.
+    /// `None` in runs without duplicate processes.
     pub(super) duplicates: Option<StdRng>,
-    /// None in runs that change only a few settings.
+    /// `None` in runs that change only a few settings.
     pub(super) setting_changes: Option<SettingChanges>,
-    /// None in runs in which the quorum is never destroyed.
+    /// `None` in runs in which the quorum is never destroyed.
     pub(super) recoveries: Option<Box<Recoveries>>,
-    /// None in runs without remote logs.
+    /// `None` in runs without remote logs.
     pub(super) remote: Option<Box<RemoteRun>>,
-    /// None in runs in which no clock is days wrong.
+    /// `None` in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
-    /// Faults are over: the cluster must converge.
+    /// Whether the faults have ended, so that the cluster must converge.
     pub(super) is_converging: bool,
     pub(super) actions: Vec<Action<NodeDisk>>,
     /// Actions that replicas have decided on since the run began.
@@ -81,12 +82,12 @@ pub(super) struct World {
     pub(super) violation: Option<Violation>,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
-    /// The current event changed something, so it counts as a step.
+    /// Whether the current event has changed something, and so counts as a step.
     pub(super) made_progress: bool,
     pub(super) next_fault_step: u64,
 }
 
-/// Whether the run of a seed starts second processes of nodes.
+/// Whether the run of a seed starts duplicate processes of nodes.
 pub(super) fn has_duplicates(seed: u64) -> bool {
     seed % 5 == 3
 }
@@ -119,19 +120,19 @@ impl World {
         };
         let remote = RemoteRun::draw(seed, &mut plan);
         let recoveries = Recoveries::draw(seed, &mut plan);
-        let has_ages = setting_changes.is_some() || remote.is_some();
-        let wrong_clock = if has_ages && recoveries.is_none() {
+        let depends_on_time = setting_changes.is_some() || remote.is_some();
+        let wrong_clock = if depends_on_time && recoveries.is_none() {
             WrongClock::draw(seed, &mut plan)
         } else {
             None
         };
         let ids = (1..=plan.nodes).map(NodeId::new);
-        let each = ids.map(|id| {
-            let began = ms(rng.random_range(0..100_000));
-            let fast = rng.random_range(-plan.drift..=plan.drift);
-            (id, Node::new(id, NodeClock::new(fast, began)))
+        let nodes = ids.map(|id| {
+            let start = ms(rng.random_range(0..100_000));
+            let drift = rng.random_range(-plan.drift..=plan.drift);
+            (id, Node::new(id, NodeClock::new(drift, start)))
         });
-        let nodes = each.collect();
+        let nodes = nodes.collect();
         let mut journal_rng = StdRng::seed_from_u64(seed ^ 0x6a6f_7572);
         let mut journal_options = small_journal(&mut journal_rng, 1_500..8_000);
         if journal_rng.random_bool(0.5) {
@@ -166,7 +167,7 @@ impl World {
             actions: Vec::new(),
             actions_taken: 0,
             step_events: Vec::new(),
-            entry_checkers: invariants::entries(),
+            entry_checkers: invariants::entry_checkers(),
             missed_pulses: MissedPulses::default(),
             shutdowns: Shutdowns::default(),
             violation: None,
@@ -177,42 +178,45 @@ impl World {
         }
     }
 
-    /// Schedules an event in `wait` from now.
+    /// Schedules an event to happen after `wait`.
     pub(super) fn schedule(&mut self, wait: Duration, event: SimEvent) {
         self.events.push(self.now + wait, event);
     }
 
-    /// The simulated duration of a call.
+    /// Draws the duration of a call.
     pub(super) fn draw_delay(&mut self) -> Duration {
         us(self.rng.random_range(50..1_500))
     }
 
-    /// The simulated delay of a message on a stream; rarely up to 120 ms.
+    /// Draws the delay of a message on a stream. A slow message takes up to 120 ms.
     pub(super) fn draw_stream_delay(&mut self) -> Duration {
         let slow_message_rate = self.plan.slow_message_rate;
-        let slow = !self.is_converging
+        let is_slow = !self.is_converging
             && slow_message_rate > 0.0
             && self.rng.random_bool(slow_message_rate);
-        if slow {
+        if is_slow {
             us(self.rng.random_range(1_000..120_000))
         } else {
             self.draw_delay()
         }
     }
 
+    /// Draws how long a new image takes to reach a node.
     pub(super) fn draw_image_lag(&mut self, node: NodeId) -> Duration {
-        let often = self.plan.lagging_node == Some(node);
-        let slow = !self.is_converging && self.rng.random_bool(if often { 0.5 } else { 0.03 });
-        if slow {
+        let is_lagging = self.plan.lagging_node == Some(node);
+        let is_slow =
+            !self.is_converging && self.rng.random_bool(if is_lagging { 0.5 } else { 0.03 });
+        if is_slow {
             us(self.rng.random_range(500..80_000))
         } else {
             self.draw_delay()
         }
     }
 
-    pub(super) fn report_violation(&mut self, partition: Option<TopicPartition>, what: String) {
-        trace!(self, partition, "VIOLATION {what}");
-        self.violation.get_or_insert((partition, what));
+    /// Fails the run. Only the first violation is reported.
+    pub(super) fn report_violation(&mut self, partition: Option<TopicPartition>, message: String) {
+        note!(self, partition, "VIOLATION {message}");
+        self.violation.get_or_insert((partition, message));
     }
 
     pub(super) fn node_ids(&self) -> Vec<NodeId> {
@@ -235,7 +239,7 @@ impl World {
         self.nodes.get_mut(&node)?.process.as_mut()
     }
 
-    /// The number of the running process; 0 if none runs.
+    /// The ID of the node's running process, or 0 if the node is down. Each node numbers its processes from 1.
     pub(super) fn process_id(&self, node: NodeId) -> u64 {
         self.process(node).map_or(0, |process| process.process_id)
     }

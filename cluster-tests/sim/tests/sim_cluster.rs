@@ -1,5 +1,5 @@
-//! Simulated clusters (`quorate_sim`): no seed breaks an invariant, and the same seed gives the same
-//! run. `sim_mutants.rs` shows that injected bugs are found.
+//! Runs the simulator: no seed may violate an invariant, and the same seed must give the same run. `sim_mutants.rs`
+//! shows that it finds injected bugs.
 //!
 //! `SEEDS=FROM..TO` replaces the default range of each test whose name ends with `hold`. The default ranges do not
 //! overlap, so that no seed runs twice.
@@ -11,11 +11,11 @@ use quorate_sim::{SeedKind, Totals, TraceMode, first_failure, run, seeds_with_re
 
 /// Runs the seeds of a kind, and panics if one of them breaks an invariant.
 fn run_seeds(kind: SeedKind, default: Range<u64>) -> Totals {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let seeds = kind.seeds_to_run(default);
     let totals = first_failure(None, seeds).unwrap_or_else(|failure| panic!("{failure}"));
 
-    let rate = totals.seeds as f64 / begun.elapsed().as_secs_f64();
+    let rate = totals.seeds as f64 / started_at.elapsed().as_secs_f64();
     println!("{totals}; {rate:.0} seeds/s");
     totals
 }
@@ -95,16 +95,16 @@ fn clusters_use_the_journal_and_read_from_followers() {
 #[test]
 fn the_same_seed_is_the_same_run() {
     for seed in (0..5).chain(seeds_with_remote_logs().take(2)) {
-        let (once, again) = (
+        let (first, second) = (
             run(None, seed, TraceMode::Full),
             run(None, seed, TraceMode::Full),
         );
-        assert_eq!(once, again, "seed {seed}");
-        assert!(!once.lines.is_empty());
+        assert_eq!(first, second, "seed {seed}");
+        assert!(!first.lines.is_empty());
         // Keeping the trace does not change the run.
         assert_eq!(
             run(None, seed, TraceMode::HashOnly).hash,
-            once.hash,
+            first.hash,
             "seed {seed}"
         );
     }

@@ -12,8 +12,8 @@ use crate::environment::disk::NodeDisk;
 /// What a consumer has read of a compacted partition.
 #[derive(Default)]
 pub(crate) struct LatestValues {
-    next: u64,
-    /// The tombstone horizon when it began, or when it was last beyond it.
+    next_offset: u64,
+    /// The tombstone horizon when the consumer started, or when its position was last above the horizon.
     horizon: u64,
     /// The highest log start so far. After a failover, expired records may be there again.
     log_start: u64,
@@ -22,63 +22,71 @@ pub(crate) struct LatestValues {
 }
 
 impl LatestValues {
-    /// Everything that a replica has of the committed records.
-    pub(super) fn all(core: &Replica<NodeDisk>, horizon: u64, high_watermark: u64) -> Self {
+    /// Reads all of a replica's committed records.
+    pub(super) fn read_all(replica: &Replica<NodeDisk>, horizon: u64, high_watermark: u64) -> Self {
         let mut values = Self::default();
-        while values.read(core, horizon, high_watermark, usize::MAX) {}
+        while values.read(replica, horizon, high_watermark, usize::MAX) {}
         values
     }
 
-    /// Reads on, below the high watermark. Returns whether there was something to read.
+    /// Reads the next records below the high watermark. Returns whether there were any.
     pub(super) fn read(
         &mut self,
-        core: &Replica<NodeDisk>,
+        replica: &Replica<NodeDisk>,
         horizon: u64,
         high_watermark: u64,
-        max: usize,
+        max_bytes: usize,
     ) -> bool {
-        if horizon > self.horizon && self.next < horizon {
+        if horizon > self.horizon && self.next_offset < horizon {
             *self = Self {
                 log_start: self.log_start,
                 ..Self::default()
             };
         }
-        // An unclean election sets it to 0 for a moment.
+        // An unclean election briefly resets the horizon to 0.
         if horizon > 0 {
             self.horizon = horizon;
         }
-        let client_log_start = core.log().log_start().get();
+        let client_log_start = replica.log().log_start().get();
         self.log_start = self.log_start.max(client_log_start);
-        let from = self.next.max(client_log_start);
-        let (start, end) = (Offset::new(from), Offset::new(high_watermark));
-        let Some(read) = (start < end)
-            .then(|| core.log().reader().read(start, end, max).ok())
-            .flatten()
-        else {
+        let from = self.next_offset.max(client_log_start);
+        let start = Offset::new(from);
+        let end = Offset::new(high_watermark);
+        if start >= end {
+            return false;
+        }
+        let Ok(read) = replica.log().reader().read(start, end, max_bytes) else {
             return false;
         };
         for batch in Batch::split(read.bytes).expect("a log holds batches") {
             for record in batch.records().expect("producers send valid records") {
-                if let Some(key) = record.key.filter(|_| record.offset >= start) {
+                if let Some(key) = record.key
+                    && record.offset >= start
+                {
                     self.last.insert(key, (record.offset.get(), record.value));
                 }
             }
         }
-        self.next = read.to.get();
-        self.next > from
+        self.next_offset = read.to.get();
+        self.next_offset > from
     }
 
-    /// How the last values differ from those of the leader, if they do.
-    pub(super) fn differs(&self, leader: &Self) -> Option<String> {
+    /// Describes how the latest values differ from the leader's, if they do.
+    pub(super) fn difference_from(&self, leader: &Self) -> Option<String> {
         let log_start = self.log_start.max(leader.log_start);
-        let (read, stored) = (self.values(log_start), leader.values(log_start));
-        (read != stored).then(|| format!("it has {read:?}, and the leader {stored:?}"))
+        let values = self.values(log_start);
+        let leader_values = leader.values(log_start);
+        (values != leader_values)
+            .then(|| format!("it has {values:?}, and the leader {leader_values:?}"))
     }
 
     /// The keys that are not deleted, if their last record has not expired.
     fn values(&self, log_start: u64) -> BTreeMap<&Bytes, &Bytes> {
-        let known = self.last.iter().filter(|(_, (at, _))| *at >= log_start);
-        let values = known.filter_map(|(key, (_, value))| Some((key, value.as_ref()?)));
+        let unexpired = self
+            .last
+            .iter()
+            .filter(|(_, (offset, _))| *offset >= log_start);
+        let values = unexpired.filter_map(|(key, (_, value))| Some((key, value.as_ref()?)));
         values.collect()
     }
 }

@@ -27,7 +27,7 @@ struct ConditionalBatch {
 }
 
 impl ConditionalBatch {
-    /// The payload alone has too few bits to tell apart the batches of many runs.
+    /// The payload's checksum alone has too few bits to distinguish the batches of many runs.
     fn matches(&self, batch: &ObservedBatch) -> bool {
         self.sent.payload == batch.payload
             && self.sent.producer == batch.producer
@@ -53,7 +53,7 @@ impl ConditionalAppends {
         self.batches.insert(batch_id, batch);
     }
 
-    /// A request with the batch has reached a replica.
+    /// Records that a request with the batch has reached a replica.
     pub(crate) fn on_delivered(&mut self, batch_id: u64) {
         if let Some(batch) = self.batches.get_mut(&batch_id) {
             batch.possible_appends += 1;
@@ -72,16 +72,16 @@ impl ConditionalAppends {
     }
 
     /// Checks the replica that has stepped, and its refusal if it gave one.
-    pub(crate) fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    pub(crate) fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
 
         let mut result = self.check_new_batches(replica);
-        if let StepEvent::ProduceRefused(refusal) = &observed.event {
+        if let StepEvent::ProduceRefused(refusal) = &observation.event {
             result = result.and(self.check_refusal(replica, refusal));
         }
-        result.map_err(|why| format!("node {node} {why}"))
+        result.map_err(|reason| format!("node {node} {reason}"))
     }
 
     fn check_new_batches(&self, replica: &ObservedReplica) -> Result<(), String> {

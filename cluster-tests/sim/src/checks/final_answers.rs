@@ -1,8 +1,8 @@
-//! Answers that a client takes as final (R18): the log ends before a reader's position, a producer's
-//! sequence does not follow, a member is unknown. As in the shipped shell, a node first asks the quorum
-//! for its last index; the shipped code then decides whether the answer may be given.
+//! Simulates the answers that a client treats as final (R18): the log ends before a consumer's position, a producer's
+//! sequence is out of order, or a member is unknown. As in the server, a node first asks the quorum for its last index,
+//! and the production code then decides whether the answer may be given.
 //!
-//! None of this draws from the run's seed or counts as a step. It only changes where a consumer reads on.
+//! This module must not draw random numbers or count steps. It only changes where a consumer resumes.
 
 use quorate_replication::{FetchPosition, Status, Tenure};
 use quorate_types::{NodeId, TopicPartition};
@@ -25,7 +25,7 @@ impl World {
         let replica = self
             .process(node)
             .and_then(|process| process.replicas.get(&id));
-        if let Some(Status::Leader { epoch, .. }) = replica.map(|held| held.core.status()) {
+        if let Some(Status::Leader { epoch, .. }) = replica.map(|replica| replica.core.status()) {
             self.prepare_final_answer(node, Tenure::Leader(id, epoch), answer);
         }
     }
@@ -53,16 +53,16 @@ impl World {
         };
         let process_id = self.process_id(node);
         let unconfirmed = Box::new(UnconfirmedAnswer { tenure, answer });
-        let confirmed = SimEvent::GiveFinalAnswer {
+        let event = SimEvent::GiveFinalAnswer {
             node,
             process_id,
             reached,
             unconfirmed,
         };
-        self.schedule(wait, confirmed);
+        self.schedule(wait, event);
     }
 
-    /// Gives the answer if the node still holds its tenure, and checks that the client deserves it.
+    /// Gives the answer if the node still holds its tenure, and checks that the answer is justified.
     pub(crate) fn give_final_answer(
         &mut self,
         node: NodeId,
@@ -74,13 +74,13 @@ impl World {
             return;
         };
         let image = &self.quorum.images[applied];
-        let fresh = (reached && applied >= index).then_some(&**image);
-        if !unconfirmed.tenure.holds(node, fresh) {
+        let current_image = (reached && applied >= index).then_some(&**image);
+        if !unconfirmed.tenure.holds(node, current_image) {
             return;
         }
         self.counts.final_answers += 1;
-        if let Err((id, why)) = final_answers::check(self, node, &unconfirmed.answer) {
-            self.report_violation(id, why);
+        if let Err((id, reason)) = final_answers::check(self, node, &unconfirmed.answer) {
+            self.report_violation(id, reason);
         }
         if let FinalAnswer::Reader {
             id,

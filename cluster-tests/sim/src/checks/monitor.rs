@@ -1,4 +1,4 @@
-//! What the checkers know of a partition: its replicas, and the batches that clients rely on.
+//! The checkers' state for one partition: its replicas, and the batches that clients rely on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,14 @@ use crate::checks::observation::{AckedBatch, ObservedReplica, UncleanElection};
 use crate::checks::original_batches::OriginalBatches;
 use crate::invariants::i27_retention_safety::RetentionSafety;
 use crate::invariants::{self, Checker};
+
+/// Whether a partition may be compacted during the run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compaction {
+    Never,
+    WithoutTransactions,
+    WithTransactions,
+}
 
 pub(crate) struct PartitionMonitor {
     pub(crate) replicas: BTreeMap<NodeId, ObservedReplica>,
@@ -28,38 +36,40 @@ pub(crate) struct PartitionMonitor {
     /// Acknowledged batches that an unclean election may have lost, with the election's epoch.
     pub(crate) doubtful: Vec<(LeaderEpoch, AckedBatch)>,
     pub(crate) checkers: Vec<Box<dyn Checker>>,
-    /// Acknowledged batches may be in page caches only.
+    /// Whether acknowledged batches may exist only in page caches.
     pub(crate) page_cache: bool,
-    /// A replica was damaged or its disk replaced, so that nobody may know all of its losses.
+    /// Whether a replica was damaged or its disk replaced, in which case some losses may never be reported.
     pub(crate) damaged: bool,
     /// The highest start of any replica's log; retention may have deleted all records below.
     pub(crate) highest_log_start: u64,
-    /// Replicas whose logs have begun empty, and that were not in sync since (I26).
+    /// Replicas that started with an empty log and have not been in sync since (I26).
     pub(crate) copies: BTreeSet<NodeId>,
     /// The last leader epoch in which each node was elected as a listed copy, other than by report (OPS-8).
     pub(crate) elected_copies: BTreeMap<NodeId, LeaderEpoch>,
-    /// A move has taken a replica away since an unclean election. It may not have reported what was lost (R7).
+    /// Whether a replica has disappeared since an unclean election, perhaps before it reported what was lost (R7).
     pub(crate) may_have_unreported_loss: bool,
-    /// The topic is compacted, or may be at some time.
+    /// Whether the topic is compacted, or may become so during the run.
     pub(crate) compacts: bool,
     /// Used only in runs that change all settings.
     pub(crate) retention_safety: RetentionSafety,
     /// Empty in runs without conditional appends.
     pub(crate) conditions: ConditionalAppends,
-    /// What the logs held before they were compacted; `None` if the topic is not compacted, with transactions, or after an unclean election.
+    /// The batches as they were before compaction. `None` if the topic is not compacted, in runs with transactions, and
+    /// after an unclean election.
     pub(crate) originals: Option<OriginalBatches>,
     /// What a consumer has read of a compacted partition.
     pub(crate) latest_values: Option<LatestValues>,
-    /// Where the partition's consumer reads on, and what it knows.
+    /// The next position of the partition's consumer.
     pub(crate) reader: FetchPosition,
-    /// Its positions so far.
+    /// The consumer's earlier positions.
     pub(crate) read_positions: Vec<FetchPosition>,
 }
 
 impl PartitionMonitor {
-    /// The checkers of batches cannot explain what compaction makes of transactions. Their own oracle takes over there.
-    pub(crate) fn new(compacts: bool, has_transactions: bool) -> Self {
-        let is_explained = compacts && !has_transactions;
+    /// Creates a monitor. A compacted partition in a run with transactions gets no batch checkers, because they cannot
+    /// explain how transactions are compacted. The transaction oracle checks it instead.
+    pub(crate) fn new(compaction: Compaction) -> Self {
+        let restores_batches = compaction == Compaction::WithoutTransactions;
         Self {
             replicas: BTreeMap::new(),
             stopped_replicas: BTreeMap::new(),
@@ -69,13 +79,14 @@ impl PartitionMonitor {
             acked_version: 0,
             unclean: None,
             doubtful: Vec::new(),
-            compacts,
+            compacts: compaction != Compaction::Never,
             retention_safety: RetentionSafety::default(),
             conditions: ConditionalAppends::default(),
-            checkers: if compacts == is_explained {
-                invariants::all()
-            } else {
-                Vec::new()
+            checkers: match compaction {
+                Compaction::WithTransactions => Vec::new(),
+                Compaction::Never | Compaction::WithoutTransactions => {
+                    invariants::partition_checkers()
+                }
             },
             page_cache: false,
             damaged: false,
@@ -83,17 +94,15 @@ impl PartitionMonitor {
             copies: BTreeSet::new(),
             elected_copies: BTreeMap::new(),
             may_have_unreported_loss: false,
-            originals: is_explained.then(OriginalBatches::default),
-            latest_values: is_explained.then(LatestValues::default),
+            originals: restores_batches.then(OriginalBatches::default),
+            latest_values: restores_batches.then(LatestValues::default),
             reader: FetchPosition::default(),
             read_positions: Vec::new(),
         }
     }
-}
 
-impl PartitionMonitor {
-    /// Whether replicas with the same records may hold different batches: compaction has removed some, and after an
-    /// unclean election nobody can tell why.
+    /// Whether replicas with the same records may have different batches. That is so if compaction has removed batches that
+    /// cannot be reconstructed.
     pub(crate) fn may_lack_batches(&self) -> bool {
         self.compacts && self.originals.is_none()
     }
@@ -107,6 +116,7 @@ impl PartitionMonitor {
         }
     }
 
+    /// Records a batch that a leader has acknowledged with `acks=all`.
     pub(crate) fn acknowledge(&mut self, acked: AckedBatch) {
         match self.unclean {
             // A former leader acknowledged it and does not know of the unclean election yet.
@@ -137,9 +147,9 @@ impl PartitionMonitor {
 
     /// All acknowledged batches are in doubt until the elected leader is observed.
     pub(crate) fn on_unclean_election(&mut self, epoch: LeaderEpoch) {
-        let before = std::mem::take(&mut self.acked);
+        let acked = std::mem::take(&mut self.acked);
         self.doubtful
-            .extend(before.into_iter().map(|acked| (epoch, acked)));
+            .extend(acked.into_iter().map(|acked| (epoch, acked)));
         self.acked_version += 1;
         if self.latest_values.is_some() {
             // Consumers are notified of the data loss and restart.
@@ -164,22 +174,22 @@ impl PartitionMonitor {
         if unclean.lost_from.is_some() || replica.leading_epoch() < Some(unclean.epoch) {
             return;
         }
-        let started = match replica.status {
+        let epoch_start = match replica.status {
             Status::Leader { epoch_start, .. } => epoch_start.get(),
             _ => replica.log_end,
         };
-        let mut from = started;
+        let mut lost_from = epoch_start;
         for (election, acked) in std::mem::take(&mut self.doubtful) {
             // If its disk fails now, unsynced batches are lost.
             if replica.holds(&acked) && acked.end <= replica.flushed {
                 self.acked.push(acked);
             } else {
-                from = from.min(acked.base);
+                lost_from = lost_from.min(acked.base);
                 self.doubtful.push((election, acked));
             }
         }
         self.acked.sort_by_key(|acked| acked.base);
-        unclean.lost_from = Some(from);
+        unclean.lost_from = Some(lost_from);
         self.acked_version += 1;
     }
 }
@@ -195,7 +205,7 @@ mod tests {
             leader: NodeId::new(2),
             epoch: LeaderEpoch::new(epoch),
         };
-        let mut monitor = PartitionMonitor::new(false, false);
+        let mut monitor = PartitionMonitor::new(Compaction::Never);
         assert!(!monitor.is_unaware_of_election(copy, &following(4)));
 
         monitor.elected_copies.insert(copy, LeaderEpoch::new(5));

@@ -1,5 +1,5 @@
-//! What the checkers see: the log and the state of every running replica after each step, read from the
-//! shipped log, and the answers that clients got.
+//! The input of the checkers: the log and state of every running replica after each step, and the answers that clients
+//! received.
 
 use std::collections::BTreeMap;
 
@@ -23,39 +23,41 @@ struct DurablePrefix {
     end: u64,
 }
 
-/// Possible losses of a replica's disk that the quorum has not heard of yet (R9).
+/// Records that a replica's disk may have lost, and that the node has not yet reported to the quorum (R9).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct UnreportedLoss {
-    /// Unsynced records may be lost.
+    /// The node may have lost its page cache.
     pub cache: bool,
+    /// The log may be damaged, or the disk replaced.
     pub damage: bool,
 }
 
+/// A replica as of its latest step. All positions are offsets.
 pub struct ObservedReplica {
-    /// Changes with its process, and when a move gives the node a new log.
+    /// Identifies the log. It changes with the node's process, and when a move gives the node a new log.
     pub instance: u64,
     pub unreported: UnreportedLoss,
     pub status: Status,
     pub batches: Vec<ObservedBatch>,
     /// The number of batches that the previous observation had seen.
-    pub known: usize,
+    pub previous_batch_count: usize,
     pub log_end: u64,
-    /// Where its first batch begins.
+    /// The base offset of the first batch.
     pub log_start: u64,
-    /// Its log start for clients.
+    /// The log start that clients see, which may be inside the first batch.
     pub client_log_start: u64,
-    /// That log start, as far as it is on disk.
+    /// The part of `client_log_start` that is durable.
     pub flushed_start: u64,
-    /// How far its log is compacted.
+    /// The offset up to which the log is compacted.
     pub clean_end: u64,
-    /// If it leads: the offset below which no later leader has records.
-    pub settled_start: Option<u64>,
-    /// The end of what the replica says is on its disk.
+    /// For a leader, the log start that all electable replicas have on disk. No later leader has records below it.
+    pub committed_log_start: Option<u64>,
+    /// The flushed end, as the replica reports it.
     pub flushed: u64,
-    /// The end of what is on its disk, if this step read the disk.
-    pub durable: Option<u64>,
+    /// The end of the records that really are on disk, if this step has read the disk.
+    pub durable_end: Option<u64>,
     pub high_watermark: u64,
-    /// Truncations of the log since the process started.
+    /// The number of truncations since the process started.
     pub generation: u64,
     /// The clean end of its sources, if it has records (OPS-10).
     source_clean_end: Option<Offset>,
@@ -70,15 +72,15 @@ impl ObservedReplica {
             unreported: UnreportedLoss::default(),
             status: Status::Idle,
             batches: Vec::new(),
-            known: 0,
+            previous_batch_count: 0,
             log_end: 0,
             log_start: 0,
             client_log_start: 0,
             flushed_start: 0,
             clean_end: 0,
-            settled_start: None,
+            committed_log_start: None,
             flushed: 0,
-            durable: None,
+            durable_end: None,
             high_watermark: 0,
             generation: 0,
             source_clean_end: None,
@@ -96,17 +98,20 @@ impl ObservedReplica {
         originals: Option<(&mut OriginalBatches, u64)>,
     ) -> Result<(), String> {
         let log = hosted.core.log();
-        let (start, end) = (log.start().batch.get(), log.log_end().get());
-        let (flushed, high_watermark) = (log.flushed_end().get(), log.high_watermark().get());
-        let (clean_end, generation) = (log.clean_end().get(), log.generation());
-        let first = self.log_end == 0;
+        let start = log.start().batch.get();
+        let end = log.log_end().get();
+        let flushed = log.flushed_end().get();
+        let high_watermark = log.high_watermark().get();
+        let clean_end = log.clean_end().get();
+        let generation = log.generation();
+        let is_first = self.log_end == 0;
         let source = log
             .last_record_epoch()
             .map(|_| log.compacted().source_clean_end);
-        let noted = std::mem::replace(&mut self.source_clean_end, source);
-        if noted.is_some() && source > noted && generation == self.generation {
+        let old_source = std::mem::replace(&mut self.source_clean_end, source);
+        if old_source.is_some() && source > old_source && generation == self.generation {
             return Err(format!(
-                "records from a log that was clean up to {noted:?} count as clean up to {source:?}"
+                "records from a log that was clean up to {old_source:?} count as clean up to {source:?}"
             ));
         }
         if generation != self.generation {
@@ -120,45 +125,45 @@ impl ObservedReplica {
             self.batches.clear();
             self.on_disk = DurablePrefix::default();
         }
-        self.known = self.batches.len();
+        self.previous_batch_count = self.batches.len();
         let from = self.batches.last().map_or(start, |batch| batch.end);
-        let read = read(&log.reader(), from, end);
+        let batches = read_batches(&log.reader(), from, end);
         let has_gaps = originals.is_some();
-        let explained = match originals {
-            Some((history, horizon)) => {
-                history.on_high_watermark(high_watermark);
+        let result = match originals {
+            Some((originals, horizon)) => {
+                originals.on_high_watermark(high_watermark);
                 let epoch = self.batches.last().map(|batch| batch.epoch);
-                history.restore(&read, from..end, epoch, horizon, &mut self.batches)
+                originals.restore(&batches, from..end, epoch, horizon, &mut self.batches)
             }
             None => {
-                self.batches.extend(read.iter().map(ObservedBatch::of));
+                self.batches.extend(batches.iter().map(ObservedBatch::of));
                 Ok(())
             }
         };
-        self.durable = None;
-        if flushed != self.flushed || generation != self.generation || is_rewritten || first {
+        self.durable_end = None;
+        if flushed != self.flushed || generation != self.generation || is_rewritten || is_first {
             self.on_disk
                 .advance(disk, &hosted.path, start, flushed, has_gaps);
-            self.durable = Some(self.on_disk.end);
+            self.durable_end = Some(self.on_disk.end);
         }
         self.unreported = unreported;
         self.status = hosted.core.status();
         self.log_start = start;
         self.client_log_start = log.log_start().get();
         self.flushed_start = log.flushed_start().get();
-        self.settled_start = hosted.core.settled_start().map(Offset::get);
+        self.committed_log_start = hosted.core.settled_start().map(Offset::get);
         self.log_end = end;
         self.flushed = flushed;
         self.high_watermark = high_watermark;
         self.generation = generation;
         self.clean_end = clean_end;
         self.repairs = hosted.repairs;
-        explained
+        result
     }
 
     /// The batches that the previous observation had not seen.
     pub fn new_batches(&self) -> &[ObservedBatch] {
-        &self.batches[self.known..]
+        &self.batches[self.previous_batch_count..]
     }
 
     /// The leader epoch, if the replica leads.
@@ -169,7 +174,7 @@ impl ObservedReplica {
         }
     }
 
-    /// Whether the log has this very batch, or starts after it.
+    /// Whether the log has exactly this batch, or starts after it.
     pub fn holds(&self, acked: &AckedBatch) -> bool {
         if acked.end <= self.log_start {
             return true;
@@ -180,13 +185,13 @@ impl ObservedReplica {
 
     /// The batch with this base offset.
     pub fn batch_at(&self, base: u64) -> Option<&ObservedBatch> {
-        let at = self.batches.binary_search_by_key(&base, |batch| batch.base);
-        at.ok().map(|index| &self.batches[index])
+        let index = self.batches.binary_search_by_key(&base, |batch| batch.base);
+        index.ok().map(|index| &self.batches[index])
     }
 }
 
-/// Reads the batches from `from` to `end`; stops early if a file is unreadable.
-fn read(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
+/// Reads the batches from `from` to `end`, or up to the first unreadable file.
+fn read_batches(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
     let mut batches = Vec::new();
     while from < end {
         let Ok(read) = log.read(Offset::new(from), Offset::new(end), 64 << 10) else {
@@ -203,9 +208,9 @@ fn read(log: &LogReader<NodeDisk>, mut from: u64, end: u64) -> Vec<Batch> {
 }
 
 impl DurablePrefix {
-    /// Advances over the whole batches up to `flushed` that a power loss would leave. What is above may be a truncated
-    /// end that a killed process has not synced. Parses the files here instead of
-    /// asking recovery, which is under test.
+    /// Advances over the complete batches up to `flushed` that would survive a power loss. Bytes above that may be a
+    /// truncated tail that a killed process has not synced. This parses the files itself, because recovery is under
+    /// test.
     fn advance(
         &mut self,
         disk: &SimDisk,
@@ -214,7 +219,7 @@ impl DurablePrefix {
         flushed: u64,
         has_gaps: bool,
     ) {
-        let mut ended = false;
+        let mut has_ended = false;
         let from = self.segment.clone();
         if from.is_empty() {
             self.end = log_start;
@@ -223,21 +228,21 @@ impl DurablePrefix {
             let Some(base) = name.strip_suffix(".log") else {
                 return;
             };
-            if ended {
+            if has_ended {
                 return;
             }
             if name != self.segment {
-                let begins = base.parse::<u64>();
+                let base_offset = base.parse::<u64>();
                 // Segments below the log's start may not be deleted yet.
-                let below = self.end == log_start;
-                let follows =
-                    begins == Ok(self.end) || below && begins.is_ok_and(|base| base <= log_start);
+                let is_at_log_start = self.end == log_start;
+                let is_contiguous = base_offset == Ok(self.end)
+                    || is_at_log_start && base_offset.is_ok_and(|base| base <= log_start);
                 let after_gap = base
                     .parse()
                     .ok()
                     .filter(|offset| has_gaps && *offset > self.end);
-                if !follows && after_gap.is_none() {
-                    ended = true;
+                if !is_contiguous && after_gap.is_none() {
+                    has_ended = true;
                     return;
                 }
                 self.end = self.end.max(after_gap.unwrap_or_default());
@@ -253,7 +258,7 @@ impl DurablePrefix {
                     continue;
                 };
                 if header.base_offset.get() > self.end && !has_gaps {
-                    ended = true;
+                    has_ended = true;
                     return;
                 }
                 self.position += header.size;
@@ -264,24 +269,24 @@ impl DurablePrefix {
 }
 
 /// The size of the batch at a position, if its base offset says that it is deleted. The rest of its header may be damaged.
-fn deleted_size(bytes: &[u8], at: usize, log_start: u64) -> Option<usize> {
-    let rest = bytes.get(at..)?;
+fn deleted_size(bytes: &[u8], position: usize, log_start: u64) -> Option<usize> {
+    let rest = bytes.get(position..)?;
     let size = BatchHeader::size_of(rest).ok()?;
     let base = u64::from_be_bytes(*rest.first_chunk()?);
     (base < log_start && size <= rest.len()).then_some(size)
 }
 
 /// The batch at a position, if it is intact. Nobody reads the records of deleted batches, so those may be damaged.
-fn batch_at(bytes: &[u8], at: usize, log_start: u64) -> Option<BatchHeader> {
-    let size = BatchHeader::size_of(bytes.get(at..)?).ok()?;
-    let batch = bytes.get(at..at + size)?;
+fn batch_at(bytes: &[u8], position: usize, log_start: u64) -> Option<BatchHeader> {
+    let size = BatchHeader::size_of(bytes.get(position..)?).ok()?;
+    let batch = bytes.get(position..position + size)?;
     let header = BatchHeader::read(batch).ok()?;
     let is_deleted = header.end_offset().get() <= log_start;
     let is_intact = is_deleted || Batch::parse(batch.to_vec().into()).is_ok();
     is_intact.then_some(header)
 }
 
-/// A batch that was acknowledged with `acks=all`.
+/// A batch that was acknowledged with `acks=is_acks_all`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AckedBatch {
     pub base: u64,
@@ -293,14 +298,13 @@ pub struct AckedBatch {
     pub epoch: LeaderEpoch,
 }
 
-/// A successful answer to a producer, when the leader gives it.
+/// A leader's acknowledgment to a producer, at the time when the leader sends it.
 pub struct ProduceAck {
     pub node: NodeId,
     pub acked: AckedBatch,
     /// The leader epoch that the request named.
     pub requested_epoch: Option<LeaderEpoch>,
-    /// The request asked for `acks=all`.
-    pub all: bool,
+    pub is_acks_all: bool,
 }
 
 /// A leader has refused a conditional batch.
@@ -313,11 +317,11 @@ pub struct ProduceRefusal {
 
 pub struct ConsumerRead {
     pub node: NodeId,
-    /// What the consumer asked for.
+    /// The position that the consumer requested.
     pub position: FetchPosition,
     /// The offset after the last record read.
     pub end: u64,
-    /// What unclean elections have lost, as far as the node knows.
+    /// The ranges that unclean elections have lost, as far as the node knows.
     pub losses: Vec<DataLoss>,
 }
 
@@ -347,14 +351,14 @@ pub struct UncleanElection {
 
 /// A partition after a step.
 pub struct Observation<'a> {
-    /// The node whose replica has stepped; none if the quorum has applied an entry.
-    pub changed: Option<NodeId>,
-    /// Acknowledged batches may be in page caches only.
+    /// The node whose replica has stepped. `None` if the step was something else, such as a new image.
+    pub stepped_node: Option<NodeId>,
+    /// Whether acknowledged batches may exist only in page caches.
     pub page_cache: bool,
     pub replicas: &'a BTreeMap<NodeId, ObservedReplica>,
     /// The partition's registration in the latest image.
-    pub committed: Option<&'a Registration>,
-    /// Batches acknowledged with `acks=all` that no later leader may lack.
+    pub registration: Option<&'a Registration>,
+    /// Batches acknowledged with `acks=is_acks_all` that no later leader may lack.
     pub acked: &'a [AckedBatch],
     /// Changes whenever batches are taken out of `acked`.
     pub acked_version: u64,
@@ -365,7 +369,7 @@ pub struct Observation<'a> {
 
 impl Observation<'_> {
     pub fn stepped_replica(&self) -> Option<(NodeId, &ObservedReplica)> {
-        let node = self.changed?;
+        let node = self.stepped_node?;
         Some((node, self.replicas.get(&node)?))
     }
 }
@@ -376,10 +380,10 @@ pub(crate) struct UnconfirmedAnswer {
     pub(crate) answer: FinalAnswer,
 }
 
-/// An answer that its client takes as final (R18).
+/// An answer that its client treats as final (R18).
 #[derive(Debug, Clone)]
 pub(crate) enum FinalAnswer {
-    /// Tells a reader that it cannot read on at its position, but at this offset.
+    /// Tells a consumer that it cannot continue at its position, and must resume at `resume_at`.
     Reader {
         id: TopicPartition,
         position: FetchPosition,
@@ -389,7 +393,7 @@ pub(crate) enum FinalAnswer {
     Producer {
         client: usize,
         batch_id: u64,
-        why: String,
+        reason: String,
     },
     /// Tells a member of a group that the coordinator does not know it.
     Member { group: GroupId, member: MemberId },

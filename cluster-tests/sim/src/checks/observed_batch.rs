@@ -14,11 +14,11 @@ pub struct ObservedBatch {
     /// The offset after the last record.
     pub end: u64,
     pub epoch: LeaderEpoch,
-    /// Over all bytes.
+    /// A hash of all bytes.
     pub hash: u64,
     /// See [`payload_of`].
     pub payload: u32,
-    /// Producer id, epoch, base sequence.
+    /// The producer's ID, its epoch and the base sequence.
     pub producer: Option<(u64, u16, u32)>,
 }
 
@@ -26,17 +26,22 @@ impl ObservedBatch {
     pub(crate) fn of(batch: &Batch) -> Self {
         let mut hash = DefaultHasher::new();
         hash.write(batch.bytes());
+
+        let header = batch.header();
+        let producer = match header.producer {
+            Some(tag) if !header.is_control => {
+                Some((tag.id.get(), tag.epoch.get(), tag.base_sequence.get()))
+            }
+            _ => None,
+        };
+
         Self {
             base: batch.base_offset().get(),
             end: batch.end_offset().get(),
             epoch: batch.leader_epoch(),
             hash: hash.finish(),
             payload: payload_of(batch),
-            producer: batch
-                .header()
-                .producer
-                .filter(|_| !batch.header().is_control)
-                .map(|tag| (tag.id.get(), tag.epoch.get(), tag.base_sequence.get())),
+            producer,
         }
     }
 }
@@ -44,7 +49,7 @@ impl ObservedBatch {
 /// A checksum of the producer's fields and the records. It stays the same when a leader stamps offset, epoch and time, or
 /// compresses the batch.
 pub fn payload_of(batch: &Batch) -> u32 {
-    /// The position of the producer id, which follows the timestamps.
+    /// The position of the producer ID, which follows the timestamps.
     const PRODUCER_ID_AT: usize = 43;
 
     let batch = batch

@@ -18,7 +18,7 @@ use crate::cluster::quorum::{Delivery, Election};
 use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// Nodes 1 to 3 can be elected leader of the quorum.
@@ -44,9 +44,11 @@ impl World {
             leader: Some(leader),
         };
         let election = self.quorum.election;
-        trace!(
+        note!(
             self,
-            None, "the quorum's term {}: node {leader} leads", election.term
+            None,
+            "the quorum's term {}: node {leader} leads",
+            election.term
         );
         let mut image = MetadataImage::clone(self.quorum.latest());
         image.apply_blank(self.quorum.next_log_id());
@@ -101,9 +103,10 @@ impl World {
         let mut liveness = Liveness::new(timing, Arc::clone(&image), clock);
         let mut actions = Vec::new();
         let term = election.term;
-        trace!(
+        note!(
             self,
-            None, "node {node} is the active controller of term {term}"
+            None,
+            "node {node} is the active controller of term {term}"
         );
         // The process of the former leader is gone: that is why there was an election.
         if let Some(gone) = before.leader.filter(|gone| *gone != node)

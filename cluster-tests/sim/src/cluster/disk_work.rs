@@ -14,7 +14,7 @@ use crate::environment::clock::ms;
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// Keys that a pass of compaction can compare: fewer than a topic has, so that some passes do not reach their end.
@@ -126,7 +126,7 @@ impl World {
                 .replica_mut(node, id)
                 .and_then(|replica| first_damage(&replica.core.log().reader()));
             if let Some(damage) = found {
-                trace!(self, Some(id), "node {node} finds damage: {damage:?}");
+                note!(self, Some(id), "node {node} finds damage: {damage:?}");
                 self.step_replica(node, id, Event::Unreadable(damage));
             }
         }
@@ -144,7 +144,7 @@ impl World {
         let log = ticket.log();
         let done = ticket.run(OffsetMap::new(COMPACTED_KEYS), || true);
         let result = done.map(|compacted| compacted.is_some());
-        trace!(
+        note!(
             self,
             Some(id),
             "node {node} has compacted its log: {result:?}"
@@ -162,7 +162,7 @@ impl World {
     ) {
         let log = ticket.log();
         let result = ticket.run(|range| self.copy(node, id, sources, range));
-        trace!(
+        note!(
             self,
             Some(id),
             "node {node} has repaired its log: {result:?}"
@@ -223,7 +223,7 @@ impl World {
     /// Kills a process when it has changed its disk some more times: between any two writes, syncs and renames.
     pub(crate) fn kill_during_write(&mut self, node: NodeId) {
         let changes = self.rng.random_range(0..40);
-        trace!(self, None, "node {node} dies after {changes} disk changes");
+        note!(self, None, "node {node} dies after {changes} disk changes");
         self.node(node).disk.kill_after(changes);
     }
 

@@ -22,7 +22,7 @@ use crate::cluster::pulses::new_pulses;
 use crate::environment::clock::ms;
 use crate::environment::disk::NodeDisk;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 type OpenResult = Result<(Replica<NodeDisk>, RecoveryReport), LogError>;
@@ -114,14 +114,14 @@ impl World {
             next_tick: Duration::ZERO,
             tick_number: 0,
         };
-        trace!(self, None, "node {node} starts life {process_id}");
+        note!(self, None, "node {node} starts life {process_id}");
         match self.open_replicas(node, process) {
             Ok(opened) => {
                 self.node_mut(node).process = Some(opened);
                 true
             }
             Err(error) => {
-                trace!(self, None, "node {node} does not start: {error}");
+                note!(self, None, "node {node} does not start: {error}");
                 false
             }
         }
@@ -140,7 +140,7 @@ impl World {
             lost.remove(&id);
             match self.open_found(&process, node, id, &path) {
                 Err(LogError::Corrupt { reason, .. }) => {
-                    trace!(
+                    note!(
                         self,
                         Some(id),
                         "node {node} cannot read its replica: {reason}"
@@ -154,7 +154,7 @@ impl World {
                 }
                 Err(error) => return Err(error),
                 Ok((core, report)) => {
-                    trace!(self, Some(id), "node {node} opens its replica: {report:?}");
+                    note!(self, Some(id), "node {node} opens its replica: {report:?}");
                     if let Some(why) = &report.damaged {
                         self.record_damage(node, id, why);
                         process
@@ -240,7 +240,7 @@ impl World {
             && now.epoch > mine
         {
             // Another process has registered in this one's place.
-            trace!(self, None, "node {node} was registered by another life");
+            note!(self, None, "node {node} was registered by another life");
             self.kill(node);
             return self.start_later(node);
         }
@@ -380,7 +380,7 @@ impl World {
         match self.open(process, node, id, &path) {
             Ok((core, report)) => match report.damaged {
                 None => {
-                    trace!(self, Some(id), "node {node} makes its replica");
+                    note!(self, Some(id), "node {node} makes its replica");
                     Ok(HostedReplica::new(core, path))
                 }
                 // The log is marked as damaged: the next start reports it and hosts the rest.
@@ -390,7 +390,7 @@ impl World {
                 }
             },
             Err(error) => {
-                trace!(
+                note!(
                     self,
                     Some(id),
                     "node {node}: no replica can be made: {error}"
@@ -412,7 +412,7 @@ impl World {
             let Some(mut replica) = removed else {
                 continue;
             };
-            trace!(self, Some(*id), "node {node}: replica removed: {why}");
+            note!(self, Some(*id), "node {node}: replica removed: {why}");
             let mut actions = Vec::new();
             replica.core.abandon(&mut actions);
             for action in actions {
@@ -445,9 +445,10 @@ impl World {
             }
         }
         if let Err(error) = process.directory_state.mark_deleted(&ids) {
-            trace!(
+            note!(
                 self,
-                None, "node {node}: a replica's directory stays: {error}"
+                None,
+                "node {node}: a replica's directory stays: {error}"
             );
         }
         if !self.is_dying(node) {

@@ -11,7 +11,7 @@ use crate::cluster::hosted_replica::FlushState;
 use crate::environment::clock::{ms, us};
 use crate::environment::disk::sync_checkpoint;
 use crate::events::{JournalStep, SimEvent};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -119,7 +119,7 @@ impl World {
                 self.schedule_checkpoint(node);
             }
             JournalStep::StopNode => {
-                trace!(self, None, "node {node} stops: {:?}", disk.failure());
+                note!(self, None, "node {node} stops: {:?}", disk.failure());
                 self.kill(node);
                 self.start_later(node);
             }

@@ -9,7 +9,7 @@ use crate::cluster::hosted_replica::FlushState;
 use crate::cluster::node::Process;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -98,7 +98,7 @@ impl World {
 
     pub(crate) fn kill(&mut self, node: NodeId) {
         if self.end_process(node).is_some() {
-            trace!(self, None, "node {node} is killed");
+            note!(self, None, "node {node} is killed");
         }
     }
 
@@ -118,7 +118,7 @@ impl World {
         let disk = self.node(node).disk.clone();
         disk.lose_power(&mut self.rng);
         self.node_mut(node).boots += 1;
-        trace!(self, None, "node {node} loses power");
+        note!(self, None, "node {node} loses power");
     }
 
     pub(crate) fn pause(&mut self, node: NodeId, time: Duration) {
@@ -128,7 +128,7 @@ impl World {
         if !process.paused {
             process.paused = true;
             let process_id = process.process_id;
-            trace!(self, None, "node {node} is paused");
+            note!(self, None, "node {node} is paused");
             self.schedule(
                 time,
                 SimEvent::Resume {
@@ -150,7 +150,7 @@ impl World {
         };
         process.paused = false;
         let stash = std::mem::take(&mut process.stash);
-        trace!(self, None, "node {node} continues");
+        note!(self, None, "node {node} continues");
         for event in stash {
             self.handle(event);
         }
@@ -159,7 +159,7 @@ impl World {
     /// Closes every log, and marks the stop as clean if none failed.
     pub(crate) fn stop_cleanly(&mut self, node: NodeId) {
         let registered = self.process(node).and_then(|process| process.epoch);
-        trace!(self, None, "node {node} stops cleanly");
+        note!(self, None, "node {node} stops cleanly");
         let Some(process) = self.end_process(node) else {
             return;
         };
@@ -173,7 +173,7 @@ impl World {
                 })
             });
             if let Err(error) = flushed.and_then(|()| log.close()) {
-                trace!(self, Some(id), "node {node}: not closed: {error}");
+                note!(self, Some(id), "node {node}: not closed: {error}");
                 closed = false;
             }
         }
@@ -181,7 +181,7 @@ impl World {
             && process.disk.close().is_ok()
             && let Err(error) = process.directory_state.mark_clean_shutdown(epoch)
         {
-            trace!(self, None, "node {node}: no clean mark: {error}");
+            note!(self, None, "node {node}: no clean mark: {error}");
         }
         self.start_later(node);
     }

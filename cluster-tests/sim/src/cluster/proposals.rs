@@ -17,7 +17,7 @@ use crate::events::SimEvent;
 use crate::invariants::AppliedEntry;
 use crate::invariants::groups::i48_running_members as running_members;
 use crate::outcomes::refused_items;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// How long a node waits for the outcome of a proposal.
@@ -149,7 +149,7 @@ impl World {
     fn send_proposal(&mut self, envelope: Envelope) {
         let lossy = !self.is_converging;
         if lossy && self.rng.random_bool(0.05) {
-            trace!(
+            note!(
                 self,
                 None,
                 "proposal lost: {}",
@@ -207,7 +207,7 @@ impl World {
         let repeat = !self.quorum.applied.insert(proposed);
         let mut applied = image.apply(envelope, at);
         let outcome = applied.outcomes.pop().unwrap_or(Outcome::Done);
-        trace!(
+        note!(
             self,
             None,
             "quorum applies {}/{}: {} -> {}",
@@ -325,7 +325,7 @@ impl World {
                     self.start_later(node);
                 }
                 refused => {
-                    trace!(self, None, "node {node}: not registered: {refused:?}");
+                    note!(self, None, "node {node}: not registered: {refused:?}");
                     let process_id = self.process_id(node);
                     self.schedule(ms(10), SimEvent::Register { node, process_id });
                 }

@@ -14,7 +14,7 @@ use crate::environment::clock::{ms, us};
 use crate::environment::network::{BlockRule, Traffic};
 use crate::events::SimEvent;
 use crate::plan::{PULSE_TIMING, PermanentFault, SESSION_TIMEOUT};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// After this time without a change of the brokers, all of them are witnesses (M28).
@@ -101,7 +101,7 @@ impl World {
         };
         self.missed_pulses.on_pulse(node, from, sent, self.now);
         if was_silent {
-            trace!(self, None, "node {node} hears node {from} again");
+            note!(self, None, "node {node} hears node {from} again");
         }
         self.check_lease(node);
         if has_new_echo {
@@ -132,7 +132,7 @@ impl World {
             2 => vec![node, other],
             _ => vec![node],
         };
-        trace!(self, None, "nobody hears {silenced:?} for {time:?}");
+        note!(self, None, "nobody hears {silenced:?} for {time:?}");
         for from in silenced {
             let (to, traffic) = (None, None);
             self.network.add(BlockRule {
@@ -261,7 +261,7 @@ impl World {
             .values()
             .filter_map(|other| other.process.as_ref()?.pulses.limit(node));
         let limit = limits.max().unwrap_or(SESSION_TIMEOUT);
-        trace!(self, None, "node {node} vanishes");
+        note!(self, None, "node {node} vanishes");
         let was_controller = self.quorum.election.leader == Some(node);
         self.plan.permanent_fault = PermanentFault::CutOff(node);
         self.cut_off(node, None);

@@ -15,7 +15,7 @@ use crate::environment::clock::{ms, us};
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::NodeStreams;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// Interval of a replica loop's ticks, as in the broker.
@@ -295,7 +295,7 @@ impl World {
             return;
         };
         let status = replica.core.status();
-        trace!(self, Some(id), "node {node}: {status:?}");
+        note!(self, Some(id), "node {node}: {status:?}");
         if status == Status::Damaged {
             self.counts.damaged += 1;
             self.damage_marks.insert((node, id));
@@ -323,7 +323,7 @@ impl World {
         number: ProposalId,
         result: ProposalResult,
     ) {
-        trace!(
+        note!(
             self,
             Some(id),
             "node {node}: proposal {} {result:?}",

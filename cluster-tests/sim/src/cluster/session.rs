@@ -12,7 +12,7 @@ use crate::environment::clock::ms;
 use crate::environment::network::Traffic;
 use crate::events::SimEvent;
 use crate::plan::Fault;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -48,7 +48,7 @@ impl World {
         };
         let (process_id, seen) = (process.process_id, RaftIndex::new(epoch.get()));
         if let Err(error) = process.directory_state.note_seen(seen) {
-            trace!(self, None, "node {node} takes no part yet: {error}");
+            note!(self, None, "node {node} takes no part yet: {error}");
             return self.schedule(ms(10), SimEvent::Register { node, process_id });
         }
         process.epoch = Some(epoch);
@@ -64,7 +64,7 @@ impl World {
                     self.damage_marks.remove(&(node, id));
                 }
                 Err(error) => {
-                    trace!(
+                    note!(
                         self,
                         Some(id),
                         "node {node}: the next start reports it again: {error}"
@@ -256,9 +256,10 @@ impl World {
     pub(crate) fn reset_session(&mut self, node: NodeId) {
         let taken = self.process_mut(node).and_then(|p| p.session.take());
         if let Some(session) = taken {
-            trace!(
+            note!(
                 self,
-                None, "node {node}: the connection to its controller is reset"
+                None,
+                "node {node}: the connection to its controller is reset"
             );
             self.connection_breaks(node, session, true);
         }
@@ -275,7 +276,7 @@ impl World {
         let process_id = process.process_id;
         let patience = ms(self.rng.random_range(0..300));
         self.shutdowns.on_request(epoch, self.now + patience);
-        trace!(self, None, "node {node} wishes to stop");
+        note!(self, None, "node {node} wishes to stop");
         self.schedule(ms(1), SimEvent::SendHeartbeat { node, process_id });
     }
 }

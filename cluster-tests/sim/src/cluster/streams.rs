@@ -14,7 +14,7 @@ use crate::checks::observation::{AcceptedSubscription, StepEvent};
 use crate::environment::clock::{ms, us};
 use crate::environment::network::{Stream, StreamToLeader, Traffic};
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -121,7 +121,7 @@ impl World {
         self.streams
             .to_leaders
             .insert((follower, leader), StreamToLeader::Open(stream));
-        trace!(self, None, "stream {}: {follower} -> {leader}", stream.0);
+        note!(self, None, "stream {}: {follower} -> {leader}", stream.0);
         for (node, peer) in [
             (follower, Peer::Leader(leader)),
             (leader, Peer::Follower(stream)),
@@ -165,7 +165,7 @@ impl World {
             self.release_where(|state| (state.follower, state.leader) == (from, to));
         }
         let id = message.partition();
-        trace!(
+        note!(
             self,
             Some(id),
             "{from} -> {to} on {}: {}",
@@ -236,7 +236,7 @@ impl World {
             }
         };
         let id = message.partition();
-        trace!(
+        note!(
             self,
             Some(id),
             "{from} -> {to} on {}: {}",
@@ -272,7 +272,7 @@ impl World {
         };
         let lingers = drain_time + self.draw_delay();
         self.schedule(lingers, SimEvent::StreamEndReachesLeader { stream });
-        trace!(self, None, "stream {} breaks", stream.0);
+        note!(self, None, "stream {} breaks", stream.0);
         if self.process_id(follower) == process_id {
             self.streams.to_leaders.remove(&(follower, leader));
             self.step_all_replicas(follower, || Event::LeaderStreamClosed { leader });

@@ -1,5 +1,7 @@
-//! An in-memory disk that fails like a real one. A kill loses nothing. A power loss may lose any part of
-//! the unsynced writes, tear one in the middle, and lose names apart from contents.
+//! An in-memory disk that fails like a real one.
+//!
+//! Killing a process loses nothing. A power loss may lose any suffix of a file's unsynced writes, tear one write in the
+//! middle, and lose directory entries independently of file contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +15,7 @@ use quorate_log::{
 use rand::Rng;
 use rand::rngs::StdRng;
 
-/// Bytes that reach the disk together or not at all. Smaller than a real page, like the files.
+/// The unit in which bytes reach the disk atomically. It is smaller than a real page, because the files are small too.
 const PAGE: usize = 64;
 
 /// The size of the blocks of a simulated journal.
@@ -49,14 +51,14 @@ type InodeNumber = usize;
 
 enum Write {
     At(usize, Vec<u8>),
-    Cut(usize),
+    Truncate(usize),
 }
 
 #[derive(Default)]
 struct InodeData {
-    /// As processes read it.
+    /// The content in the page cache, which processes read.
     cached: Vec<u8>,
-    /// As a power loss would leave it at least.
+    /// The content that survives any power loss.
     durable: Vec<u8>,
     /// Writes since the last sync, in order.
     pending: Vec<Write>,
@@ -92,18 +94,18 @@ struct DiskState {
     contents: Vec<InodeData>,
     cached: DirectoryTree,
     durable: DirectoryTree,
-    /// Changes of names whose folder was not synced since, in order.
+    /// Changes to directories that have not been synced yet, in order.
     pending: Vec<NameChange>,
     failing_syncs: u32,
-    /// Only the reserve is free.
-    full: bool,
+    /// Whether only the reserved space is free.
+    is_full: bool,
     /// How many more changes the process makes before it is killed.
     changes_left: Option<u32>,
-    /// The process was killed: nothing changes any more.
-    killed: bool,
+    /// Whether the process was killed, after which all changes fail.
+    is_killed: bool,
     /// See [`SimDisk::take_syncs`].
     syncs: u32,
-    rot: Option<FlippedBit>,
+    flipped_bit: Option<FlippedBit>,
 }
 
 /// A bit that has flipped while the process runs.
@@ -112,7 +114,7 @@ struct FlippedBit {
     inode: InodeNumber,
     byte: usize,
     bit: u32,
-    /// It has flipped on the disk, too, and not only in the page cache.
+    /// Whether the bit has also flipped on the disk, and not only in the page cache.
     is_durable: bool,
 }
 
@@ -138,8 +140,8 @@ pub struct SimFile {
     inode: InodeNumber,
 }
 
-/// Normalises a path: `./a` to `a`, `.` to the root.
-fn plain(path: &str) -> &str {
+/// Normalizes a path: `./a` becomes `a`, and `.` becomes the empty path of the root.
+fn normalize(path: &str) -> &str {
     match path.strip_prefix("./") {
         Some(rest) => rest,
         None if path == "." => "",
@@ -158,7 +160,7 @@ fn is_within(path: &str, folder: &str) -> bool {
 
 fn apply(content: &mut Vec<u8>, write: &Write) {
     match write {
-        Write::Cut(len) => content.truncate(*len),
+        Write::Truncate(len) => content.truncate(*len),
         Write::At(at, bytes) => {
             let end = at + bytes.len();
             if content.len() < end {
@@ -201,15 +203,15 @@ impl NameChange {
                 if names.folders.remove(from) {
                     names.folders.insert(to.clone());
                 }
-                let within: Vec<String> = names
+                let paths: Vec<String> = names
                     .files
                     .keys()
                     .filter(|path| is_within(path, from))
                     .cloned()
                     .collect();
-                for path in within {
+                for path in paths {
                     if let Some(inode) = names.files.remove(&path) {
-                        names.files.insert(moved(&path, from, to), inode);
+                        names.files.insert(moved_path(&path, from, to), inode);
                     }
                 }
             }
@@ -225,13 +227,13 @@ impl NameChange {
         };
         for path in paths {
             if is_within(path, from) {
-                **path = moved(path, from, to);
+                **path = moved_path(path, from, to);
             }
         }
     }
 }
 
-fn moved(path: &str, from: &str, to: &str) -> String {
+fn moved_path(path: &str, from: &str, to: &str) -> String {
     format!("{to}{}", &path[from.len()..])
 }
 
@@ -241,17 +243,18 @@ impl DiskState {
         self.pending.push(change);
     }
 
-    fn may_change(&mut self) -> io::Result<()> {
-        self.killed |= self.changes_left == Some(0);
-        if self.killed {
+    /// Counts a change, and fails if the process is killed before it.
+    fn begin_change(&mut self) -> io::Result<()> {
+        self.is_killed |= self.changes_left == Some(0);
+        if self.is_killed {
             return Err(io::Error::other("the process was killed"));
         }
         self.changes_left = self.changes_left.map(|left| left - 1);
         Ok(())
     }
 
-    fn may_sync(&mut self) -> io::Result<()> {
-        self.may_change()?;
+    fn begin_sync(&mut self) -> io::Result<()> {
+        self.begin_change()?;
         self.syncs += 1;
         if self.failing_syncs > 0 {
             self.failing_syncs -= 1;
@@ -278,35 +281,36 @@ impl SimDisk {
 
     /// Whether the process was killed by [`Self::kill_after`].
     pub fn is_killed(&self) -> bool {
-        self.state().killed
+        self.state().is_killed
     }
 
-    /// Another process uses the disk.
+    /// Lets a new process use the disk after a kill.
     pub fn revive(&self) {
         let mut state = self.state();
-        (state.killed, state.changes_left) = (false, None);
+        state.is_killed = false;
+        state.changes_left = None;
     }
 
-    /// How many syncs there were since the last call.
+    /// Returns the number of syncs since the last call.
     pub fn take_syncs(&self) -> u32 {
         std::mem::take(&mut self.state().syncs)
     }
 
     /// Fills the disk, or frees space again.
-    pub fn set_full(&self, full: bool) {
-        self.state().full = full;
+    pub fn set_full(&self, is_full: bool) {
+        self.state().is_full = is_full;
     }
 
     /// An independent copy, like a backup of a stopped machine.
     pub fn copy(&self) -> Self {
         let state = self.state();
-        let copied = |content: &InodeData| InodeData {
+        let copy = |content: &InodeData| InodeData {
             cached: content.cached.clone(),
             durable: content.cached.clone(),
             pending: Vec::new(),
         };
         Self(Arc::new(Mutex::new(DiskState {
-            contents: state.contents.iter().map(copied).collect(),
+            contents: state.contents.iter().map(copy).collect(),
             cached: state.cached.clone(),
             durable: state.cached.clone(),
             pending: Vec::new(),
@@ -319,8 +323,8 @@ impl SimDisk {
         let mut state = self.state();
         state.failing_syncs = 0;
         let pending = std::mem::take(&mut state.pending);
-        let kept = rng.random_range(0..=pending.len());
-        for change in &pending[..kept] {
+        let surviving_count = rng.random_range(0..=pending.len());
+        for change in &pending[..surviving_count] {
             change.apply(&mut state.durable);
         }
         let folders = state.durable.folders.clone();
@@ -338,26 +342,33 @@ impl SimDisk {
                 }
                 continue;
             }
-            let kept = rng.random_range(0..=pending.len());
-            for write in &pending[..kept] {
+            let surviving_count = rng.random_range(0..=pending.len());
+            for write in &pending[..surviving_count] {
                 apply(&mut content.durable, write);
             }
-            if let Some(Write::At(at, bytes)) = pending.get(kept) {
+            if let Some(Write::At(at, bytes)) = pending.get(surviving_count) {
                 // The write in progress: any of its pages may have reached the disk.
                 let size = rng.random_range(0..=bytes.len());
                 for (page, written) in bytes[..size].chunks(PAGE).enumerate() {
-                    let place = at + page * PAGE;
-                    let reached = if rng.random_bool(0.7) { written } else { &[] };
-                    apply(&mut content.durable, &Write::At(place, reached.to_vec()));
+                    let position = at + page * PAGE;
+                    let surviving_bytes = if rng.random_bool(0.7) { written } else { &[] };
+                    apply(
+                        &mut content.durable,
+                        &Write::At(position, surviving_bytes.to_vec()),
+                    );
                 }
             }
             content.cached.clone_from(&content.durable);
         }
     }
 
-    /// Passes name and content of a folder's files as a power loss would leave them at least, in the order
-    /// of their names, beginning with `from`.
-    pub fn visit_durable_files(&self, folder: &str, from: &str, mut look: impl FnMut(&str, &[u8])) {
+    /// Visits the name and durable content of a folder's files in the order of their names, starting at `from`.
+    pub fn visit_durable_files(
+        &self,
+        folder: &str,
+        from: &str,
+        mut visit: impl FnMut(&str, &[u8]),
+    ) {
         let state = self.state();
         if !state.durable.folders.contains(folder) {
             return;
@@ -367,7 +378,7 @@ impl SimDisk {
             if !is_within(path, folder) {
                 return;
             }
-            look(&path[folder.len() + 1..], &state.contents[*inode].durable);
+            visit(&path[folder.len() + 1..], &state.contents[*inode].durable);
         }
     }
 
@@ -376,12 +387,12 @@ impl SimDisk {
         &self,
         folder: &str,
         from: &str,
-        mut look: impl FnMut(&str, &[u8]),
+        mut visit: impl FnMut(&str, &[u8]),
     ) {
         let journal = self.durable_journal();
         self.visit_durable_files(folder, from, |name, bytes| {
             let Some(extents) = journal.files.get(&format!("{folder}/{name}")) else {
-                return look(name, bytes);
+                return visit(name, bytes);
             };
             let mut bytes = bytes.to_vec();
             for extent in extents {
@@ -390,7 +401,7 @@ impl SimDisk {
                     &Write::At(extent.position as usize, extent.data.clone()),
                 );
             }
-            look(name, &bytes);
+            visit(name, &bytes);
         });
     }
 
@@ -431,7 +442,7 @@ impl SimDisk {
         })
     }
 
-    /// The files of [`Self::visit_durable_files`], copied.
+    /// Copies the names and durable contents of a folder's files.
     pub fn durable_files(&self, folder: &str) -> Vec<(String, Vec<u8>)> {
         let mut files = Vec::new();
         self.visit_durable_files(folder, "", |name, bytes| {
@@ -458,44 +469,44 @@ impl SimDisk {
                 is_durable: byte < state.contents[inode].durable.len(),
             };
             state.flip(flipped);
-            state.rot = Some(flipped);
+            state.flipped_bit = Some(flipped);
         }
     }
 
-    /// Looks at the disk as if the last flipped bit had not flipped: the replica still counts as having the records, since it
-    /// can get them back.
-    pub(crate) fn without_bit_rot<T>(&self, look: impl FnOnce() -> T) -> T {
+    /// Runs `visit` as if the last flipped bit were intact. The replica still counts as having the affected records,
+    /// because it can repair them.
+    pub(crate) fn without_bit_rot<T>(&self, visit: impl FnOnce() -> T) -> T {
         let flip = || {
             let mut state = self.state();
-            if let Some(rot) = state.rot {
-                state.flip(rot);
+            if let Some(flipped_bit) = state.flipped_bit {
+                state.flip(flipped_bit);
             }
         };
         flip();
-        let seen = look();
+        let result = visit();
         flip();
-        seen
+        result
     }
 
-    /// Flips the bit back.
+    /// Restores the last flipped bit.
     pub(crate) fn undo_bit_rot(&self) {
         let mut state = self.state();
-        if let Some(rot) = state.rot.take() {
-            state.flip(rot);
+        if let Some(flipped_bit) = state.flipped_bit.take() {
+            state.flip(flipped_bit);
         }
     }
 
-    /// The flipped bit is repaired, or counts as damage that the next start finds.
+    /// Stops tracking the flipped bit, because it is repaired or counts as damage that the next start finds.
     pub(crate) fn forget_bit_rot(&self) {
-        self.state().rot = None;
+        self.state().flipped_bit = None;
     }
 }
 
 impl Dir for SimDisk {
     type File = SimFile;
 
-    fn open(&self, given: &str, mode: OpenMode) -> io::Result<SimFile> {
-        let path = plain(given);
+    fn open(&self, path: &str, mode: OpenMode) -> io::Result<SimFile> {
+        let path = normalize(path);
         let mut state = self.state();
         let inode = match (state.cached.files.get(path).copied(), mode) {
             (Some(inode), _) => inode,
@@ -507,7 +518,7 @@ impl Dir for SimDisk {
                 if !folder.is_empty() && !state.cached.folders.contains(folder) {
                     return Err(io::ErrorKind::NotFound.into());
                 }
-                state.may_change()?;
+                state.begin_change()?;
                 let inode = state.contents.len();
                 state.contents.push(InodeData::default());
                 state.change(NameChange::Link(path.to_owned(), inode));
@@ -521,10 +532,10 @@ impl Dir for SimDisk {
         })
     }
 
-    fn create_dir(&self, given: &str) -> io::Result<()> {
-        let path = plain(given);
+    fn create_dir(&self, path: &str) -> io::Result<()> {
+        let path = normalize(path);
         let mut state = self.state();
-        state.may_change()?;
+        state.begin_change()?;
         for (at, _) in path.match_indices('/').chain([(path.len(), "")]) {
             if !state.cached.folders.contains(&path[..at]) {
                 state.change(NameChange::Folder(path[..at].to_owned()));
@@ -533,17 +544,16 @@ impl Dir for SimDisk {
         Ok(())
     }
 
-    fn sync_dir(&self, given: &str) -> io::Result<()> {
-        let path = plain(given);
+    fn sync_dir(&self, path: &str) -> io::Result<()> {
+        let path = normalize(path);
         let mut state = self.state();
-        state.may_sync()?;
+        state.begin_sync()?;
         let pending = std::mem::take(&mut state.pending);
-        // This model knows folders by their names. A folder that has had this name must first lose it.
-        let had_name =
-            |it: &NameChange| matches!(it, NameChange::RenameFolder(from, _) if from == path);
+        // This model identifies folders by name, so the rename that has freed this name must become durable first.
+        let frees_name = |change: &NameChange| matches!(change, NameChange::RenameFolder(from, _) if from == path);
         let parent = path
             .rsplit_once('/')
-            .filter(|_| pending.iter().any(had_name));
+            .filter(|_| pending.iter().any(frees_name));
         for change in pending {
             if change.is_in(path) || parent.is_some_and(|(folder, _)| change.is_in(folder)) {
                 change.apply(&mut state.durable);
@@ -554,10 +564,11 @@ impl Dir for SimDisk {
         Ok(())
     }
 
-    fn rename(&self, old: &str, new: &str) -> io::Result<()> {
-        let (from, to) = (plain(old), plain(new));
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        let from = normalize(from);
+        let to = normalize(to);
         let mut state = self.state();
-        state.may_change()?;
+        state.begin_change()?;
         if state.cached.folders.contains(from) {
             for change in &mut state.pending {
                 change.move_to(from, to);
@@ -571,13 +582,13 @@ impl Dir for SimDisk {
         Ok(())
     }
 
-    fn remove_file(&self, given: &str) -> io::Result<()> {
-        let path = plain(given);
+    fn remove_file(&self, path: &str) -> io::Result<()> {
+        let path = normalize(path);
         let mut state = self.state();
         if !state.cached.files.contains_key(path) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        state.may_change()?;
+        state.begin_change()?;
         state.change(NameChange::Unlink(path.to_owned()));
         Ok(())
     }
@@ -586,34 +597,36 @@ impl Dir for SimDisk {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    fn list(&self, given: &str) -> io::Result<Vec<Entry>> {
-        let path = plain(given);
+    fn list(&self, path: &str) -> io::Result<Vec<Entry>> {
+        let path = normalize(path);
         let state = self.state();
         let prefix = match path {
             "" => String::new(),
             _ => format!("{path}/"),
         };
-        let child = |full: &str| {
-            let name = full.strip_prefix(&prefix)?;
+        let child = |full_path: &str| {
+            let name = full_path.strip_prefix(&prefix)?;
             (!name.is_empty() && !name.contains('/')).then(|| name.to_owned())
         };
         let later_folders = state.cached.folders.range(prefix.clone()..);
-        let folders = later_folders.take_while(|full| full.starts_with(&prefix));
+        let folders = later_folders.take_while(|full_path| full_path.starts_with(&prefix));
         let later_files = state.cached.files.range(prefix.clone()..);
-        let files = later_files.take_while(|(full, _)| full.starts_with(&prefix));
+        let files = later_files.take_while(|(full_path, _)| full_path.starts_with(&prefix));
         let mut entries: Vec<Entry> = folders
-            .map(|full| (full, true))
-            .chain(files.map(|(full, _)| (full, false)))
-            .filter_map(|(full, is_dir)| child(full).map(|name| Entry { name, is_dir }))
+            .map(|full_path| (full_path, true))
+            .chain(files.map(|(full_path, _)| (full_path, false)))
+            .filter_map(|(full_path, is_dir)| child(full_path).map(|name| Entry { name, is_dir }))
             .collect();
         entries.sort();
         Ok(entries)
     }
 
     fn claim_space(&self, _bytes: u64) -> Result<(), DiskFull> {
-        let (free, reserve) = (1, 1);
-        if self.state().full {
-            Err(DiskFull { free, reserve })
+        if self.state().is_full {
+            Err(DiskFull {
+                free: 1,
+                reserve: 1,
+            })
         } else {
             Ok(())
         }
@@ -623,7 +636,7 @@ impl Dir for SimDisk {
 impl DirFile for SimFile {
     fn append(&self, parts: &[&[u8]]) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.may_change()?;
+        state.begin_change()?;
         let content = &mut state.contents[self.inode];
         let write = Write::At(content.cached.len(), parts.concat());
         apply(&mut content.cached, &write);
@@ -633,7 +646,7 @@ impl DirFile for SimFile {
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.may_change()?;
+        state.begin_change()?;
         let content = &mut state.contents[self.inode];
         let write = Write::At(at as usize, bytes.to_vec());
         apply(&mut content.cached, &write);
@@ -656,8 +669,8 @@ impl DirFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.state();
-        let synced = state.may_sync();
-        if state.killed {
+        let synced = state.begin_sync();
+        if state.is_killed {
             return synced;
         }
         let content = &mut state.contents[self.inode];
@@ -672,14 +685,14 @@ impl DirFile for SimFile {
 
     fn truncate(&self, len: u64) -> io::Result<()> {
         let mut state = self.disk.state();
-        state.may_change()?;
+        state.begin_change()?;
         let content = &mut state.contents[self.inode];
-        let write = Write::Cut(len as usize);
+        let write = Write::Truncate(len as usize);
         apply(&mut content.cached, &write);
         content.pending.push(write);
-        let is_cut =
+        let is_truncated =
             |flipped: &FlippedBit| flipped.inode == self.inode && flipped.byte >= len as usize;
-        state.rot = state.rot.filter(|flipped| !is_cut(flipped));
+        state.flipped_bit = state.flipped_bit.filter(|flipped| !is_truncated(flipped));
         Ok(())
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use quorate_replication::{Beats, Peer, StreamId, ToLeader};
 use quorate_types::{LeaderEpoch, NodeId, SubscriptionId};
 
-/// Kinds of traffic; each has its own connections.
+/// A kind of traffic. Each kind has its own connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Traffic {
     /// Between followers and leaders.
     Replication,
-    /// Heartbeats, probes, proposals, metadata.
+    /// Heartbeats, probes, proposals and metadata.
     Control,
 }
 

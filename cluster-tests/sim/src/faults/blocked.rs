@@ -9,7 +9,7 @@ use quorate_types::NodeId;
 use crate::cluster::node::BlockedReplicaLoop;
 use crate::events::SimEvent;
 use crate::plan::PermanentFault;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -22,7 +22,7 @@ impl World {
             since,
             mail: VecDeque::new(),
         });
-        trace!(self, None, "node {node}: its replica loop is blocked");
+        note!(self, None, "node {node}: its replica loop is blocked");
     }
 
     pub(crate) fn block_replica_loop_for(&mut self, node: NodeId, time: Duration) {
@@ -39,7 +39,7 @@ impl World {
         let Some(blocked) = self.process_mut(node).and_then(|p| p.blocked.take()) else {
             return;
         };
-        trace!(self, None, "node {node}: its replica loop continues");
+        note!(self, None, "node {node}: its replica loop continues");
         for (id, event) in blocked.mail {
             self.run_replica(node, id, event);
         }

@@ -1,5 +1,5 @@
-//! Faults of data at rest: flipped bits and replaced disks. Also retention, which deletes data on
-//! purpose.
+//! Faults of stored data: flipped bits, replaced disks and restored backups. This module also deletes records on
+//! purpose, as a client or retention would.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,13 @@ use rand::seq::IndexedRandom;
 use crate::cluster::node::Backup;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
-    /// Flips a bit in a log, if other replicas have the data: in a closed segment while the process runs, or anywhere while it
-    /// is down, also in the journal. Spares the length of a batch: a wrong one in the last batch looks like a torn write.
+    /// Flips a bit in a log, if other replicas have the data. While the process runs, the bit is in a closed segment.
+    /// While it is down, the bit can be anywhere, including the journal. A batch's length is never changed, because a
+    /// wrong length in the last batch looks like a torn write.
     pub(crate) fn flip_bit(&mut self, node: NodeId) {
         if self.node(node).is_powered_off
             || !self.has_redundant_replicas(node)
@@ -26,13 +27,14 @@ impl World {
         {
             return;
         }
-        let found = self.process(node).map(|process| &process.replicas);
-        let replicas = found.into_iter().flat_map(BTreeMap::values);
-        let each = replicas.map(|replica| {
-            let (path, log) = (replica.path.clone(), replica.core.log());
+        let replicas = self.process(node).map(|process| &process.replicas);
+        let replicas = replicas.into_iter().flat_map(BTreeMap::values);
+        let hosted = replicas.map(|replica| {
+            let path = replica.path.clone();
+            let log = replica.core.log();
             (path, log.start().batch, log.high_watermark())
         });
-        let hosted: Vec<_> = each.collect();
+        let hosted: Vec<_> = hosted.collect();
         let Some((folder, start, high_watermark)) = hosted.choose(&mut self.rng).cloned() else {
             return;
         };
@@ -40,20 +42,21 @@ impl World {
         let changes = self.setting_changes.as_ref();
         let is_safe = self.plan.topics.iter().all(|topic| !topic.unclean)
             && changes.is_none_or(|changes| !changes.may_elect_uncleanly);
-        let runs = is_safe && self.rng.random_bool(0.5);
-        if !runs {
+        let keeps_running = is_safe && self.rng.random_bool(0.5);
+        if !keeps_running {
             self.kill(node);
             self.start_later(node);
         }
         let disk = self.node(node).disk.clone();
         let journal_len = disk.bytes_of("journal").len();
-        let flips_journal = !runs && journal_len > 0 && self.journal_rng.random_bool(0.5);
+        let flips_journal = !keeps_running && journal_len > 0 && self.journal_rng.random_bool(0.5);
         // If records lose both their frame and their sync, recovery cannot tell that they are only in the page cache (J9).
         if flips_journal && !disk.needs_replay_after_failed_sync() {
             let byte = self.journal_rng.random_range(0..journal_len);
-            trace!(
+            note!(
                 self,
-                None, "node {node}: a bit flips in its journal at {byte}"
+                None,
+                "node {node}: a bit flips in its journal at {byte}"
             );
             disk.flip("journal", byte, self.journal_rng.random_range(0..8));
             disk.forget_bit_rot();
@@ -62,48 +65,48 @@ impl World {
         }
 
         let names = disk.list(&folder).unwrap_or_default();
-        let mut logs: Vec<String> = names.into_iter().map(|entry| entry.name).collect();
-        logs.retain(|name| name.ends_with(".log"));
-        if runs {
-            // Only what is committed can be repaired.
+        let mut segments: Vec<String> = names.into_iter().map(|entry| entry.name).collect();
+        segments.retain(|name| name.ends_with(".log"));
+        if keeps_running {
+            // Only committed records can be repaired.
             let base = |name: &String| name[..20].parse().unwrap_or(u64::MAX);
-            let committed = |name: &&String| base(name) <= high_watermark.get();
-            let count = logs.iter().filter(committed).count();
-            logs.truncate(count.saturating_sub(1));
+            let is_committed = |name: &&String| base(name) <= high_watermark.get();
+            let count = segments.iter().filter(is_committed).count();
+            segments.truncate(count.saturating_sub(1));
         }
-        let Some(name) = logs.choose(&mut self.rng) else {
+        let Some(name) = segments.choose(&mut self.rng) else {
             return;
         };
         let path = format!("{folder}/{name}");
         let bytes = disk.bytes_of(&path);
-        let mut places = Vec::new();
-        let mut at = 0;
+        let mut ranges = Vec::new();
+        let mut position = 0;
         while let Some(size) = bytes
-            .get(at..)
+            .get(position..)
             .and_then(|rest| BatchHeader::size_of(rest).ok())
         {
-            let Some(content) = bytes.get(at..at + size) else {
+            let Some(content) = bytes.get(position..position + size) else {
                 break;
             };
             let Ok(batch) = Batch::parse(content.to_vec().into()) else {
                 break;
             };
-            // Nobody reads what is below.
+            // Batches below the log start are never read.
             if batch.base_offset() >= start {
-                places.push(at + 16..at + size);
+                ranges.push(position + 16..position + size);
             }
-            at += size;
+            position += size;
         }
-        if let Some(place) = places.choose(&mut self.rng).cloned() {
-            let byte = self.rng.random_range(place);
-            trace!(self, None, "node {node}: a bit flips in {path} at {byte}");
+        if let Some(range) = ranges.choose(&mut self.rng).cloned() {
+            let byte = self.rng.random_range(range);
+            note!(self, None, "node {node}: a bit flips in {path} at {byte}");
             disk.flip(&path, byte, self.rng.random_range(0..8));
-            if !runs {
+            if !keeps_running {
                 disk.forget_bit_rot();
             }
             self.node_mut(node).has_flipped_bit = true;
-            let soon = ms(self.rng.random_range(60..300));
-            self.schedule(soon, SimEvent::Scrub { node });
+            let delay = ms(self.rng.random_range(60..300));
+            self.schedule(delay, SimEvent::Scrub { node });
         }
     }
 
@@ -117,22 +120,24 @@ impl World {
     /// Restarts a node with an empty disk.
     pub(crate) fn wipe_disk(&mut self, node: NodeId) {
         self.kill(node);
-        trace!(self, None, "node {node}: its disk is replaced");
+        note!(self, None, "node {node}: its disk is replaced");
         let number = self.node(node).process_count + 1;
         let state = self.node_mut(node);
         state.take_new_disk(node, number);
         state.last_image = 0;
-        self.disk_replaced(node);
+        self.on_disk_replaced(node);
     }
 
+    /// Whether a node can lose its disk without the cluster losing acknowledged records.
     pub(crate) fn may_be_replaced(&self, node: NodeId) -> bool {
-        let others = self.nodes.values().any(|other| other.has_replaced_disk);
-        self.has_redundant_replicas(node) && !others
+        let has_replaced_disk = self.nodes.values().any(|other| other.has_replaced_disk);
+        self.has_redundant_replicas(node) && !has_replaced_disk
     }
 
-    fn disk_replaced(&mut self, node: NodeId) {
+    fn on_disk_replaced(&mut self, node: NodeId) {
         self.node_mut(node).has_replaced_disk = true;
-        self.damage_marks.retain(|(at, _)| *at != node);
+        self.damage_marks
+            .retain(|(marked_node, _)| *marked_node != node);
         for id in self.replicas_on(node) {
             if let Some(monitor) = self.partitions.get_mut(&id) {
                 monitor.damaged = true;
@@ -141,31 +146,33 @@ impl World {
         self.start_later(node);
     }
 
-    /// Backs up a node's disk, or restores the backup if other replicas have the node's data. Does not
-    /// restore a backup that has seen as much as the quorum knows: nobody can recognise it as old (R9).
+    /// Backs up a node's disk, or restores the backup if other replicas have the node's data. A backup whose seen index
+    /// is still current is not restored, because nothing can reveal that it is old (R9).
     pub(crate) fn back_up_or_restore(&mut self, node: NodeId) {
         let state = self.node(node);
-        let known = self.quorum.latest().broker(node);
-        let told = |backup: &Backup| {
-            known.is_some_and(|registration| {
-                registration.directory == backup.directory && registration.seen > backup.seen
+        let broker = self.quorum.latest().broker(node);
+        let is_detectably_old = |backup: &Backup| {
+            broker.is_some_and(|broker| {
+                broker.directory == backup.directory && broker.seen > backup.seen
             })
         };
-        let older = state.backup.as_ref().is_some_and(told);
-        if older && self.may_be_replaced(node) {
-            self.restore(node);
-        } else if !older && !state.has_failed_sync && !state.has_flipped_bit {
+        let is_old = state.backup.as_ref().is_some_and(is_detectably_old);
+        if is_old && self.may_be_replaced(node) {
+            self.restore_backup(node);
+        } else if !is_old && !state.has_failed_sync && !state.has_flipped_bit {
             let backup = Backup {
                 disk: state.disk.copy(),
                 directory: state.directory,
                 seen: state.seen,
-                image: self.process(node).map_or(state.last_image, |p| p.image),
+                image: self
+                    .process(node)
+                    .map_or(state.last_image, |process| process.image),
             };
             self.node_mut(node).backup = Some(backup);
         }
     }
 
-    fn restore(&mut self, node: NodeId) {
+    fn restore_backup(&mut self, node: NodeId) {
         self.kill(node);
         let state = self.node_mut(node);
         let Some(backup) = state.backup.take() else {
@@ -177,8 +184,12 @@ impl World {
         state.has_flipped_bit = false;
         // A log may have been marked as damaged when the backup was made.
         state.may_have_damage_mark = true;
-        trace!(self, None, "node {node}: its disk is an older copy");
-        self.disk_replaced(node);
+        note!(
+            self,
+            None,
+            "node {node}: its disk is restored from a backup"
+        );
+        self.on_disk_replaced(node);
         // Otherwise the others would take the node out of every ISR before it is back.
         if self.rng.random_bool(0.7) {
             for other in self.node_ids() {
@@ -190,9 +201,9 @@ impl World {
         }
     }
 
-    /// The quorum has recognized the disk as an old backup: the node restarts as if with another disk.
+    /// Restarts a node with a new directory ID, after the quorum has recognized its disk as an old backup.
     pub(crate) fn restart_with_new_directory_id(&mut self, node: NodeId) {
-        trace!(self, None, "node {node} takes a new directory id");
+        note!(self, None, "node {node} takes a new directory ID");
         if let Some(process) = self.process(node)
             && process.directory_state.note_seen(RaftIndex::ZERO).is_err()
         {
@@ -207,7 +218,7 @@ impl World {
         self.start_later(node);
     }
 
-    /// Retention: deletes records below a random offset of each log on the node.
+    /// Deletes the records below a random offset in each log that the node leads.
     pub(crate) fn delete_before(&mut self, node: NodeId) {
         for id in self.replicas_on(node) {
             if self.remote.is_some() {
@@ -215,17 +226,22 @@ impl World {
                 continue;
             }
 
-            let replica = self.process(node).and_then(|p| p.replicas.get(&id));
-            let Some(log) = replica.map(|held| held.core.log()) else {
+            let replica = self
+                .process(node)
+                .and_then(|process| process.replicas.get(&id));
+            let Some(log) = replica.map(|replica| replica.core.log()) else {
                 continue;
             };
-            let (start, high_watermark) = (log.start().batch.get(), log.high_watermark().get());
+            let start = log.start().batch.get();
+            let high_watermark = log.high_watermark().get();
             if high_watermark > start {
                 let number = self.rng.random_range(start..=high_watermark);
-                trace!(self, Some(id), "node {node}: retention up to {number}");
+                note!(self, Some(id), "node {node}: deletion up to {number}");
                 let offset = Offset::new(number);
-                let replica = self.process(node).and_then(|p| p.replicas.get(&id));
-                if let Some(core) = replica.map(|held| &held.core)
+                let replica = self
+                    .process(node)
+                    .and_then(|process| process.replicas.get(&id));
+                if let Some(core) = replica.map(|replica| &replica.core)
                     && let Status::Leader { epoch, .. } = core.status()
                     && let Ok(batch) = core.log().base_of_batch_at(offset)
                 {

@@ -1,7 +1,8 @@
-//! Second processes with the id of a node (M32): with an empty disk or a copy of the node's directory, at the node's
-//! address or at another one, whether the node runs, starts, is paused, is cut off or is down.
+//! Starts duplicate processes with the ID of an existing node (M32). A duplicate has an empty disk or a copy of the
+//! node's directory, and the node's address or another one. The node itself may be running, starting, paused, cut off
+//! or down.
 //!
-//! The shipped [`Claims`] decides on each check-in. A duplicate that is admitted registers and then ends, which
+//! The production [`Claims`] decides on each check-in. A duplicate that is admitted registers and then ends, which
 //! displaces the node's process (M14). It never hosts replicas, because a simulated node has one disk. Its effects
 //! on Raft are tested in `src/quorum/src/fault_tests`.
 
@@ -12,13 +13,13 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::environment::network::Traffic;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// The average number of events between two duplicates.
 const EVENTS_PER_DUPLICATE: u32 = 40;
 
-/// A second process of a registered broker, and its address.
+/// Draws a duplicate of a registered broker, and its address.
 fn draw_duplicate(rng: &mut StdRng, broker: &Broker) -> (Candidate, Endpoint) {
     let is_copy = rng.random_bool(0.6);
     let mut endpoint = broker.internal.clone();
@@ -47,7 +48,7 @@ fn draw_duplicate(rng: &mut StdRng, broker: &Broker) -> (Candidate, Endpoint) {
 }
 
 impl World {
-    /// Sometimes starts a second process of a node. Call it after each event while faults strike.
+    /// Sometimes starts a duplicate of a node. Call it after each event while faults are injected.
     pub(crate) fn maybe_start_duplicate(&mut self) {
         let Some(rng) = &mut self.duplicates else {
             return;
@@ -84,10 +85,10 @@ impl World {
             ..RegisterBroker::new(node, directory, candidate.incarnation, endpoint)
         };
         if self.register_duplicate(registration) && matches!(sighting, Sighting::Process { .. }) {
-            let what = format!(
-                "M32 one process for each node: a duplicate has displaced node {node}, which answered"
+            let message = format!(
+                "M32 one process per node: a duplicate has displaced node {node}, which answered"
             );
-            self.report_violation(None, what);
+            self.report_violation(None, message);
         }
     }
 
@@ -125,7 +126,10 @@ impl World {
             });
         }
 
-        let sightings: Vec<_> = locations.into_iter().map(|at| (at, sighting)).collect();
+        let sightings: Vec<_> = locations
+            .into_iter()
+            .map(|location| (location, sighting))
+            .collect();
         let has_leader = self.quorum.election.leader.is_some();
         claims.decide(image, candidate, &sightings, has_leader)
     }
@@ -141,7 +145,11 @@ impl World {
             return false;
         }
 
-        let was_damaged: Vec<_> = self.partitions.values().map(|it| it.damaged).collect();
+        let was_damaged: Vec<_> = self
+            .partitions
+            .values()
+            .map(|monitor| monitor.damaged)
+            .collect();
         self.node_mut(node).has_replaced_disk = true;
         for id in self.replicas_on(node) {
             if let Some(monitor) = self.partitions.get_mut(&id) {
@@ -149,7 +157,7 @@ impl World {
             }
         }
 
-        trace!(self, None, "node {node}: a second process registers");
+        note!(self, None, "node {node}: a duplicate process registers");
         let outcome = self.apply_now(Command::RegisterBroker(registration));
         if matches!(outcome, Outcome::Registered { .. }) {
             self.counts.takeovers += 1;

@@ -1,4 +1,4 @@
-//! The calls of members to nodes, and a network that loses, delays and repeats requests and replies.
+//! The calls from members to nodes, and a network that loses, delays and duplicates requests and replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,34 +18,41 @@ pub(crate) struct CallId(pub(crate) u64);
 
 #[derive(Debug, Clone)]
 pub(crate) enum CallBody {
-    Beat(Heartbeat),
-    /// ConsumerGroupHeartbeat.
+    Heartbeat(Heartbeat),
+    /// A ConsumerGroupHeartbeat request of a Kafka consumer.
     Consumer(MemberId, PartialHeartbeat),
-    /// By a member of a classic group.
+    /// A request by a member of a classic group.
     Classic(ClassicRequest),
-    /// By a member, or by an operator if there is no committer.
+    /// An offset commit by a member, or by an operator if there is no committer.
     Commit(Option<Committer>, Vec<OffsetToCommit>),
-    /// By an operator.
+    /// An operator's request to delete the group.
     Delete,
-    /// Asks for committed offsets. The floors are the offsets acknowledged before.
+    /// A fetch of committed offsets, with the offsets that were acknowledged before it was sent.
     Fetch(BTreeMap<TopicPartition, u64>),
 }
 
-/// Routes with different delays.
+/// The route of a message, which determines its delay.
 #[derive(Clone, Copy)]
 pub(super) enum Route {
-    /// Through another node, where the message may wait for long.
+    /// Through another node, where the message may wait for a long time.
     Forwarded,
     Direct,
-    /// On the connection of a Kafka consumer, where nothing is repeated. A lost or slow message holds up all later ones,
-    /// so fewer are.
+    /// On a Kafka consumer's connection, which duplicates nothing. Fewer messages are lost or slow, because each of
+    /// them holds up all later ones.
     Connection,
+}
+
+/// Whether the network may still lose, delay and duplicate messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NetworkState {
+    Faulty,
+    Healthy,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
-    pub(crate) seat: usize,
-    /// The number of the program that called.
+    pub(crate) slot: usize,
+    /// The ID of the client process that made the call.
     pub(super) process_id: u64,
     pub(super) group: usize,
     pub(super) to: NodeId,
@@ -53,59 +60,65 @@ pub(crate) struct Call {
     pub(super) connection: Option<Connection>,
     /// The member's session when it called.
     pub(super) incarnation: u64,
-    /// By the member's clock.
+    /// When the call was sent, by the member's clock.
     pub(super) sent: Duration,
     pub(super) body: CallBody,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum Reply {
-    Beat(Result<Answer, GroupError>),
+    Heartbeat(Result<Answer, GroupError>),
     Consumer(Result<HeartbeatResponse, GroupError>),
     Classic(Result<ClassicAnswer, GroupError>),
     Commit,
     Fetch(Vec<(TopicPartition, u64)>),
-    /// This node is not the coordinator; the other one may be.
-    Elsewhere(Option<NodeId>),
+    /// This node is not the coordinator, but the named one may be.
+    NotCoordinator(Option<NodeId>),
 }
 
 impl Groups {
-    /// The delay of a message; none if it is lost.
-    fn message_delay(&mut self, route: Route, is_converging: bool) -> Option<Duration> {
-        let lost = match route {
-            Route::Connection => self.plan.lost / 5.0,
-            Route::Forwarded | Route::Direct => self.plan.lost,
+    /// Draws the delay of a message, or `None` if it is lost.
+    fn draw_message_delay(&mut self, route: Route, network: NetworkState) -> Option<Duration> {
+        let loss_rate = match route {
+            Route::Connection => self.plan.loss_rate / 5.0,
+            Route::Forwarded | Route::Direct => self.plan.loss_rate,
         };
-        if !is_converging && self.rng.random_bool(lost) {
+        if network == NetworkState::Faulty && self.rng.random_bool(loss_rate) {
             return None;
         }
-        let (often, longest) = match route {
-            Route::Forwarded => (self.plan.slow + 0.2, 500_000),
-            Route::Direct => (self.plan.slow, 250_000),
-            Route::Connection => (self.plan.slow / 5.0, 250_000),
+        let (slow_rate, max_slow_us) = match route {
+            Route::Forwarded => (self.plan.slow_rate + 0.2, 500_000),
+            Route::Direct => (self.plan.slow_rate, 250_000),
+            Route::Connection => (self.plan.slow_rate / 5.0, 250_000),
         };
-        let slow = !is_converging && self.rng.random_bool(often);
-        let most = if slow { longest } else { 1_500 };
-        Some(us(self.rng.random_range(50..most)))
+        let is_slow = network == NetworkState::Faulty && self.rng.random_bool(slow_rate);
+        let max_us = if is_slow { max_slow_us } else { 1_500 };
+        Some(us(self.rng.random_range(50..max_us)))
     }
 
-    /// The delays of a message and its repeats; none if it is lost.
-    pub(super) fn arrival_delays(&mut self, route: Route, is_converging: bool) -> Vec<Duration> {
-        let twice = !is_converging
+    /// Draws a delay for each copy of a message that arrives.
+    pub(super) fn draw_arrival_delays(
+        &mut self,
+        route: Route,
+        network: NetworkState,
+    ) -> Vec<Duration> {
+        let is_duplicated = network == NetworkState::Faulty
             && !matches!(route, Route::Connection)
-            && self.rng.random_bool(self.plan.twice);
-        let tries = if twice { 2 } else { 1 };
-        (0..tries)
-            .filter_map(|_| self.message_delay(route, is_converging))
+            && self.rng.random_bool(self.plan.duplicate_rate);
+        let copies = if is_duplicated { 2 } else { 1 };
+        (0..copies)
+            .filter_map(|_| self.draw_message_delay(route, network))
             .collect()
     }
 
-    pub(super) fn is_cut(&self, seat: usize, node: NodeId, now: Duration) -> bool {
-        let mut cuts = self.cuts.iter();
-        cuts.any(|(cut, from, until)| (*cut, *from) == (seat, node) && *until > now)
+    pub(super) fn is_connection_blocked(&self, slot: usize, node: NodeId, now: Duration) -> bool {
+        let mut connections = self.blocked_connections.iter();
+        connections.any(|&(blocked_slot, blocked_node, until)| {
+            blocked_slot == slot && blocked_node == node && until > now
+        })
     }
 
-    pub(super) fn cut(&mut self, seat: usize, node: NodeId, until: Duration) {
-        self.cuts.push((seat, node, until));
+    pub(super) fn block_connection(&mut self, slot: usize, node: NodeId, until: Duration) {
+        self.blocked_connections.push((slot, node, until));
     }
 }

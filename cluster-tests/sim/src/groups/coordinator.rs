@@ -1,5 +1,5 @@
-//! The broker's shell around the shipped coordinator: passes it requests, time, image and the last
-//! contact with the controller, and proposes the changes that it decides on.
+//! The simulated shell around the production coordinator. It passes in requests, the time, the image and the last
+//! contact with the controller, and proposes the changes that the coordinator decides on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use quorate_group::{
 };
 use quorate_metadata::{Command, MetadataImage, OffsetCommit, Outcome};
 use quorate_replication::Tenure;
-use quorate_types::{GroupEpoch, MemberId, NodeId};
+use quorate_types::{CoordinatorEpoch, GroupEpoch, MemberId, NodeId};
 use rand::Rng;
 
 use super::calls::CallBody;
@@ -20,15 +20,15 @@ use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::outcomes::refused_items;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
-const TICK: Duration = ms(10);
-/// The most changes or commits in one proposal.
-const AT_A_TIME: usize = 4;
+const TICK_INTERVAL: Duration = ms(10);
+/// The maximum number of changes or commits in one proposal.
+const MAX_PROPOSAL_ITEMS: usize = 4;
 
 impl World {
-    /// The coordinator for a new process.
+    /// Creates the coordinator for a new process. Returns `None` in runs without groups.
     pub(crate) fn new_group_host(&self, node: NodeId, clock: Duration) -> Option<Box<GroupHost>> {
         let timing = self.groups.as_ref()?.plan.timing;
         let started_at = clock.saturating_sub(ms(1));
@@ -47,24 +47,29 @@ impl World {
 
     pub(crate) fn handle_group_event(&mut self, event: GroupEvent) {
         match event {
-            GroupEvent::MemberTurn { seat, process_id } => self.member_turn(seat, process_id),
-            GroupEvent::StartMember { seat } => self.member_starts(seat),
+            GroupEvent::MemberTurn { slot, process_id } => self.member_turn(slot, process_id),
+            GroupEvent::StartMember { slot } => self.start_member(slot),
             GroupEvent::RevocationDone {
-                seat,
+                slot,
                 process_id,
                 partition,
-            } => self.revocation_done(seat, process_id, partition),
-            GroupEvent::Reconciled { seat, process_id } => self.reconciled(seat, process_id),
+            } => self.revocation_done(slot, process_id, partition),
+            GroupEvent::Reconciled { slot, process_id } => self.reconciled(slot, process_id),
             GroupEvent::CallArrives { call } => self.call_arrives(call),
             GroupEvent::ReplyArrives { call, reply } => self.reply_arrives(call, reply),
             GroupEvent::Tick { node, process_id } => {
-                self.with_coordinator(node, |coordinator, cx, out| coordinator.tick(cx, out));
-                self.schedule(TICK, SimEvent::Group(GroupEvent::Tick { node, process_id }));
+                self.with_coordinator(node, |coordinator, context, actions| {
+                    coordinator.tick(context, actions)
+                });
+                self.schedule(
+                    TICK_INTERVAL,
+                    SimEvent::Group(GroupEvent::Tick { node, process_id }),
+                );
             }
             GroupEvent::Propose { node, .. } => self.propose_for_groups(node),
             GroupEvent::ReadConfirmed { node, call, .. } => self.read_confirmed(node, call),
             GroupEvent::DeleteGroup { group, tries } => self.delete_group(group, tries),
-            GroupEvent::Fault => self.group_fault(),
+            GroupEvent::Fault => self.inject_group_fault(),
         }
     }
 
@@ -72,7 +77,10 @@ impl World {
         let process_id = self.process_id(node);
         if self.groups.is_some() {
             self.update_coordinator_image(node);
-            self.schedule(TICK, SimEvent::Group(GroupEvent::Tick { node, process_id }));
+            self.schedule(
+                TICK_INTERVAL,
+                SimEvent::Group(GroupEvent::Tick { node, process_id }),
+            );
         }
     }
 
@@ -86,18 +94,18 @@ impl World {
         let Some(image) = self.image_of(node) else {
             return;
         };
-        let Some(host) = self.host(node) else {
+        let Some(host) = self.group_host(node) else {
             return;
         };
-        let cx = host.context(clock, &image);
-        let mut out = Vec::new();
-        act(&mut host.coordinator, &cx, &mut out);
-        for action in out {
+        let context = host.context(clock, &image);
+        let mut actions = Vec::new();
+        act(&mut host.coordinator, &context, &mut actions);
+        for action in actions {
             self.perform_group_action(node, action);
         }
     }
 
-    pub(super) fn host(&mut self, node: NodeId) -> Option<&mut GroupHost> {
+    pub(super) fn group_host(&mut self, node: NodeId) -> Option<&mut GroupHost> {
         self.process_mut(node)?.groups.as_deref_mut()
     }
 
@@ -110,7 +118,9 @@ impl World {
         if self.groups.is_none() {
             return;
         }
-        self.with_coordinator(node, |coordinator, cx, out| coordinator.take_image(cx, out));
+        self.with_coordinator(node, |coordinator, context, actions| {
+            coordinator.take_image(context, actions)
+        });
         self.serve_reads(node);
     }
 
@@ -121,42 +131,44 @@ impl World {
         let Some(call) = groups.calls.get(&id).cloned() else {
             return;
         };
-        let request = groups.name_request();
+        let request = groups.next_request_id();
         let group = groups.ids[call.group].clone();
         groups.record_arrival(&call);
         if self.is_connection_reset(&call) {
-            return self.reply(id, Reply::Elsewhere(None));
+            return self.send_reply(id, Reply::NotCoordinator(None));
         }
         let node = call.to;
         match call.body {
-            CallBody::Beat(beat) => self.member_heartbeat_arrives(node, request, id, beat),
+            CallBody::Heartbeat(heartbeat) => {
+                self.member_heartbeat_arrives(node, request, id, heartbeat)
+            }
             CallBody::Consumer(member, partial) => {
-                if let Some(beat) = self.complete_heartbeat(id, member, partial) {
-                    self.member_heartbeat_arrives(node, request, id, beat);
+                if let Some(heartbeat) = self.complete_heartbeat(id, member, partial) {
+                    self.member_heartbeat_arrives(node, request, id, heartbeat);
                 }
             }
-            CallBody::Classic(mut event) => {
-                if let ClassicRequest::Join(join) = &mut event {
+            CallBody::Classic(mut classic_request) => {
+                if let ClassicRequest::Join(join) = &mut classic_request {
                     let id = format!("classic-{}", request.0);
-                    join.new_id = MemberId::new(&id).expect("a good name");
+                    join.new_id = MemberId::new(&id).expect("the name is valid");
                 }
-                let Some(host) = self.host(node) else {
+                let Some(host) = self.group_host(node) else {
                     return;
                 };
                 host.requests.insert(request, id);
-                self.with_coordinator(node, |coordinator, cx, out| {
-                    coordinator.handle_classic_request(cx, request, event, out)
+                self.with_coordinator(node, |coordinator, context, actions| {
+                    coordinator.handle_classic_request(context, request, classic_request, actions)
                 });
             }
             CallBody::Commit(by, offsets) => self.commit_arrives(node, id, call.group, by, offsets),
             CallBody::Fetch(_) => self.fetch_arrives(node, id, call.group),
             CallBody::Delete => {
-                let Some(host) = self.host(node) else {
+                let Some(host) = self.group_host(node) else {
                     return;
                 };
                 host.requests.insert(request, id);
-                self.with_coordinator(node, |coordinator, cx, out| {
-                    coordinator.delete(cx, request, &group, out)
+                self.with_coordinator(node, |coordinator, context, actions| {
+                    coordinator.delete(context, request, &group, actions)
                 });
             }
         }
@@ -167,116 +179,117 @@ impl World {
         node: NodeId,
         request: RequestId,
         call: CallId,
-        beat: Heartbeat,
+        heartbeat: Heartbeat,
     ) {
-        let Some(host) = self.host(node) else {
+        let Some(host) = self.group_host(node) else {
             return;
         };
         host.requests.insert(request, call);
-        self.with_coordinator(node, |coordinator, cx, out| {
-            coordinator.heartbeat(cx, request, beat, out)
+        self.with_coordinator(node, |coordinator, context, actions| {
+            coordinator.heartbeat(context, request, heartbeat, actions)
         });
     }
 
-    /// The coordinator epoch if the node may act as the group's coordinator, else the reply that refers to
-    /// another node. None if the node is down.
-    pub(super) fn coordinates(
+    /// Returns the coordinator epoch if the node may act as the group's coordinator, and otherwise a reply that
+    /// redirects the caller. Returns `None` if the node is down.
+    pub(super) fn check_coordinator(
         &mut self,
         node: NodeId,
         group: usize,
-    ) -> Option<Result<quorate_types::CoordinatorEpoch, Reply>> {
+    ) -> Option<Result<CoordinatorEpoch, Reply>> {
         let clock = self.clock_of(node);
         let image = self.image_of(node)?;
         let id = self.groups.as_ref()?.ids[group].clone();
-        let host = self.host(node)?;
-        let checked = host
+        let host = self.group_host(node)?;
+        let result = host
             .coordinator
             .ensure_is_coordinator(&host.context(clock, &image), &id);
-        Some(checked.map_err(|error| match error {
-            GroupError::NotCoordinator { coordinator } => Reply::Elsewhere(coordinator),
-            _ => Reply::Elsewhere(None),
+        Some(result.map_err(|error| match error {
+            GroupError::NotCoordinator { coordinator } => Reply::NotCoordinator(coordinator),
+            _ => Reply::NotCoordinator(None),
         }))
     }
 
     fn perform_group_action(&mut self, node: NodeId, action: Action) {
         match action {
             Action::AnswerClassic { request, result } => {
-                if let Some(call) = self.answered(node, request) {
-                    trace!(self, None, "node {node} answers {call:?}: {result:?}");
+                if let Some(call) = self.take_pending_call(node, request) {
+                    note!(self, None, "node {node} answers {call:?}: {result:?}");
                     if !self.is_on_connection(call) {
-                        self.reply(call, Reply::Classic(result));
+                        self.send_reply(call, Reply::Classic(result));
                     } else if let Some(reply) = self.classic_response(node, call, result) {
-                        self.reply(call, reply);
+                        self.send_reply(call, reply);
                     }
                 }
             }
             Action::Propose { id, change } => {
-                let seen = self
+                let applied_index = self
                     .process(node)
                     .map_or(0, |process| self.quorum.log_index(process.image).get());
                 if let Some(groups) = &mut self.groups {
-                    groups.deletions.propose(&change, seen);
+                    groups.deletions.propose(&change, applied_index);
                 }
-                if let Some(host) = self.host(node) {
+                if let Some(host) = self.group_host(node) {
                     host.changes.push_back((id, change));
                 }
                 self.propose_soon(node);
             }
             Action::Answer { request, result } => {
-                let Some(call) = self.answered(node, request) else {
+                let Some(call) = self.take_pending_call(node, request) else {
                     return;
                 };
                 match &result {
                     Err(error) => {
-                        trace!(self, None, "node {node} refuses {call:?}: {error}");
+                        note!(self, None, "node {node} refuses {call:?}: {error}");
                         if let GroupError::UnknownMember(member) = error {
-                            self.judge_member(node, call, member);
+                            self.check_unknown_member(node, call, member);
                         }
                     }
                     Ok(answer) => {
-                        trace!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
+                        note!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
                     }
                 }
                 if !self.is_on_connection(call) {
-                    self.reply(call, Reply::Beat(result));
+                    self.send_reply(call, Reply::Heartbeat(result));
                 } else if let Some(reply) = self.consumer_response(node, call, result) {
-                    self.reply(call, reply);
+                    self.send_reply(call, reply);
                 }
             }
         }
     }
 
-    /// The call of a request that gets its answer.
-    fn answered(&mut self, node: NodeId, request: RequestId) -> Option<CallId> {
-        let call = self.host(node)?.requests.remove(&request);
+    /// Removes and returns the call that is waiting for the answer to a request.
+    fn take_pending_call(&mut self, node: NodeId, request: RequestId) -> Option<CallId> {
+        let call = self.group_host(node)?.requests.remove(&request);
         if call.is_none() {
             self.report_violation(None, format!("node {node} answers {request:?} again"));
         }
         call
     }
 
-    /// A member that has joined hears that it is unknown: a final answer (R18).
-    fn judge_member(&mut self, node: NodeId, call: CallId, member: &MemberId) {
+    /// Treats the answer that a joined member is unknown as a final answer (R18).
+    fn check_unknown_member(&mut self, node: NodeId, call: CallId, member: &MemberId) {
         let groups = self.groups.as_ref();
-        let asked = groups.and_then(|all| all.calls.get(&call));
-        let Some(CallBody::Beat(beat)) = asked.map(|sent| sent.body.clone()) else {
+        let request = groups.and_then(|groups| groups.calls.get(&call));
+        let Some(CallBody::Heartbeat(heartbeat)) = request.map(|request| request.body.clone())
+        else {
             return;
         };
         if let Some(image) = self.image_of(node)
-            && beat.epoch > GroupEpoch::ZERO
+            && heartbeat.epoch > GroupEpoch::ZERO
         {
-            let at = image.coordinator(&beat.group);
+            let shard = image.coordinator(&heartbeat.group);
             let answer = FinalAnswer::Member {
-                group: beat.group.clone(),
+                group: heartbeat.group.clone(),
                 member: member.clone(),
             };
-            self.prepare_final_answer(node, Tenure::Coordinator(beat.group, at), answer);
+            self.prepare_final_answer(node, Tenure::Coordinator(heartbeat.group, shard), answer);
         }
     }
 
     pub(super) fn propose_soon(&mut self, node: NodeId) {
         let process_id = self.process_id(node);
-        let Some(host) = self.host(node) else {
+        let Some(host) = self.group_host(node) else {
             return;
         };
         if !std::mem::replace(&mut host.proposal_scheduled, true)
@@ -291,15 +304,15 @@ impl World {
     }
 
     fn propose_for_groups(&mut self, node: NodeId) {
-        let Some(host) = self.host(node) else {
+        let Some(host) = self.group_host(node) else {
             return;
         };
         host.proposal_scheduled = false;
-        let upto = host.changes.len().min(AT_A_TIME);
-        let (ids, changes): (Vec<_>, Vec<_>) = host.changes.drain(..upto).unzip();
-        let upto = host.commits.len().min(AT_A_TIME);
-        let commits: Vec<(CallId, OffsetCommit)> = host.commits.drain(..upto).collect();
-        let more = !host.changes.is_empty() || !host.commits.is_empty();
+        let count = host.changes.len().min(MAX_PROPOSAL_ITEMS);
+        let (ids, changes): (Vec<_>, Vec<_>) = host.changes.drain(..count).unzip();
+        let count = host.commits.len().min(MAX_PROPOSAL_ITEMS);
+        let commits: Vec<(CallId, OffsetCommit)> = host.commits.drain(..count).collect();
+        let has_more = !host.changes.is_empty() || !host.commits.is_empty();
         if !changes.is_empty() {
             let purpose = ProposalPurpose::Groups(GroupProposal::Changes(ids));
             self.propose(node, purpose, None, Command::AlterGroups { changes });
@@ -310,12 +323,12 @@ impl World {
             let command = Command::CommitOffsets { commits: items };
             self.propose(node, purpose, None, command);
         }
-        if more {
+        if has_more {
             self.propose_soon(node);
         }
     }
 
-    /// Handles the outcome of a proposal; none if it is unknown.
+    /// Handles the outcome of a proposal, which is `None` if it is unknown.
     pub(crate) fn groups_proposal_done(
         &mut self,
         node: NodeId,
@@ -334,12 +347,14 @@ impl World {
         match proposed {
             GroupProposal::Changes(ids) => {
                 for (number, id) in (0..).zip(ids) {
-                    let result = outcome.map_or(ProposalResult::Unknown, |decided| {
-                        let code = refused_items(decided, number).next().map(|(_, code)| code);
-                        code.map_or(ProposalResult::Applied, ProposalResult::Refused)
-                    });
-                    self.with_coordinator(node, |coordinator, cx, out| {
-                        coordinator.on_proposal_result(cx, id, result, out)
+                    let result = match outcome.map(|outcome| refused_items(outcome, number).next())
+                    {
+                        None => ProposalResult::Unknown,
+                        Some(None) => ProposalResult::Applied,
+                        Some(Some((_, code))) => ProposalResult::Refused(code),
+                    };
+                    self.with_coordinator(node, |coordinator, context, actions| {
+                        coordinator.on_proposal_result(context, id, result, actions)
                     });
                 }
             }

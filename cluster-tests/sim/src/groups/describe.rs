@@ -37,8 +37,8 @@ pub(crate) fn describe_request(body: &CallBody) -> String {
 }
 
 pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
-    let described = changes.iter().map(|alter| {
-        let gone = alter.gone.iter().map(|id| format!(", {id} goes"));
+    let descriptions = changes.iter().map(|alter| {
+        let removals = alter.gone.iter().map(|id| format!(", {id} is removed"));
         let (kind, members) = match &alter.classic {
             Some(ClassicChange::Conversion(members)) => (", conversion", members),
             Some(ClassicChange::Generation(_)) => (", generation", &alter.members),
@@ -47,34 +47,38 @@ pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
             None => ("", &alter.members),
         };
         let members = members.iter().map(|change| {
-            let new = change.profile.as_ref().map_or("", |_| " says what it is");
+            let profile = change.profile.as_ref().map_or("", |_| " sets its profile");
             let parts = [
                 ("releases", &change.release),
-                ("is to give up", &change.revoke),
+                ("must revoke", &change.revoke),
                 ("gets", &change.assign),
             ];
-            let told: String = parts
+            let changes: String = parts
                 .iter()
                 .filter(|(_, ids)| !ids.is_empty())
-                .map(|(what, ids)| format!(" {what} {}", partition_names(*ids)))
+                .map(|(verb, ids)| format!(" {verb} {}", partition_names(*ids)))
                 .collect();
-            format!(", {}{new}{told}", change.member)
+            format!(", {}{profile}{changes}", change.member)
         });
-        let words: String = gone.chain(members).collect();
-        let (version, coordinator) = (alter.version, alter.coordinator_epoch);
-        let epoch = version.map_or_else(|| "new".to_owned(), |known| format!("at {}", known.epoch));
+        let details: String = removals.chain(members).collect();
+        let version = alter.version;
+        let coordinator = alter.coordinator_epoch;
+        let epoch = version.map_or_else(
+            || "new".to_owned(),
+            |version| format!("at {}", version.epoch),
+        );
         format!(
-            "{} {epoch} by coordinator epoch {coordinator}{kind}{words}",
+            "{} {epoch} by coordinator epoch {coordinator}{kind}{details}",
             alter.group
         )
     });
-    described.collect::<Vec<_>>().join("; ")
+    descriptions.collect::<Vec<_>>().join("; ")
 }
 
 pub(crate) fn describe_commits(commits: &[OffsetCommit]) -> String {
-    let described = commits.iter().map(|commit| {
+    let descriptions = commits.iter().map(|commit| {
         let by = commit.by.as_ref().map_or_else(
-            || "outside".to_owned(),
+            || "an operator".to_owned(),
             |by| {
                 format!(
                     "{} at {} #{:?}",
@@ -96,5 +100,5 @@ pub(crate) fn describe_commits(commits: &[OffsetCommit]) -> String {
             .collect();
         format!("{}: {by} commits{offsets}", commit.group)
     });
-    described.collect::<Vec<_>>().join("; ")
+    descriptions.collect::<Vec<_>>().join("; ")
 }

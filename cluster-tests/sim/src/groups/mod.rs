@@ -1,14 +1,16 @@
-//! Simulated consumer groups: the shipped coordinator in every broker's process, and programs with the shipped
-//! member and their own clocks. Messages are late, lost, repeated and reordered. Members crash, sleep, leave,
-//! come back, and give up revoked partitions slowly. In some runs, the first group has the Kafka consumers of `kafka/`.
+//! Simulated consumer groups.
 //!
-//! Only some runs have groups, and members draw from a random generator of their own. So this module
-//! changes no run without groups.
+//! Every broker runs the production coordinator, and every client runs the production member with a clock of its own.
+//! Messages are delayed, lost, duplicated and reordered. Members crash, pause, leave, rejoin, and are slow to release
+//! revoked partitions. In some runs, the first group has the Kafka consumers of `kafka/`.
+//!
+//! Only some runs have groups. They draw from a separate random number generator, so this module does not affect other
+//! runs.
 
 mod answers;
 mod calls;
 mod classic;
-mod classic_program;
+mod classic_client;
 mod coordinator;
 mod delivery;
 mod describe;
@@ -42,25 +44,25 @@ use super::invariants::{CommittedOffsets, Deletions, Generations};
 /// The number of the only group that may have Kafka consumers.
 pub(super) const KAFKA_GROUP: usize = 0;
 
-/// Events of groups. They do not count as steps, so that other faults strike as often as without groups.
+/// The events of groups. They do not count as steps, so that other faults are as frequent as in runs without groups.
 pub(super) enum GroupEvent {
     /// A member reads, sends its heartbeat and perhaps commits or leaves.
     MemberTurn {
-        seat: usize,
+        slot: usize,
         process_id: u64,
     },
     StartMember {
-        seat: usize,
+        slot: usize,
     },
-    /// A program has processed its records of a revoked partition.
+    /// A client has processed its records of a revoked partition.
     RevocationDone {
-        seat: usize,
+        slot: usize,
         process_id: u64,
         partition: TopicPartition,
     },
     /// A Kafka consumer has changed to its new assignment.
     Reconciled {
-        seat: usize,
+        slot: usize,
         process_id: u64,
     },
     CallArrives {
@@ -80,13 +82,13 @@ pub(super) enum GroupEvent {
         node: NodeId,
         process_id: u64,
     },
-    /// The quorum has told a node its last index, so that the node can serve a fetch of offsets.
+    /// The quorum has returned its last index to a node, which can now serve an offset fetch.
     ReadConfirmed {
         node: NodeId,
         process_id: u64,
         call: CallId,
     },
-    /// An operator asks for the deletion of a group, `tries` times in all.
+    /// An operator tries to delete a group, up to `tries` times.
     DeleteGroup {
         group: usize,
         tries: u32,
@@ -99,26 +101,35 @@ pub(super) enum GroupEvent {
 pub(super) struct RunningMembers {
     /// The group's last classic generation.
     pub(super) last_generation: GroupEpoch,
-    /// The last member that was removed or got a fatal error while its program was running.
+    /// The last member that was removed or got a fatal error while its client was running.
     pub(super) last_expelled: Option<MemberId>,
+}
+
+/// Who starts the next client in a slot whose client has stopped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartMode {
+    /// A supervisor, after a random delay.
+    Automatic,
+    /// Only `kafka/restarts.rs`.
+    Manual,
 }
 
 /// The state of a run's groups, apart from what their coordinators keep.
 pub(super) struct Groups {
     pub(super) rng: StdRng,
     pub(super) plan: GroupsPlan,
-    /// Those with members come first.
+    /// The IDs of the groups. Those with members come before the short-lived ones.
     pub(super) ids: Vec<GroupId>,
-    pub(super) seats: Vec<MemberSlot>,
+    pub(super) slots: Vec<MemberSlot>,
     pub(super) calls: BTreeMap<CallId, Call>,
     next_call: u64,
     next_request: u64,
-    /// Blocked connections: seat, node, and until when.
-    cuts: Vec<(usize, NodeId, Duration)>,
+    /// The blocked connections, each with its slot, its node, and the time until which it is blocked.
+    blocked_connections: Vec<(usize, NodeId, Duration)>,
     pub(super) offsets: CommittedOffsets,
     pub(super) deletions: Deletions,
     pub(super) generations: Generations,
-    /// What leaders of classic groups have assigned, with a part for each member.
+    /// The assignment plans of classic group leaders. Each plan has a list of partitions for each member.
     assignments: Vec<Vec<Vec<TopicPartition>>>,
     subscriptions: EncodedSubscriptions,
     last_connection: u64,
@@ -127,35 +138,34 @@ pub(super) struct Groups {
     pub(super) running: RunningMembers,
     /// The number of changes that were refused, and of proposals whose outcome is unknown.
     failed_proposals: u64,
-    /// Whether `kafka/restarts.rs` decides when programs start.
-    is_restarting: bool,
+    start_mode: StartMode,
 }
 
 impl Groups {
-    /// The groups of the seed's run; none for most seeds.
+    /// Draws the groups of the seed's run. Returns `None` for most seeds.
     pub(super) fn draw(seed: u64) -> Option<Box<Self>> {
         if !GroupsPlan::has_groups(seed) {
             return None;
         }
         let mut rng = StdRng::seed_from_u64(seed ^ 0x6772_6f75_7073);
         let plan = GroupsPlan::draw(seed, &mut rng);
-        let each = (0..plan.groups.len() + plan.short_lived).map(|number| {
+        let ids = (0..plan.groups.len() + plan.short_lived_groups).map(|number| {
             // Other runs have other names, which hash to other coordinators.
-            GroupId::new(&format!("group-{number}-{}", seed / 4 % 17)).expect("a good name")
+            GroupId::new(&format!("group-{number}-{}", seed / 4 % 17)).expect("the name is valid")
         });
-        let ids: Vec<GroupId> = each.collect();
+        let ids: Vec<GroupId> = ids.collect();
         let has_kafka = plan.groups[KAFKA_GROUP].kafka.is_some();
         let offsets = CommittedOffsets::except(has_kafka.then(|| ids[KAFKA_GROUP].clone()));
-        let seats = MemberSlot::all(&plan, &mut rng);
+        let slots = MemberSlot::all(&plan, &mut rng);
         Some(Box::new(Self {
             rng,
             plan,
             ids,
-            seats,
+            slots,
             calls: BTreeMap::new(),
             next_call: 0,
             next_request: 0,
-            cuts: Vec::new(),
+            blocked_connections: Vec::new(),
             offsets,
             deletions: Deletions::default(),
             generations: Generations::default(),
@@ -165,17 +175,17 @@ impl Groups {
             completions: BTreeMap::new(),
             running: RunningMembers::default(),
             failed_proposals: 0,
-            is_restarting: false,
+            start_mode: StartMode::Automatic,
         }))
     }
 
-    /// The seats of a group whose programs run or will start again.
-    pub(super) fn running_seats(&self, group: usize) -> impl Iterator<Item = &MemberSlot> {
-        let seats = self.seats.iter();
-        seats.filter(move |seat| seat.group == group && !seat.has_ended())
+    /// The slots of a group whose clients run or will start again.
+    pub(super) fn running_slots(&self, group: usize) -> impl Iterator<Item = &MemberSlot> {
+        let slots = self.slots.iter();
+        slots.filter(move |slot| slot.group == group && !slot.has_ended())
     }
 
-    pub(super) fn name_request(&mut self) -> RequestId {
+    pub(super) fn next_request_id(&mut self) -> RequestId {
         self.next_request += 1;
         RequestId(self.next_request)
     }

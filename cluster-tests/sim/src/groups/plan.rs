@@ -11,19 +11,18 @@ use super::{KAFKA_GROUP, KafkaPlan};
 use crate::environment::clock::ms;
 use crate::plan::SESSION_TIMEOUT;
 
-/// One run in `ONE_IN` has groups. One in `ONE_IN` of these deletes them, another one has a classic group, and a
-/// third one has more groups than allowed. The other runs stay as they were before there were groups: some of their
-/// seeds find the rarest injected bugs.
+/// One run in `ONE_IN` has groups. These runs are divided in the same ratio into four kinds, which delete groups, have
+/// a classic group, exceed the limit on groups, and have Kafka consumers.
 const ONE_IN: u64 = 4;
 
 #[derive(Debug, Clone)]
 pub(crate) struct GroupPlan {
     pub(super) members: usize,
     pub(super) assignor: Assignor,
-    /// Probability that a member is static.
-    pub(super) statics: f64,
-    pub(super) session: Duration,
-    pub(super) rebalance: Duration,
+    /// The probability that a member is static.
+    pub(super) static_rate: f64,
+    pub(super) session_timeout: Duration,
+    pub(super) rebalance_timeout: Duration,
     pub(super) is_classic: bool,
     /// Set if the group has Kafka consumers.
     pub(crate) kafka: Option<KafkaPlan>,
@@ -32,21 +31,21 @@ pub(crate) struct GroupPlan {
 #[derive(Debug, Clone)]
 pub(crate) struct GroupsPlan {
     pub(crate) groups: Vec<GroupPlan>,
-    /// Groups without members, in which programs commit once. Together there are more than
-    /// [`GroupTiming::max_groups`].
-    pub(super) short_lived: usize,
+    /// The number of additional groups without members, in which clients commit once. With them, there are more groups
+    /// than [`GroupTiming::max_groups`].
+    pub(super) short_lived_groups: usize,
     pub(super) timing: GroupTiming,
-    /// Probabilities that a message to or from a member is lost, slow or repeated.
-    pub(super) lost: f64,
-    pub(super) slow: f64,
-    pub(super) twice: f64,
-    /// Probability that a member takes long to give up a revoked partition.
-    pub(super) slow_to_give_up: f64,
-    /// Probabilities, each turn, that a member leaves or changes its topics.
-    pub(super) leaves: f64,
-    pub(super) changes_topics: f64,
-    /// All members of a group may stop at once, and an operator then deletes the group.
-    pub(super) deletes: bool,
+    /// The probabilities that a message to or from a member is lost, slow or duplicated.
+    pub(super) loss_rate: f64,
+    pub(super) slow_rate: f64,
+    pub(super) duplicate_rate: f64,
+    /// The probability that a member is slow to release a revoked partition.
+    pub(super) slow_revocation_rate: f64,
+    /// The probabilities, per turn, that a member leaves or changes its subscription.
+    pub(super) leave_rate: f64,
+    pub(super) resubscribe_rate: f64,
+    /// Whether all members of a group may stop at once, after which an operator deletes the group.
+    pub(super) has_deletions: bool,
     /// The longest gap between two faults of groups.
     pub(super) max_fault_gap: Duration,
     /// The largest drift of a member's clock, in parts per thousand.
@@ -67,37 +66,37 @@ impl GroupsPlan {
 
     /// Whether a classic group's messages are often slow, so that a commit may arrive in a later generation.
     pub(crate) fn has_slow_classic_group(&self) -> bool {
-        self.slow > 0.1 && self.groups.iter().any(|group| group.is_classic)
+        self.slow_rate > 0.1 && self.groups.iter().any(|group| group.is_classic)
     }
 
     /// Whether a group of gRPC members, some of them static, often exceeds its rebalance timeout.
     pub(crate) fn has_overdue_members(&self) -> bool {
         let group = &self.groups[0];
-        self.slow_to_give_up > 0.5
+        self.slow_revocation_rate > 0.5
             && group.kafka.is_none()
-            && group.statics > 0.0
-            && group.rebalance < ms(100)
+            && group.static_rate > 0.0
+            && group.rebalance_timeout < ms(100)
     }
 
     pub(super) fn draw(seed: u64, rng: &mut StdRng) -> Self {
         let count = if rng.random_bool(0.7) { 1 } else { 2 };
-        let each = (0..count).map(|_| GroupPlan {
+        let groups = (0..count).map(|_| GroupPlan {
             members: rng.random_range(2..=4),
             assignor: Assignor::ALL[rng.random_range(0..2)],
-            statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
-            session: ms(rng.random_range(60..200)),
-            rebalance: ms(rng.random_range(20..200)),
+            static_rate: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+            session_timeout: ms(rng.random_range(60..200)),
+            rebalance_timeout: ms(rng.random_range(20..200)),
             is_classic: false,
             kafka: None,
         });
-        let mut groups: Vec<GroupPlan> = each.collect();
+        let mut groups: Vec<GroupPlan> = groups.collect();
         if seed / ONE_IN % ONE_IN == 1 {
             groups.push(GroupPlan {
                 members: rng.random_range(2..=4),
                 assignor: Assignor::Range,
-                statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
-                session: ms(rng.random_range(150..300)),
-                rebalance: ms(rng.random_range(100..400)),
+                static_rate: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+                session_timeout: ms(rng.random_range(150..300)),
+                rebalance_timeout: ms(rng.random_range(100..400)),
                 is_classic: true,
                 kafka: None,
             });
@@ -111,17 +110,17 @@ impl GroupsPlan {
             groups[KAFKA_GROUP] = GroupPlan {
                 members: rng.random_range(3..=5),
                 assignor,
-                statics: [0.0, 0.3, 1.0][rng.random_range(0..3)],
-                session: ms(rng.random_range(150..300)),
-                rebalance: ms(rng.random_range(100..400)),
+                static_rate: [0.0, 0.3, 1.0][rng.random_range(0..3)],
+                session_timeout: ms(rng.random_range(150..300)),
+                rebalance_timeout: ms(rng.random_range(100..400)),
                 is_classic: false,
                 kafka: Some(KafkaPlan::draw(assignor, rng)),
             };
         }
         let pick = |rng: &mut StdRng, choices: [f64; 3]| choices[rng.random_range(0..3)];
-        let short_lived = if seed / ONE_IN % ONE_IN == 2 { 4 } else { 0 };
+        let short_lived_groups = if seed / ONE_IN % ONE_IN == 2 { 4 } else { 0 };
         let timing = GroupTiming {
-            max_groups: match short_lived {
+            max_groups: match short_lived_groups {
                 0 => GroupTiming::default().max_groups,
                 _ => groups.len() + 1,
             },
@@ -132,17 +131,17 @@ impl GroupsPlan {
         };
         Self {
             groups,
-            short_lived,
+            short_lived_groups,
             timing,
-            lost: pick(rng, [0.0, 0.02, 0.15]),
-            slow: pick(rng, [0.0, 0.05, 0.3]),
-            twice: pick(rng, [0.0, 0.1, 0.3]),
-            slow_to_give_up: pick(rng, [0.1, 0.5, 0.9]),
-            leaves: pick(rng, [0.0, 0.02, 0.06]),
-            changes_topics: pick(rng, [0.0, 0.03, 0.15]),
+            loss_rate: pick(rng, [0.0, 0.02, 0.15]),
+            slow_rate: pick(rng, [0.0, 0.05, 0.3]),
+            duplicate_rate: pick(rng, [0.0, 0.1, 0.3]),
+            slow_revocation_rate: pick(rng, [0.1, 0.5, 0.9]),
+            leave_rate: pick(rng, [0.0, 0.02, 0.06]),
+            resubscribe_rate: pick(rng, [0.0, 0.03, 0.15]),
             max_fault_gap: ms([25, 60, 150][rng.random_range(0..3)]),
             drift: [0, 30, 60][rng.random_range(0..3)],
-            deletes: (seed / ONE_IN).is_multiple_of(ONE_IN),
+            has_deletions: (seed / ONE_IN).is_multiple_of(ONE_IN),
         }
     }
 }

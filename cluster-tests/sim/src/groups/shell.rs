@@ -1,4 +1,4 @@
-//! The state of the broker's shell around the shipped coordinator.
+//! The state of the broker's shell around the production coordinator.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,25 +19,25 @@ pub(crate) enum GroupProposal {
 /// A process's coordinator, with its pending requests and proposals.
 pub(crate) struct GroupHost {
     pub(super) coordinator: Coordinator,
-    /// By the node's clock. As in the shipped process, the coordinator's time counts from here.
+    /// When the process started, by the node's clock. As in the server, the coordinator's time counts from here.
     pub(super) started_at: Duration,
-    /// When the last heartbeat that counts as answered was sent; zero before the first.
+    /// When the node sent the last heartbeat that counts as answered, or zero if there is none.
     pub(super) controller_contact: Duration,
     pub(super) requests: BTreeMap<RequestId, CallId>,
     pub(super) changes: VecDeque<(ProposalId, AlterGroup)>,
     pub(super) commits: VecDeque<(CallId, OffsetCommit)>,
-    /// Fetches of offsets, with the index that the image must reach first.
+    /// The waiting offset fetches, each with the index that the image must reach first.
     pub(super) reads: Vec<(usize, CallId)>,
     pub(super) proposal_scheduled: bool,
 }
 
 impl GroupHost {
-    /// The answer to the heartbeat that was sent at this time counts.
+    /// Records that the controller has answered the heartbeat that was sent at this time.
     pub(crate) fn record_contact(&mut self, sent: Duration) {
-        self.controller_contact = self.controller_contact.max(self.since(sent));
+        self.controller_contact = self.controller_contact.max(self.since_start(sent));
     }
 
-    pub(super) fn since(&self, clock: Duration) -> Duration {
+    pub(super) fn since_start(&self, clock: Duration) -> Duration {
         clock.saturating_sub(self.started_at)
     }
 
@@ -47,7 +47,7 @@ impl GroupHost {
         image: &'a Arc<MetadataImage>,
     ) -> Context<'a> {
         Context {
-            now: self.since(clock),
+            now: self.since_start(clock),
             controller_contact: self.controller_contact,
             image,
         }

@@ -11,11 +11,11 @@ pub trait Checker {
     fn name(&self) -> &'static str;
 
     /// # Errors
-    /// How the invariant is broken.
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String>;
+    /// A description of the violation.
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String>;
 }
 
-/// How an invariant is broken, and in which partition if it concerns one.
+/// The description of a violation, with its partition if it concerns one.
 pub type Violation = (Option<TopicPartition>, String);
 
 /// An entry of the metadata log that the quorum has applied.
@@ -25,7 +25,7 @@ pub struct AppliedEntry<'a> {
     pub envelope: &'a Envelope,
     pub at: LogId,
     pub outcome: &'a Outcome,
-    /// The same proposal was applied before, so this entry changes nothing.
+    /// Whether the same proposal was applied before, in which case this entry changes nothing.
     pub repeat: bool,
 }
 
@@ -35,6 +35,6 @@ pub trait EntryChecker {
     fn name(&self) -> &'static str;
 
     /// # Errors
-    /// How the rule is broken.
+    /// A description of the violation.
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation>;
 }

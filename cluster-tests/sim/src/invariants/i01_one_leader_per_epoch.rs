@@ -11,31 +11,29 @@ use crate::checks::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct OneLeaderPerEpoch {
+    /// The node and the log instance of each epoch's leader.
     leaders: BTreeMap<LeaderEpoch, (NodeId, u64)>,
 }
 
 impl Checker for OneLeaderPerEpoch {
     fn name(&self) -> &'static str {
-        "I1 one leader an epoch"
+        "I1 one leader per epoch"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         let Some(epoch) = replica.leading_epoch() else {
             return Ok(());
         };
-        let (first, process_id) = *self
-            .leaders
-            .entry(epoch)
-            .or_insert((node, replica.instance));
-        if (first, process_id) == (node, replica.instance) {
-            return Ok(());
+        let leader = (node, replica.instance);
+        let first_leader = *self.leaders.entry(epoch).or_insert(leader);
+        if first_leader != leader {
+            return Err(format!(
+                "epoch {epoch} has two leaders (node, log instance): {first_leader:?} and {leader:?}"
+            ));
         }
-        let now = replica.instance;
-        Err(format!(
-            "epoch {epoch}: node {node} in life {now} leads after node {first} in life {process_id}"
-        ))
+        Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! I2: below their high watermarks, all replicas hold the same bytes. Each replica is compared with
-//! everything that any replica ever held there, also with replicas that are gone.
+//! I2: below their high watermarks, all replicas have the same bytes. Each replica is compared with everything that any
+//! replica has ever had there, including replicas that no longer exist.
 //!
 //! Not verified: records below a log's start, and after an unclean election the batches from before it.
 
@@ -13,8 +13,9 @@ use crate::checks::observation::Observation;
 #[derive(Default)]
 pub(super) struct ReplicasAgree {
     acked_version: u64,
+    /// The end offset and the hash of each committed batch, by its base offset.
     committed: BTreeMap<u64, (u64, u64)>,
-    /// Process number, log generation, and the offset up to which the replica was compared.
+    /// Each replica's log instance and generation, and the offset up to which it was compared.
     compared: BTreeMap<NodeId, (u64, u64, u64)>,
 }
 
@@ -23,34 +24,37 @@ impl Checker for ReplicasAgree {
         "I2 replicas agree below their high watermarks"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
-        let (process_id, generation, from) = self.compared.get(&node).copied().unwrap_or_default();
-        let same = (process_id, generation) == (replica.instance, replica.generation);
-        let mut next = if same { from } else { 0 };
-        if self.acked_version != observed.acked_version {
-            self.acked_version = observed.acked_version;
+        let (instance, generation, compared_end) =
+            self.compared.get(&node).copied().unwrap_or_default();
+        let is_same_log = (instance, generation) == (replica.instance, replica.generation);
+        let mut next = if is_same_log { compared_end } else { 0 };
+        if self.acked_version != observation.acked_version {
+            self.acked_version = observation.acked_version;
             self.committed.clear();
         }
-        let begin = replica.batches.partition_point(|batch| batch.base < next);
-        for batch in &replica.batches[begin..] {
+        let first_index = replica.batches.partition_point(|batch| batch.base < next);
+        for batch in &replica.batches[first_index..] {
             if batch.end > replica.high_watermark {
                 break;
             }
             let base = batch.base;
             next = batch.end;
-            let before = observed.unclean.is_some_and(|u| batch.epoch < u.epoch);
-            if before || batch.end <= replica.log_start {
+            let predates_unclean_election = observation
+                .unclean
+                .is_some_and(|unclean| batch.epoch < unclean.epoch);
+            if predates_unclean_election || batch.end <= replica.log_start {
                 continue;
             }
-            let mine = (batch.end, batch.hash);
-            let known = *self.committed.entry(base).or_insert(mine);
-            if known != mine {
+            let actual = (batch.end, batch.hash);
+            let expected = *self.committed.entry(base).or_insert(actual);
+            if expected != actual {
                 return Err(format!(
-                    "offset {base}: node {node} has a batch up to {} of epoch {}, committed was another one up to {}",
-                    batch.end, batch.epoch, known.0
+                    "offset {base}: node {node} has a batch up to {} of epoch {}, but another one up to {} was committed",
+                    batch.end, batch.epoch, expected.0
                 ));
             }
         }

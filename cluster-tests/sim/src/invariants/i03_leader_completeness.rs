@@ -1,5 +1,5 @@
 //! I3: every batch acknowledged with `acks=all` is in the log of every later leader, at the offset that
-//! was acknowledged. An acknowledgement counts when the leader sends it.
+//! was acknowledged. An acknowledgment counts when the leader sends it.
 //!
 //! Not verified: batches that an unclean election lost.
 
@@ -10,55 +10,56 @@ use quorate_types::{LeaderEpoch, NodeId};
 use super::checker::Checker;
 use crate::checks::observation::Observation;
 
-/// Process number, log generation, leader epoch, `acked_version`.
+/// The log instance, log generation, leader epoch and `acked_version`.
 type LeaderVersion = (u64, u64, LeaderEpoch, u64);
 
 #[derive(Default)]
 pub(super) struct LeaderCompleteness {
-    /// For each leader, how many of the acknowledged batches were looked up in this version of its log.
-    looked_up: BTreeMap<NodeId, (LeaderVersion, usize)>,
+    /// For each leader, the number of acknowledged batches that were already found in this version of its log.
+    checked: BTreeMap<NodeId, (LeaderVersion, usize)>,
 }
 
 impl Checker for LeaderCompleteness {
     fn name(&self) -> &'static str {
-        "I3 every later leader holds what was acknowledged"
+        "I3 later leaders have all acknowledged batches"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        for (node, replica) in observed.replicas {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        for (node, replica) in observation.replicas {
             let Some(epoch) = replica.leading_epoch() else {
-                self.looked_up.remove(node);
+                self.checked.remove(node);
                 continue;
             };
-            let now = (
+            let version = (
                 replica.instance,
                 replica.generation,
                 epoch,
-                observed.acked_version,
+                observation.acked_version,
             );
-            let from = match self.looked_up.get(node) {
-                Some((then, count)) if *then == now => *count,
+            let checked_count = match self.checked.get(node) {
+                Some((checked_version, count)) if *checked_version == version => *count,
                 _ => 0,
             };
-            if from == observed.acked.len() {
+            if checked_count == observation.acked.len() {
                 continue;
             }
             // A former leader need not have batches that a later leader acknowledged.
-            if observed
+            if observation
                 .unclean
                 .is_some_and(|unclean| epoch < unclean.epoch)
             {
                 continue;
             }
-            let missing = observed.acked[from..]
+            let missing = observation.acked[checked_count..]
                 .iter()
                 .find(|acked| acked.epoch <= epoch && !replica.holds(acked));
             if let Some(acked) = missing {
                 return Err(format!(
-                    "node {node} leads at epoch {epoch} without what was acknowledged: {acked:?}"
+                    "node {node} leads at epoch {epoch} without the acknowledged batch {acked:?}"
                 ));
             }
-            self.looked_up.insert(*node, (now, observed.acked.len()));
+            self.checked
+                .insert(*node, (version, observation.acked.len()));
         }
         Ok(())
     }

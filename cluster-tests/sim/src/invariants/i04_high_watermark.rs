@@ -1,5 +1,5 @@
-//! I4: a leader's high watermark never falls within an epoch, and no consumer reads at or above it. A read from
-//! a follower ends at that follower's high watermark, and at one that a leader has reached (OPS-44).
+//! I4: a leader's high watermark never decreases within an epoch, and no consumer reads at or above it. A read from a
+//! follower goes neither beyond that follower's high watermark nor beyond one that a leader has reached (OPS-44).
 
 use std::collections::BTreeMap;
 
@@ -15,28 +15,28 @@ pub(super) struct HighWatermark {
 
 impl Checker for HighWatermark {
     fn name(&self) -> &'static str {
-        "I4 the high watermark never falls in an epoch and bounds every read"
+        "I4 the high watermark never decreases within an epoch and bounds every read"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        if let StepEvent::RecordsConsumed(consumed) = &observed.event {
-            let replica = &observed.replicas[&consumed.node];
-            if consumed.end > replica.high_watermark {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        if let StepEvent::RecordsConsumed(read) = &observation.event {
+            let replica = &observation.replicas[&read.node];
+            if read.end > replica.high_watermark {
                 return Err(format!(
-                    "node {} gave a consumer {}, its high watermark is {}",
-                    consumed.node, consumed.end, replica.high_watermark
+                    "node {} served a consumer up to {}, but its high watermark is {}",
+                    read.node, read.end, replica.high_watermark
                 ));
             }
 
             let committed = self.highest.values().max().copied().unwrap_or_default();
-            if consumed.end > committed {
+            if read.end > committed {
                 return Err(format!(
-                    "node {} gave a consumer {}, but leaders have committed only {committed}",
-                    consumed.node, consumed.end
+                    "node {} served a consumer up to {}, but leaders have committed only {committed}",
+                    read.node, read.end
                 ));
             }
         }
-        let Some((node, replica)) = observed.stepped_replica() else {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         let Some(epoch) = replica.leading_epoch() else {
@@ -45,7 +45,7 @@ impl Checker for HighWatermark {
         let highest = self.highest.entry(epoch).or_default();
         if replica.high_watermark < *highest {
             return Err(format!(
-                "node {node}, epoch {epoch}: from {highest} to {}",
+                "node {node}, epoch {epoch}: it decreased from {highest} to {}",
                 replica.high_watermark
             ));
         }

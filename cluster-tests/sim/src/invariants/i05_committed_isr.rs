@@ -1,6 +1,6 @@
 //! I5: the committed ISR is a subset of the maximal ISR of the leader that it names.
 //!
-//! Not verified: a leader that has not heard of its epoch yet.
+//! Not verified: a leader that has not learned of its epoch yet.
 
 use quorate_replication::Status;
 
@@ -14,14 +14,14 @@ impl Checker for CommittedIsr {
         "I5 the committed ISR is within the leader's maximal ISR"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some(committed) = observed.committed else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some(registration) = observation.registration else {
             return Ok(());
         };
-        let Some(node) = committed.leader else {
+        let Some(node) = registration.leader else {
             return Ok(());
         };
-        let Some(replica) = observed.replicas.get(&node) else {
+        let Some(replica) = observation.replicas.get(&node) else {
             return Ok(());
         };
         let Status::Leader {
@@ -30,13 +30,13 @@ impl Checker for CommittedIsr {
         else {
             return Ok(());
         };
-        let outside = committed
+        let missing_member = registration
             .isr
             .iter()
             .find(|member| !maximal_isr.contains(member));
-        match outside {
-            Some(member) if *epoch == committed.leader_epoch => Err(format!(
-                "node {member} is committed, node {node} at epoch {epoch} counts {maximal_isr:?}"
+        match missing_member {
+            Some(member) if *epoch == registration.leader_epoch => Err(format!(
+                "node {member} is in the committed ISR, but leader {node} of epoch {epoch} has {maximal_isr:?}"
             )),
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! I6: leader epochs never fall along a log, and its offsets have no gap.
+//! I6: leader epochs never decrease along a log, and its offsets have no gap.
 //!
 //! Not verified: the epoch cache, except through R4.
 
@@ -11,14 +11,14 @@ pub(super) struct MonotonicEpochs;
 
 impl Checker for MonotonicEpochs {
     fn name(&self) -> &'static str {
-        "I6 epochs never fall along a log"
+        "I6 epochs never decrease along a log"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
-        let first = replica.known.saturating_sub(1);
+        let first = replica.previous_batch_count.saturating_sub(1);
         for pair in replica.batches[first..].windows(2) {
             let [last, batch] = pair else { continue };
             if last.epoch > batch.epoch || last.end != batch.base {
@@ -33,7 +33,7 @@ impl Checker for MonotonicEpochs {
             Ok(())
         } else {
             Err(format!(
-                "node {node}: holds up to {end}, says {}",
+                "node {node} has batches up to {end}, but reports the log end {}",
                 replica.log_end
             ))
         }

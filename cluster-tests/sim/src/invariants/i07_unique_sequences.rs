@@ -1,4 +1,4 @@
-//! I7: no producer's sequence is in a log twice.
+//! I7: no sequence number of a producer appears twice in a log.
 //!
 //! Not verified: producers whose state was evicted (a run has too few), batches that retention has deleted, and batches
 //! below the start of a leader whose log was empty after an unclean election (TS-20). That leader knows no producer, but a
@@ -12,7 +12,7 @@ use quorate_types::NodeId;
 use super::checker::Checker;
 use crate::checks::observation::Observation;
 
-/// Producer id, epoch, base sequence.
+/// The producer's ID, its epoch and the base sequence.
 type SequenceStart = (u64, u16, u32);
 
 #[derive(Default)]
@@ -25,11 +25,11 @@ pub(super) struct UniqueSequences {
 /// The part of a log that was checked.
 #[derive(Default)]
 struct ScannedLog {
-    /// Process number and log generation.
+    /// The log instance and generation.
     identity: (u64, u64),
-    batches: usize,
+    batch_count: usize,
     /// The base offset of each sequence.
-    has: BTreeMap<SequenceStart, u64>,
+    base_offsets: BTreeMap<SequenceStart, u64>,
 }
 
 impl Checker for UniqueSequences {
@@ -37,14 +37,14 @@ impl Checker for UniqueSequences {
         "I7 no sequence twice in a log"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         if let Status::Leader {
             epoch, epoch_start, ..
         } = replica.status
-            && observed
+            && observation
                 .unclean
                 .is_some_and(|unclean| unclean.epoch <= epoch)
             && epoch_start.get() == replica.log_start
@@ -55,20 +55,23 @@ impl Checker for UniqueSequences {
         let identity = (replica.instance, replica.generation);
         let scanned = self.logs.entry(node).or_default();
         if scanned.identity != identity {
-            // Another process or a truncated log: check it from the start.
+            // The log was reopened or truncated, so check it from the start.
             *scanned = ScannedLog {
                 identity,
                 ..ScannedLog::default()
             };
         }
-        let new = replica.batches.get(scanned.batches..).unwrap_or_default();
-        scanned.batches = replica.batches.len();
-        for batch in new {
+        let new_batches = replica
+            .batches
+            .get(scanned.batch_count..)
+            .unwrap_or_default();
+        scanned.batch_count = replica.batches.len();
+        for batch in new_batches {
             if let Some(producer) = batch.producer
-                && let Some(first) = scanned.has.insert(producer, batch.base)
-                && first >= replica.log_start.max(self.forgotten_below)
+                && let Some(first_offset) = scanned.base_offsets.insert(producer, batch.base)
+                && first_offset >= replica.log_start.max(self.forgotten_below)
             {
-                return Err(format!("node {node} has it again: {batch:?}"));
+                return Err(format!("node {node} has a duplicate: {batch:?}"));
             }
         }
         Ok(())

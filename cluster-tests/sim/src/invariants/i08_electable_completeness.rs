@@ -1,5 +1,5 @@
-//! I8: every member of the committed ISR or ELR, which could be elected, holds every acknowledged batch;
-//! on its disk, if the registration says `fsync_established`.
+//! I8: every replica that can be elected, which is every member of the committed ISR or ELR, has every acknowledged
+//! batch. If the registration says `fsync_established`, the batch must be on its disk.
 //!
 //! Not verified: members whose process is down (they are checked when it is back); members that have not
 //! registered since they may have lost records, as the registration reports that (R9); batches that an
@@ -7,74 +7,91 @@
 
 use std::collections::BTreeMap;
 
+use quorate_metadata::Registration;
 use quorate_types::NodeId;
 
 use super::checker::Checker;
 use crate::checks::observation::{AckedBatch, Observation};
 
-/// Process number, log generation, `acked_version`.
+/// The log instance, log generation and `acked_version`.
 type ReplicaVersion = (u64, u64, u64);
+
+/// How many of the acknowledged batches were already found in one version of a replica's log.
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    version: ReplicaVersion,
+    in_log: usize,
+    on_disk: usize,
+}
 
 #[derive(Default)]
 pub(super) struct ElectableCompleteness {
-    /// For each replica, how many of the acknowledged batches were looked up in this version of its log,
-    /// and how many of them on its disk.
-    looked_up: BTreeMap<NodeId, (ReplicaVersion, usize, usize)>,
+    progress: BTreeMap<NodeId, Progress>,
 }
 
 impl Checker for ElectableCompleteness {
     fn name(&self) -> &'static str {
-        "I8 whoever could be elected holds what was acknowledged"
+        "I8 electable replicas have all acknowledged batches"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some(committed) = observed.committed else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some(registration) = observation.registration else {
             return Ok(());
         };
-        for (node, replica) in observed.replicas {
-            let electable = committed.isr.contains(node) || committed.elr.contains(node);
-            let unreported =
-                replica.unreported.damage || observed.page_cache && replica.unreported.cache;
-            if !electable || unreported {
-                self.looked_up.remove(node);
+        let Registration { isr, elr, .. } = registration;
+
+        for (node, replica) in observation.replicas {
+            let is_electable = isr.contains(node) || elr.contains(node);
+            let has_unreported_loss =
+                replica.unreported.damage || observation.page_cache && replica.unreported.cache;
+            if !is_electable || has_unreported_loss {
+                self.progress.remove(node);
                 continue;
             }
-            let now = (replica.instance, replica.generation, observed.acked_version);
-            let fresh = (now, 0, 0);
-            let found = self.looked_up.get(node).copied();
-            let known = found.filter(|(then, ..)| *then == now).unwrap_or(fresh);
-            let (_, held, mut on_disk) = known;
-            if let Some(acked) = observed.acked[held..]
-                .iter()
-                .find(|acked| !replica.holds(acked))
-            {
+
+            let version = (
+                replica.instance,
+                replica.generation,
+                observation.acked_version,
+            );
+            let progress = self.progress.entry(*node).or_default();
+            if progress.version != version {
+                *progress = Progress {
+                    version,
+                    ..Progress::default()
+                };
+            }
+
+            let mut unchecked = observation.acked[progress.in_log..].iter();
+            if let Some(acked) = unchecked.find(|acked| !replica.holds(acked)) {
                 return Err(format!(
-                    "node {node} is in {:?}/{:?} without {acked:?}; its log ends at {}",
-                    committed.isr, committed.elr, replica.log_end
+                    "node {node} is in ISR {isr:?} or ELR {elr:?} without {acked:?}; its log ends at {}",
+                    replica.log_end
                 ));
             }
-            if observed.page_cache {
-                on_disk = 0;
-            } else {
-                let mut unsure = observed.acked[on_disk..].iter();
-                // The elected leader has synced the batches of older epochs, but `flushed` rises only with
-                // the next flush.
-                let before = |acked: &AckedBatch| {
-                    observed
-                        .unclean
-                        .is_some_and(|unclean| acked.epoch < unclean.epoch)
-                };
-                let unsynced = |acked: &&AckedBatch| replica.flushed < acked.end && !before(acked);
-                if let Some(acked) = unsure.find(unsynced) {
-                    return Err(format!(
-                        "node {node} is in {:?}/{:?}, its disk has up to {}: {acked:?}",
-                        committed.isr, committed.elr, replica.flushed
-                    ));
-                }
-                on_disk = observed.acked.len();
+            progress.in_log = observation.acked.len();
+
+            if observation.page_cache {
+                progress.on_disk = 0;
+                continue;
             }
-            self.looked_up
-                .insert(*node, (now, observed.acked.len(), on_disk));
+
+            // A leader that was elected uncleanly has synced the batches of older epochs, but `flushed` advances only with its
+            // next flush.
+            let unclean_epoch = observation.unclean.map(|election| election.epoch);
+            let is_unsynced = |acked: &&AckedBatch| {
+                replica.flushed < acked.end && Some(acked.epoch) >= unclean_epoch
+            };
+            if let Some(acked) = observation.acked[progress.on_disk..]
+                .iter()
+                .find(is_unsynced)
+            {
+                return Err(format!(
+                    "node {node} is in ISR {isr:?} or ELR {elr:?}, but has flushed only up to {}: {acked:?}",
+                    replica.flushed
+                ));
+            }
+            progress.on_disk = observation.acked.len();
         }
         Ok(())
     }

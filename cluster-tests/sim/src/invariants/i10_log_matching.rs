@@ -1,5 +1,5 @@
-//! I10: batches with the same epoch and offset have the same bytes, on all replicas and at all times, also
-//! after a truncation or a power loss.
+//! I10: batches with the same epoch and offset have the same bytes, on all replicas and at all times, even after a
+//! truncation or a power loss.
 //!
 //! Not verified: batches that were appended and truncated within one step.
 
@@ -12,25 +12,26 @@ use crate::checks::observation::Observation;
 
 #[derive(Default)]
 pub(super) struct LogMatching {
-    places: BTreeMap<(LeaderEpoch, u64), u64>,
+    /// The hash of each batch, by its epoch and base offset.
+    hashes: BTreeMap<(LeaderEpoch, u64), u64>,
 }
 
 impl Checker for LogMatching {
     fn name(&self) -> &'static str {
-        "I10 one batch an (epoch, offset)"
+        "I10 an epoch and an offset identify one batch"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         for batch in replica.new_batches() {
-            let known = self
-                .places
+            let first_hash = self
+                .hashes
                 .entry((batch.epoch, batch.base))
                 .or_insert(batch.hash);
-            if *known != batch.hash {
-                return Err(format!("node {node} has another one: {batch:?}"));
+            if *first_hash != batch.hash {
+                return Err(format!("node {node} has a different batch: {batch:?}"));
             }
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! I11: records that a replica reports as flushed survive a power loss, by the content of its files and
-//! of the journal.
+//! I11: records that a replica reports as flushed survive a power loss. This is checked against the durable contents of
+//! its files and of the journal.
 //!
 //! Not verified: disks that lie about a sync.
 
@@ -10,22 +10,22 @@ pub(super) struct FlushDurability;
 
 impl Checker for FlushDurability {
     fn name(&self) -> &'static str {
-        "I11 flushed is on the disk"
+        "I11 flushed records are on disk"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let Some((node, replica)) = observed.stepped_replica() else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         if replica.flushed > replica.log_end {
             return Err(format!(
-                "node {node}: flushed to {}, the log ends at {}",
+                "node {node}: flushed to {}, but the log ends at {}",
                 replica.flushed, replica.log_end
             ));
         }
-        match replica.durable {
-            Some(durable) if durable < replica.flushed => Err(format!(
-                "node {node}: flushed to {}, the disk has up to {durable}",
+        match replica.durable_end {
+            Some(durable_end) if durable_end < replica.flushed => Err(format!(
+                "node {node}: flushed to {}, but the disk has records only up to {durable_end}",
                 replica.flushed
             )),
             _ => Ok(()),

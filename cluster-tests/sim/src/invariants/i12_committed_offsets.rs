@@ -1,5 +1,5 @@
-//! I12: committed offsets fall only by a reset or a deletion. An older commit never replaces a newer one,
-//! acknowledged commits stay, and a fetch from the coordinator returns at least the offsets acknowledged
+//! I12: committed offsets decrease only by a reset or a deletion. An older commit never replaces a newer one,
+//! acknowledged commits are kept, and a fetch from the coordinator returns at least the offsets that were acknowledged
 //! before it was sent. A reset is accepted only while the group has no members.
 //!
 //! Not verified: the leader epochs, times and metadata of commits, members that seek back, expiry, and the group with
@@ -16,7 +16,7 @@ use super::checker::{AppliedEntry, Violation};
 
 const NAME: &str = "I12 committed offsets";
 
-/// No simulated client commits an end of the log.
+/// The offset of a committed position. Simulated clients never commit a symbolic position such as the end of the log.
 pub(crate) fn committed_offset(position: CommittedPosition) -> u64 {
     match position {
         CommittedPosition::Offset(offset) => offset.get(),
@@ -27,7 +27,7 @@ pub(crate) fn committed_offset(position: CommittedPosition) -> u64 {
 #[derive(Default)]
 pub(crate) struct CommittedOffsets {
     acknowledged: BTreeMap<(GroupId, TopicPartition), u64>,
-    /// Offsets that were reset: acknowledgements from before may arrive late, so these are not checked.
+    /// Offsets that were reset. They are not checked, because acknowledgments of earlier commits may still arrive.
     reset: BTreeSet<(GroupId, TopicPartition)>,
     unchecked: Option<GroupId>,
 }
@@ -41,10 +41,10 @@ impl CommittedOffsets {
         }
     }
 
-    /// The highest acknowledged offset; 0 if there is none.
+    /// The highest acknowledged offset, or 0 if there is none.
     pub(crate) fn acknowledged(&self, group: &GroupId, id: &TopicPartition) -> u64 {
-        let known = self.acknowledged.get(&(group.clone(), *id));
-        known.copied().unwrap_or_default()
+        let offset = self.acknowledged.get(&(group.clone(), *id));
+        offset.copied().unwrap_or_default()
     }
 
     /// Forgets the acknowledged commits, because a recovery may have lost them (OPS-45).
@@ -65,37 +65,39 @@ impl CommittedOffsets {
         if self.unchecked.as_ref() == Some(&commit.group) {
             return Ok(());
         }
-        let place = (commit.group.clone(), item.partition);
-        let gone =
+        let key = (commit.group.clone(), item.partition);
+        let is_deleted =
             image.partition(&item.partition).is_none() || image.group(&commit.group).is_none();
-        let Some(offset) = item
-            .offset
-            .map(committed_offset)
-            .filter(|_| !gone && !self.reset.contains(&place))
-        else {
+        if is_deleted || self.reset.contains(&key) {
+            return Ok(());
+        }
+        let Some(offset) = item.offset.map(committed_offset) else {
             return Ok(());
         };
+
         let offsets = image.offsets(&commit.group);
         let committed = offsets
             .get(&item.partition)
             .map(|stored| committed_offset(stored.offset));
         if commit.by.is_some() && committed < Some(offset) {
-            let why = format!("{NAME}: {offset} is acknowledged, committed is {committed:?}");
-            return Err((Some(item.partition), why));
+            let reason = format!(
+                "{NAME}: {offset} is acknowledged, but the committed offset is {committed:?}"
+            );
+            return Err((Some(item.partition), reason));
         }
         // The same entry has evicted the group and created it again.
         if committed.is_none() {
             return Ok(());
         }
-        let known = self.acknowledged.entry(place).or_default();
-        *known = (*known).max(offset);
+        let highest = self.acknowledged.entry(key).or_default();
+        *highest = (*highest).max(offset);
         Ok(())
     }
 
     /// # Errors
-    /// An offset that fell without a reset or a deletion.
+    /// An offset has decreased without a reset or a deletion.
     pub(crate) fn check_entry(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
-        let mut concerned = match &entry.envelope.commands[..] {
+        let mut affected_groups = match &entry.envelope.commands[..] {
             [Command::AlterGroups { changes }] => {
                 changes.iter().map(|change| &change.group).collect()
             }
@@ -111,28 +113,30 @@ impl CommittedOffsets {
             _ => BTreeSet::new(),
         };
         if let [Command::CommitOffsets { commits }] = &entry.envelope.commands[..] {
-            self.set_twice(commits);
+            self.forget_double_resets(commits);
         }
         // A new group may have replaced an idle one, which the command does not name.
         let groups = entry.before.groups().keys();
-        concerned.extend(groups.filter(|id| is_deleted(entry, id)));
-        concerned.retain(|id| self.unchecked.as_ref() != Some(*id));
-        for id in concerned {
-            let (before, after) = (entry.before.offsets(id), entry.after.offsets(id));
+        affected_groups.extend(groups.filter(|id| is_deleted(entry, id)));
+        affected_groups.retain(|id| self.unchecked.as_ref() != Some(*id));
+        for id in affected_groups {
+            let before = entry.before.offsets(id);
+            let after = entry.after.offsets(id);
             self.check_offsets(entry, id, &before, &after)?;
         }
         Ok(())
     }
 
-    /// Forgets offsets that one entry resets twice: the first reset is acknowledged, but replaced already.
-    fn set_twice(&mut self, commits: &[OffsetCommit]) {
-        let mut set = BTreeSet::new();
+    /// Stops checking offsets that one entry resets twice, because the first reset is already replaced when it is
+    /// acknowledged.
+    fn forget_double_resets(&mut self, commits: &[OffsetCommit]) {
+        let mut keys = BTreeSet::new();
         for commit in commits.iter().filter(|commit| commit.by.is_none()) {
             for item in &commit.offsets {
-                let place = (commit.group.clone(), item.partition);
-                if !set.insert(place.clone()) {
-                    self.acknowledged.remove(&place);
-                    self.reset.insert(place);
+                let key = (commit.group.clone(), item.partition);
+                if !keys.insert(key.clone()) {
+                    self.acknowledged.remove(&key);
+                    self.reset.insert(key);
                 }
             }
         }
@@ -145,47 +149,47 @@ impl CommittedOffsets {
         before: &Offsets,
         after: &Offsets,
     ) -> Result<(), Violation> {
-        let deleted = is_deleted(entry, id);
+        let was_deleted = is_deleted(entry, id);
         let had_members = entry
             .before
             .group(id)
             .is_some_and(|group| !group.members.is_empty());
         for (partition, committed) in before {
-            let was = committed_offset(committed.offset);
-            let now = after.get(partition);
-            if now.is_some_and(|current| committed_offset(current.offset) >= was) {
+            let old_offset = committed_offset(committed.offset);
+            let new_commit = after.get(partition);
+            if new_commit.is_some_and(|current| committed_offset(current.offset) >= old_offset) {
                 continue;
             }
-            if !deleted && (had_members || !is_reset(entry, id, partition)) {
-                let why = format!("{NAME}: {id} falls from {was} to {now:?}");
-                return Err((Some(*partition), why));
+            if !was_deleted && (had_members || !is_reset(entry, id, partition)) {
+                let reason = format!("{NAME}: {id} decreases from {old_offset} to {new_commit:?}");
+                return Err((Some(*partition), reason));
             }
-            let place = (id.clone(), *partition);
-            self.acknowledged.remove(&place);
-            self.reset.insert(place);
+            let key = (id.clone(), *partition);
+            self.acknowledged.remove(&key);
+            self.reset.insert(key);
         }
         Ok(())
     }
 
-    /// A partition for which a fetch returned less than its floor, the offset acknowledged before.
-    pub(crate) fn too_low(
+    /// Finds a partition for which a fetch has returned less than the offset that was acknowledged before the fetch.
+    pub(crate) fn find_stale_offset(
         &self,
         group: &GroupId,
-        asked: &BTreeMap<TopicPartition, u64>,
-        told: &BTreeMap<TopicPartition, u64>,
+        min_offsets: &BTreeMap<TopicPartition, u64>,
+        fetched: &BTreeMap<TopicPartition, u64>,
     ) -> Option<(TopicPartition, String)> {
-        let low = asked.iter().find(|(id, floor)| {
-            let known = self.acknowledged.contains_key(&(group.clone(), **id));
-            let reset = self.reset.contains(&(group.clone(), **id));
-            known && !reset && told.get(id).copied().unwrap_or_default() < **floor
-        });
-        low.map(|(id, floor)| {
-            let why = format!(
-                "{NAME}: {floor} was acknowledged, a read tells {:?}",
-                told.get(id)
-            );
-            (*id, why)
-        })
+        for (id, min_offset) in min_offsets {
+            let key = (group.clone(), *id);
+            let is_checked = self.acknowledged.contains_key(&key) && !self.reset.contains(&key);
+            let offset = fetched.get(id);
+            if is_checked && offset.copied().unwrap_or_default() < *min_offset {
+                let reason = format!(
+                    "{NAME}: {min_offset} was acknowledged, but a fetch returns {offset:?}"
+                );
+                return Some((*id, reason));
+            }
+        }
+        None
     }
 }
 
@@ -199,10 +203,10 @@ fn is_reset(entry: &AppliedEntry<'_>, id: &GroupId, partition: &TopicPartition) 
     let [Command::CommitOffsets { commits }] = &entry.envelope.commands[..] else {
         return false;
     };
-    let outside = commits
+    let resets = commits
         .iter()
         .filter(|commit| commit.group == *id && commit.by.is_none());
-    outside
+    resets
         .flat_map(|commit| &commit.offsets)
         .any(|item| item.partition == *partition)
 }

@@ -13,7 +13,7 @@ pub(super) struct MoveSafety;
 
 impl EntryChecker for MoveSafety {
     fn name(&self) -> &'static str {
-        "I17 moves harm nothing"
+        "I17 moves are safe"
     }
 
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
@@ -27,28 +27,31 @@ impl EntryChecker for MoveSafety {
             else {
                 continue;
             };
-            let harm =
-                || harm_of_command(before, after, &topic.settings).filter(|_| is_about_replicas);
-            if let Some(wrong) = early_end(before, after, &topic.settings).or_else(harm) {
-                return Err((Some(*id), format!("{wrong}: {before:?} became {after:?}")));
+            let mut reason = why_ended_too_early(before, after, &topic.settings);
+            if is_about_replicas {
+                reason = reason.or_else(|| why_command_is_unsafe(before, after, &topic.settings));
+            }
+            if let Some(reason) = reason {
+                return Err((Some(*id), format!("{reason}: {before:?} became {after:?}")));
             }
         }
         Ok(())
     }
 }
 
+/// Whether a partition accepts writes with `acks=all`.
 pub(super) fn is_writable(registration: &Registration, settings: &TopicSettings) -> bool {
     registration.leader.is_some()
         && registration.isr.len() >= registration.effective_min_isr(settings)
 }
 
-fn early_end(
+fn why_ended_too_early(
     before: &Registration,
     after: &Registration,
     settings: &TopicSettings,
 ) -> Option<&'static str> {
-    let was_there = |node: NodeId| before.nodes_before().any(|old| old == node);
-    let has_cut = before
+    let was_replica = |node: NodeId| before.nodes_before().any(|old| old == node);
+    let has_dropped_electable = before
         .nodes()
         .any(|node| before.is_electable(node) && !after.has_replica(node));
     if before.nodes().any(|node| !after.has_replica(node))
@@ -56,18 +59,19 @@ fn early_end(
     {
         Some("a replica has left in the same leader epoch")
     } else if after.moving.is_some() {
-        has_cut.then_some("an electable replica has left before the end")
+        has_dropped_electable.then_some("an electable replica has left before the end")
     } else if after
         .nodes()
-        .any(|node| !was_there(node) && !after.isr.contains(&node))
+        .any(|node| !was_replica(node) && !after.isr.contains(&node))
     {
         Some("an added replica is not in sync")
     } else {
-        (has_cut && !is_writable(after, settings)).then_some("too few replicas are left")
+        (has_dropped_electable && !is_writable(after, settings))
+            .then_some("too few replicas are left")
     }
 }
 
-fn harm_of_command(
+fn why_command_is_unsafe(
     before: &Registration,
     after: &Registration,
     settings: &TopicSettings,
@@ -80,7 +84,7 @@ fn harm_of_command(
     } else if is_writable(before, settings) && !is_writable(after, settings) {
         Some("the partition refuses writes")
     } else {
-        let needed = in_sync.count().min(after.replication_factor());
-        (after.isr.len() < needed).then_some("fewer replicas are in sync")
+        let min_in_sync = in_sync.count().min(after.replication_factor());
+        (after.isr.len() < min_in_sync).then_some("fewer replicas are in sync")
     }
 }

@@ -21,8 +21,9 @@ pub(crate) const NAME: &str = "I27 only the settings remove records";
 /// A batch as its leader appended it, and what the settings have allowed since.
 struct ProtectedBatch {
     batch: Batch,
-    /// Its age counts from its timestamp, or from its append if that is earlier or if the leader has chosen the timestamp.
-    born_at: Timestamp,
+    /// The time from which its age counts. This is its timestamp, or the time of its append if that is earlier or if
+    /// the leader has chosen the timestamp.
+    created_at: Timestamp,
     may_compact: bool,
     may_delete: bool,
 }
@@ -44,7 +45,7 @@ pub(crate) struct RetentionSafety {
     /// A client has asked to delete the records below this offset.
     pub(crate) requested_start: Offset,
     highest_start: Offset,
-    /// By how many milliseconds the nodes may overestimate an age, because the cluster time reaches them late.
+    /// The number of milliseconds by which nodes may overestimate an age, because the cluster time reaches them late.
     pub(crate) time_lag_ms: u64,
     /// When `retention.bytes` was last in force.
     size_limit_at: Option<Timestamp>,
@@ -55,18 +56,18 @@ impl RetentionSafety {
         self.requested_start = self.requested_start.max(start);
     }
 
-    /// Notes what these settings allow now. Call it with the old and the new settings whenever they change.
+    /// Records which removals these settings allow now. Call it with the old and the new settings whenever they change.
     pub(crate) fn allow(&mut self, settings: &TopicSettings, now: Timestamp) {
         if settings.cleanup.deletes && settings.retention_bytes.is_some() {
             self.size_limit_at = Some(now);
         }
         // R21 lets this limit apply for a session longer, by a clock that may be slow.
         let grace_ms = (SESSION_TIMEOUT * 9 / 8).as_millis() as i64;
-        let is_recent = |at: Timestamp| now.millis() - at.millis() <= grace_ms;
+        let is_recent = |time: Timestamp| now.millis() - time.millis() <= grace_ms;
         let has_size_limit = self.size_limit_at.is_some_and(is_recent);
 
         for protected in self.batches.values_mut() {
-            let age = now.millis().abs_diff(protected.born_at.millis()) + self.time_lag_ms;
+            let age = now.millis().abs_diff(protected.created_at.millis()) + self.time_lag_ms;
             protected.may_compact |=
                 settings.cleanup.compacts && age >= settings.min_compaction_lag_ms;
 
@@ -80,7 +81,7 @@ impl RetentionSafety {
     /// Checks a replica after a step. `settings` are the latest committed ones.
     ///
     /// # Errors
-    /// The batch that the replica should still have.
+    /// The replica has removed a batch that it should still have.
     pub(crate) fn check(
         &mut self,
         node: NodeId,
@@ -95,7 +96,7 @@ impl RetentionSafety {
         };
         let (range, batches) = self.read_unchecked(node, log);
         for batch in &batches {
-            self.note_batch(batch, leader_epoch, now);
+            self.protect_if_new(batch, leader_epoch, now);
         }
         self.allow(settings, now);
         self.highest_start = self.highest_start.max(log.log_start());
@@ -150,7 +151,7 @@ impl RetentionSafety {
     }
 
     /// Starts to protect a batch if the leader of `leader_epoch` has just appended it.
-    fn note_batch(&mut self, batch: &Batch, leader_epoch: Option<LeaderEpoch>, now: Timestamp) {
+    fn protect_if_new(&mut self, batch: &Batch, leader_epoch: Option<LeaderEpoch>, now: Timestamp) {
         let epoch = batch.leader_epoch();
         let epoch_end = self.epoch_ends.entry(epoch).or_default();
         if batch.base_offset() < *epoch_end {
@@ -160,13 +161,13 @@ impl RetentionSafety {
         *epoch_end = batch.end_offset();
         if leader_epoch == Some(epoch) {
             let header = batch.header();
-            let born_at = match header.timestamp_type {
+            let created_at = match header.timestamp_type {
                 TimestampType::CreateTime => header.max_timestamp.min(now),
                 TimestampType::LogAppendTime => now,
             };
             let protected = ProtectedBatch {
                 batch: batch.clone(),
-                born_at,
+                created_at,
                 may_compact: false,
                 may_delete: false,
             };

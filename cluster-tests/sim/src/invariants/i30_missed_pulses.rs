@@ -1,7 +1,8 @@
-//! I30 and I33: what a fencing for silence needs. `cluster/pulses.rs` checks I31 and I32.
+//! I30 and I33: a broker is fenced for missed pulses only if most of its observers have missed them, and only a
+//! minority of the brokers is fenced that way within one session. `cluster/pulses.rs` checks I31 and I32.
 //!
-//! Does not check fencings that the controller proposed before the broker was last unfenced. The simulated network
-//! delivers them, but a Raft leader appends its own proposals in their order.
+//! Not verified: fencings that the controller proposed before the broker was last unfenced. The simulated network
+//! delivers them, but a Raft leader appends its own proposals in order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,27 +13,30 @@ use quorate_types::{Incarnation, NodeId, RaftIndex, Timestamp};
 use super::checker::AppliedEntry;
 use crate::plan::{PULSE_TIMING, SESSION_TIMEOUT};
 
-/// What has become of the pulses, by simulated time.
+/// The history of pulses, in simulated time. Pairs of nodes are an observer or controller, and the node that it
+/// monitors.
 #[derive(Default)]
 pub struct MissedPulses {
-    /// Since when each observer has run without hearing each other node.
+    /// The time since which each observer has been running without a pulse from each other node.
     unheard_since: BTreeMap<(NodeId, NodeId), Duration>,
     /// The sender and the time of the newest pulse that each observer has from each other node.
     newest: BTreeMap<(NodeId, NodeId), (Incarnation, Duration)>,
-    /// When an observer last ran and had not heard a node for the limit.
+    /// The last time at which a running observer had missed a node's pulses for `SILENCE_LIMIT`.
     missed_at: BTreeMap<(NodeId, NodeId), Duration>,
-    /// The last fencing for silence of each broker.
+    /// The index and time of each broker's last fencing for missed pulses.
     fenced: BTreeMap<NodeId, (RaftIndex, Duration)>,
     unfenced_at: BTreeMap<NodeId, Timestamp>,
-    /// The last fencing for silence that each controller has proposed for each broker.
+    /// The last such fencing that each controller has proposed for each broker.
     proposed: BTreeMap<(NodeId, NodeId), Command>,
     fencings: u64,
 }
 
-/// The limit by the fastest clock.
-const LIMIT: Duration = Duration::from_micros(PULSE_TIMING.silence.as_micros() as u64 * 9 / 10);
+/// The time without pulses after which an observer with the fastest clock reports a node.
+const SILENCE_LIMIT: Duration =
+    Duration::from_micros(PULSE_TIMING.silence.as_micros() as u64 * 9 / 10);
 
-fn vanished(command: &Command) -> Option<NodeId> {
+/// The node that a command fences for missed pulses, if it does.
+fn vanished_node(command: &Command) -> Option<NodeId> {
     match command {
         Command::FenceBroker { node, cause, .. } if cause.starts_with(VANISHED) => Some(*node),
         _ => None,
@@ -44,7 +48,7 @@ impl MissedPulses {
         self.fencings
     }
 
-    /// A pulse has arrived. One that another has overtaken says nothing new.
+    /// Records the arrival of a pulse, unless a newer one has overtaken it.
     pub fn on_pulse(
         &mut self,
         observer: NodeId,
@@ -59,7 +63,7 @@ impl MissedPulses {
         }
     }
 
-    /// An observer has stood still for this long. What it has not heard meanwhile does not count, unless the pause was too
+    /// Records that an observer was paused. The pulses that it missed meanwhile do not count, unless the pause was too
     /// short to notice.
     pub fn on_resumed(&mut self, observer: NodeId, pause: Duration, now: Duration) {
         for (pair, since) in &mut self.unheard_since {
@@ -69,16 +73,16 @@ impl MissedPulses {
         }
     }
 
-    /// An observer runs, and may say whom it does not hear.
+    /// Records that an observer is running, and so may report the nodes whose pulses it has missed.
     pub fn on_running(&mut self, observer: NodeId, now: Duration) {
         for (pair, since) in &self.unheard_since {
-            if pair.0 == observer && now >= *since + LIMIT {
+            if pair.0 == observer && now >= *since + SILENCE_LIMIT {
                 self.missed_at.insert(*pair, now);
             }
         }
     }
 
-    /// I30, when a controller with this image proposes a command. It repeats the command until it is applied.
+    /// Checks I30 when a controller with this image proposes a command. Repeats of the command are not checked again.
     pub fn check_witnesses(
         &mut self,
         controller: NodeId,
@@ -86,15 +90,11 @@ impl MissedPulses {
         command: &Command,
         now: Duration,
     ) -> Result<(), String> {
-        let Some(node) = vanished(command) else {
+        let Some(node) = vanished_node(command) else {
             return Ok(());
         };
-        if self
-            .proposed
-            .insert((controller, node), command.clone())
-            .as_ref()
-            == Some(command)
-        {
+        let previous = self.proposed.insert((controller, node), command.clone());
+        if previous.as_ref() == Some(command) {
             return Ok(());
         }
         // A witness's pulse is not older than the last heartbeat, which is within the session.
@@ -117,11 +117,11 @@ impl MissedPulses {
             return Ok(());
         }
         Err(format!(
-            "I30: node {node} is fenced for silence, but only {witnesses} of {observers:?} have missed it"
+            "I30: node {node} is fenced for missed pulses, but only {witnesses} of {observers:?} have missed it"
         ))
     }
 
-    /// Notes fencings, and checks I33.
+    /// Records the fencings of an entry, and checks I33.
     pub fn on_entry(&mut self, entry: &AppliedEntry<'_>, now: Duration) -> Result<(), String> {
         let is_active = |image: &MetadataImage, node| {
             image
@@ -135,7 +135,7 @@ impl MissedPulses {
             self.unfenced_at
                 .insert(*node, Timestamp::from_millis(now.as_millis() as i64));
         }
-        let Some(node) = vanished(command).filter(|node| {
+        let Some(node) = vanished_node(command).filter(|node| {
             is_active(entry.before, *node)
                 && !is_active(entry.after, *node)
                 && self.unfenced_at.get(node) < Some(&entry.envelope.time)
@@ -152,10 +152,12 @@ impl MissedPulses {
         if fenced.len() * 2 < entry.after.brokers().len() {
             return Ok(());
         }
-        Err(format!("I33: silence has fenced {fenced:?} in one session"))
+        Err(format!(
+            "I33: nodes {fenced:?} were fenced for missed pulses within one session"
+        ))
     }
 
-    /// The entry that last fenced a broker for silence.
+    /// The index of the entry that last fenced a broker for missed pulses.
     pub fn last_fencing(&self, node: NodeId) -> Option<RaftIndex> {
         self.fenced.get(&node).map(|(index, _)| *index)
     }

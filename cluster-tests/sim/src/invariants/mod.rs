@@ -1,5 +1,7 @@
-//! A checker for each invariant of `src/replication/README.md`, run after every step, and checkers for
-//! rules whose violation would break an invariant only much later.
+//! The checkers of the invariants in `src/replication/README.md`.
+//!
+//! Each file is named after the number of its invariant, and its header says what it does not verify. `rules` checks
+//! individual rules whose violation would break an invariant only much later.
 
 mod checker;
 pub(crate) mod groups;
@@ -28,8 +30,8 @@ pub(super) use groups::deletions::Deletions;
 pub(super) use i12_committed_offsets::{CommittedOffsets, committed_offset};
 pub(super) use i30_missed_pulses::MissedPulses;
 
-/// New checkers for a partition. I9 is checked at the end of a run; I12 and deletions concern groups.
-pub fn all() -> Vec<Box<dyn Checker>> {
+/// Creates the checkers that run after each step of a partition.
+pub fn partition_checkers() -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(i01_one_leader_per_epoch::OneLeaderPerEpoch::default()),
         Box::new(i02_replicas_agree::ReplicasAgree::default()),
@@ -49,8 +51,8 @@ pub fn all() -> Vec<Box<dyn Checker>> {
     ]
 }
 
-/// New checkers for the entries of a run.
-pub fn entries() -> Vec<Box<dyn EntryChecker>> {
+/// Creates the checkers that run after each entry of the metadata log.
+pub fn entry_checkers() -> Vec<Box<dyn EntryChecker>> {
     vec![
         Box::new(rules::m05_required_term::RequiredTerm),
         Box::new(rules::r05_isr_broker_epochs::IsrBrokerEpochs),

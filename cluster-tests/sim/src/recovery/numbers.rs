@@ -1,5 +1,5 @@
-//! I20: no number is given out twice. Each new number must be above all earlier ones of its kind, including those in
-//! entries that a recovery has lost.
+//! I20: no log index, epoch or producer ID is issued twice. Each new number must be above all earlier ones of its kind,
+//! including those in entries that a recovery has lost.
 //!
 //! Not verified: producer epochs, which no simulated client takes from the quorum.
 
@@ -29,7 +29,7 @@ impl IssuedNumbers {
     fn issue(&mut self, counter: Counter, number: u64) -> Result<(), String> {
         match self.0.insert(counter.clone(), number) {
             Some(highest) if highest >= number => Err(format!(
-                "I20 no number is given out twice: {counter:?} is {number}, and has been {highest}"
+                "I20 no number is issued twice: {counter:?} is {number}, and has been {highest}"
             )),
             _ => Ok(()),
         }

@@ -1,4 +1,4 @@
-//! Which runs have recoveries, and what such a run remembers.
+//! The seeds and the state of runs with recoveries.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use crate::checks::monitor::PartitionMonitor;
 use crate::plan::{PermanentFault, Plan, SimTopic};
 use crate::recovery::numbers::IssuedNumbers;
 
-/// The runs of these seeds have recoveries.
+/// The seeds whose runs have recoveries.
 pub(crate) const RECOVERY_SEEDS: Range<u64> = 1_000_000_000..2_000_000_000;
 
 /// The state of a run that has recoveries.
@@ -26,13 +26,13 @@ pub(crate) struct Recoveries {
 }
 
 impl Recoveries {
-    /// Returns `None` unless the seed's run has recoveries. Makes room for them in the plan.
+    /// Returns `None` unless the seed's run has recoveries. Adapts the plan to them.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
         if !RECOVERY_SEEDS.contains(&seed) {
             return None;
         }
 
-        // The lost nodes are the fault that lasts.
+        // The lost nodes take the place of a permanent fault.
         plan.permanent_fault = PermanentFault::None;
         plan.step_factor += 1;
         Some(Box::default())

@@ -14,7 +14,7 @@ use crate::checks::monitor::PartitionMonitor;
 use crate::checks::observation::{AckedBatch, ObservedReplica};
 use crate::world::World;
 
-const NAME: &str = "I3 a recovery keeps what the survivors have";
+const NAME: &str = "I3 a recovery keeps the survivors' acknowledged records";
 
 fn last_epoch(replica: &ObservedReplica) -> Option<LeaderEpoch> {
     let last = replica.batches.last();
@@ -26,19 +26,22 @@ fn last_epoch(replica: &ObservedReplica) -> Option<LeaderEpoch> {
 fn reported_start(image: &MetadataImage, id: TopicPartition, epoch: LeaderEpoch) -> Option<u64> {
     let history = image.partition_history(&id);
     history.iter().find_map(|event| match event.kind {
-        EventKind::RecordsInDoubt(at, from) if at == epoch => Some(from.get()),
+        EventKind::RecordsInDoubt(event_epoch, from) if event_epoch == epoch => Some(from.get()),
         _ => None,
     })
 }
 
 impl World {
-    /// Notes for each partition of the recovered image which replicas its election must not pass over.
+    /// Records, for each partition of the recovered image, the surviving replicas that its election must consider.
     pub(super) fn await_elections(&mut self, survivors: &BTreeSet<NodeId>) {
         let image = self.quorum.latest();
         let has_lost_node = self.nodes.values().any(|node| node.is_lost);
 
         for (id, monitor) in &mut self.partitions {
-            let replicas = image.partition(id).into_iter().flat_map(|it| it.nodes());
+            let replicas = image
+                .partition(id)
+                .into_iter()
+                .flat_map(|registration| registration.nodes());
             monitor.survivors = Some(replicas.filter(|node| survivors.contains(node)).collect());
             // The election determines again which replicas are complete.
             monitor.copies.clear();
@@ -79,7 +82,8 @@ impl World {
         };
         let survivors = monitor.survivors.take();
         let epoch = registration.leader_epoch;
-        let is_new_unclean = registration.unclean_epoch > monitor.unclean.map(|it| it.epoch);
+        let is_new_unclean =
+            registration.unclean_epoch > monitor.unclean.map(|election| election.epoch);
         if survivors.is_none() && !is_new_unclean {
             return;
         }
@@ -87,9 +91,9 @@ impl World {
         let start = reported_start(self.quorum.latest(), id, epoch).unwrap_or(0);
         monitor.intact_end = monitor.intact_end.min(start);
         if let Some(survivors) = survivors
-            && let Err(why) = self.compare_logs(&self.partitions[&id], leader, &survivors, start)
+            && let Err(reason) = self.compare_logs(&self.partitions[&id], leader, &survivors, start)
         {
-            self.report_violation(Some(id), format!("{NAME}: node {leader} {why}"));
+            self.report_violation(Some(id), format!("{NAME}: node {leader} {reason}"));
         }
     }
 
@@ -100,12 +104,16 @@ impl World {
         survivors: &BTreeSet<NodeId>,
         reported_start: u64,
     ) -> Result<(), String> {
-        let elected = self.reported_log(monitor, leader);
-        let Some(elected) = elected.filter(|_| !monitor.may_lack_batches()) else {
+        if monitor.may_lack_batches() {
+            return Ok(());
+        }
+        let Some(elected) = self.reported_log(monitor, leader) else {
             return Ok(());
         };
+
         let elected_epoch = last_epoch(elected);
-        let missed_unclean_election = elected_epoch < monitor.unclean.map(|it| it.epoch);
+        let missed_unclean_election =
+            elected_epoch < monitor.unclean.map(|election| election.epoch);
 
         for acked in monitor.acked.iter().filter(|acked| !elected.holds(acked)) {
             // The log may start inside a batch, whose first records were deleted and not lost.

@@ -14,7 +14,7 @@ use crate::outcomes::refused_items;
 use crate::plan::SESSION_TIMEOUT;
 use crate::remote::store::StoreRequest;
 use crate::remote::task::{RemoteEvent, Snapshot, TaskCall, TaskCallId, TaskOwner, TaskReply};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// How long a node waits for the store's response.
@@ -90,7 +90,7 @@ impl World {
         self.reply_after(wait, id, TaskReply::Proposal(result));
     }
 
-    /// Draws whether a fault of the store strikes.
+    /// Draws whether a request to the store fails.
     fn store_fails(&mut self, probability: f64) -> bool {
         !self.is_converging && self.rng.random_bool(probability)
     }
@@ -110,8 +110,8 @@ impl World {
             run.late_rate
         };
         let available_at = run.store.available_at;
-        let is_away = !self.is_converging && now < available_at;
-        if is_away || self.store_fails(loss_rate) {
+        let is_unavailable = !self.is_converging && now < available_at;
+        if is_unavailable || self.store_fails(loss_rate) {
             return self.time_out(id);
         }
 
@@ -144,9 +144,9 @@ impl World {
     ) {
         let result = self.remote_run().store.serve(request);
         match request {
-            StoreRequest::Put { path, .. } => trace!(self, None, "the store writes {path}"),
+            StoreRequest::Put { path, .. } => note!(self, None, "the store writes {path}"),
             StoreRequest::Delete { paths } => {
-                trace!(self, None, "the store deletes {paths:?}");
+                note!(self, None, "the store deletes {paths:?}");
                 self.counts.remote.deleted_objects += paths.len() as u64;
             }
             StoreRequest::Get { .. } | StoreRequest::List { .. } => {}

@@ -1,4 +1,4 @@
-//! When the checkers of remote logs look at the image, the replicas and the store.
+//! Runs the checkers of remote logs when the image, a replica or the store changes.
 
 use quorate_metadata::{MetadataImage, RemoteLog};
 use quorate_replication::LATE_WRITE_WAIT;
@@ -11,11 +11,11 @@ use crate::invariants::remote::{
     i50_object_contents as objects, i51_no_gap_between_logs as local_logs,
     i53_leader_continuity as leaders, i54_liveness as liveness,
 };
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
-    /// The quorum has applied an entry that changes a partition.
+    /// Checks the remote log of a partition that an entry of the metadata log has changed.
     pub(crate) fn check_remote_change(
         &mut self,
         id: TopicPartition,
@@ -63,7 +63,7 @@ impl World {
             self.counts.remote.objects += new_log.next.saturating_sub(old_log.next);
             let result =
                 objects::check_change(committed, &run.store, id.partition, old_log, new_log);
-            trace!(
+            note!(
                 self,
                 Some(id),
                 "remote log: {}..{} planned to {}, objects {:?}, run {}",
@@ -73,16 +73,16 @@ impl World {
                 new_log.numbers(),
                 new_log.current_run().id
             );
-            if let Err(why) = result {
-                self.report_violation(Some(id), format!("{}: {why}", objects::NAME));
+            if let Err(reason) = result {
+                self.report_violation(Some(id), format!("{}: {reason}", objects::NAME));
             }
 
             // A plan may also raise the start, to that of the local log.
             if new_log.start > old_log.start
                 && new_log.planned == old_log.planned
-                && let Some(Err(why)) = self.check_remaining_size(id, old_log, new)
+                && let Some(Err(reason)) = self.check_remaining_size(id, old_log, new)
             {
-                self.report_violation(Some(id), why);
+                self.report_violation(Some(id), reason);
             }
         }
     }
@@ -116,7 +116,7 @@ impl World {
         Some(size_limit::check(committed, retention, leader.log()))
     }
 
-    /// The store has written or deleted objects.
+    /// Checks the objects that the store has just written or deleted.
     pub(super) fn check_changed_objects(&mut self, paths: &[String]) {
         let Some(run) = &self.remote else {
             return;
@@ -132,12 +132,12 @@ impl World {
                 .map(|path| objects::check_object(committed, &run.store, path));
             Some((*id, results.find_map(Result::err)?))
         });
-        if let Some((id, why)) = violation {
-            self.report_violation(Some(id), format!("{}: {why}", objects::NAME));
+        if let Some((id, reason)) = violation {
+            self.report_violation(Some(id), format!("{}: {reason}", objects::NAME));
         }
     }
 
-    /// A replica has stepped.
+    /// Updates the tasks of a replica that has stepped, and checks it against the remote log.
     pub(crate) fn observe_remote_replica(
         &mut self,
         id: TopicPartition,
@@ -148,8 +148,8 @@ impl World {
             return;
         }
         self.update_leader_tasks(node, id);
-        if let Some(Err(why)) = self.check_remote_replica(id, node, was_truncated) {
-            self.report_violation(Some(id), format!("{why}: node {node}"));
+        if let Some(Err(reason)) = self.check_remote_replica(id, node, was_truncated) {
+            self.report_violation(Some(id), format!("{reason}: node {node}"));
         }
     }
 
@@ -192,7 +192,7 @@ impl World {
             let forgets_producers = self
                 .transactions
                 .as_ref()
-                .is_some_and(|all| all.forgets_producers);
+                .is_some_and(|transactions| transactions.forgets_producers);
             if !forgets_producers && !committed.was_truncated {
                 result = result.and(producers::check_sequences(committed, &new_batches));
                 if is_new_leader {
@@ -211,7 +211,7 @@ impl World {
             return;
         }
 
-        self.run_until_settled(|world| liveness::unexpired_objects(world));
+        self.run_until_satisfied(|world| liveness::unexpired_objects(world));
 
         let mut ends = Vec::new();
         for (id, node, view) in liveness::working_leaders(self) {
@@ -219,7 +219,7 @@ impl World {
             ends.push((id, view.high_watermark));
         }
         // The request is repeated, because a late command may still replace the leader.
-        self.run_until_settled(|world| {
+        self.run_until_satisfied(|world| {
             let violation = liveness::undropped_objects(world, &ends)?;
             let leaders = liveness::working_leaders(world).into_iter();
             for (id, node, view) in leaders.filter(|(id, ..)| Some(*id) == violation.0) {
@@ -230,23 +230,23 @@ impl World {
 
         let last_write_at = self.remote_run().store.last_write_at;
         self.run_until(last_write_at.max(self.now));
-        self.run_until_settled(|world| {
+        self.run_until_satisfied(|world| {
             // A leader may have to delete twice, so time is skipped at each attempt.
             world.remote_run().skipped_time += LATE_WRITE_WAIT;
             liveness::leftover_objects(world)
         });
     }
 
-    /// Runs until `why_not_converged` returns `None`, and reports its result if that takes too long.
-    fn run_until_settled(
+    /// Runs until `find_violation` returns `None`, and reports its result if that takes too long.
+    fn run_until_satisfied(
         &mut self,
-        mut why_not_converged: impl FnMut(&mut Self) -> Option<Violation>,
+        mut find_violation: impl FnMut(&mut Self) -> Option<Violation>,
     ) {
         let deadline = self.now + ms(5_000);
         while self.violation.is_none() {
-            match why_not_converged(self) {
+            match find_violation(self) {
                 None => return,
-                Some((id, why)) if self.now >= deadline => self.report_violation(id, why),
+                Some((id, reason)) if self.now >= deadline => self.report_violation(id, reason),
                 Some(_) => self.run_until(self.now + ms(30)),
             }
         }

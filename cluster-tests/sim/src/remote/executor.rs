@@ -1,4 +1,4 @@
-//! Starts and polls the tasks, and passes the events of runs with remote logs on.
+//! Starts and polls the tasks, and dispatches the events of runs with remote logs.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl World {
             _ if self.is_converging => {}
             RemoteEvent::ReaderTurn => self.remote_reader_turn(),
             RemoteEvent::OperatorTurn => self.remote_operator_turn(),
-            RemoteEvent::Depose(node) => self.depose(node),
+            RemoteEvent::ReplaceLeader(node) => self.replace_leader(node),
             RemoteEvent::LoseReplicas { id, survivor } => self.lose_replicas(id, survivor),
         }
     }
@@ -88,7 +88,7 @@ impl World {
         );
     }
 
-    /// Starts or ends the loops of a replica that has begun or ceased to lead a remote log.
+    /// Starts or stops the loops of a replica that has gained or lost the leadership of a remote log.
     pub(super) fn update_leader_tasks(&mut self, node: NodeId, id: TopicPartition) {
         let Some(hosted) = self.replica_mut(node, id) else {
             return;

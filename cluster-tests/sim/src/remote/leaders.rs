@@ -1,4 +1,5 @@
-//! The tasks of a leader, which follow the broker's: its loops of uploads and cleanup, and requests to delete records.
+//! The tasks of a remote log's leader, modeled on the broker's: the upload and cleanup loops, and requests to delete
+//! records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ const RETRY_SPEEDUP: u32 = 100;
 pub(crate) struct LeaderLoop {
     pub(crate) host: SimHost,
     pub(crate) epoch: LeaderEpoch,
-    /// Tells this loop and its sibling from the replica's earlier and later ones.
+    /// Distinguishes this loop and its sibling from the replica's earlier and later ones.
     pub(crate) number: u64,
     /// Replaces `store-interval`, whose minimum is as long as a run.
     pub(crate) interval: Duration,

@@ -18,7 +18,7 @@ use crate::plan::SimTopic;
 use crate::remote::leaders::delete_records;
 use crate::remote::state::RETENTION_LIMITS;
 use crate::remote::task::{RemoteEvent, TaskOutput};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
@@ -62,7 +62,11 @@ impl World {
         match self.rng.random_range(0..20) {
             0 => {
                 let available_at = self.now + ms(self.rng.random_range(20..250));
-                trace!(self, None, "the store is away until {available_at:?}");
+                note!(
+                    self,
+                    None,
+                    "the store is unavailable until {available_at:?}"
+                );
                 self.remote_run().store.available_at = available_at;
             }
             1..3 => {
@@ -70,18 +74,18 @@ impl World {
                     .choose(&mut self.rng)
                     .expect("there are limits");
                 let value = values.choose(&mut self.rng).expect("a limit has values");
-                self.set_topic(id, name, value);
+                self.set_topic_setting(id, name, value);
             }
             3..6 => self.delete_some_records(id),
             6..10 => self.delete_uploaded(id),
-            10..14 if self.remote_run().has_switches => {
+            10..14 if self.remote_run().toggles_remote_storage => {
                 let is_enabled = self.quorum.latest().remote_log(&id).is_some();
                 if !is_enabled || self.rng.random_bool(0.3) {
-                    self.set_topic(id, "remote.storage.enable", &(!is_enabled).to_string());
+                    self.set_topic_setting(id, "remote.storage.enable", &(!is_enabled).to_string());
                 }
             }
-            14..20 if self.remote_run().has_disasters => self.begin_disaster(id),
-            14 => self.begin_deposition(id),
+            14..20 if self.remote_run().has_replica_losses => self.begin_replica_loss(id),
+            14 => self.begin_leader_replacement(id),
             15 => self.add_foreign_object(id),
             _ => {}
         }
@@ -112,7 +116,7 @@ impl World {
             path_checksum: path_checksum(&path),
             writer: WriterId::default(),
         };
-        trace!(self, Some(id), "another cluster writes {path}");
+        note!(self, Some(id), "another cluster writes {path}");
         self.counts.remote.foreign_objects += 1;
         let content = encode_object(plan, Vec::new(), &[]).concat();
         self.remote_run()
@@ -120,7 +124,7 @@ impl World {
             .add_foreign_object(path, content.into());
     }
 
-    fn set_topic(&mut self, id: TopicPartition, name: &str, value: &str) {
+    fn set_topic_setting(&mut self, id: TopicPartition, name: &str, value: &str) {
         let outcome = self.apply_now(Command::AlterTopic(AlterTopic {
             topic_id: id.topic_id,
             set: BTreeMap::from([(name.to_owned(), value.to_owned())]),
@@ -130,7 +134,7 @@ impl World {
         assert_eq!(outcome, Outcome::Done, "the settings are valid");
     }
 
-    /// Asks a node that believes to lead to delete records, usually only the oldest ones.
+    /// Asks a node that believes that it leads to delete records, usually only the oldest ones.
     pub(crate) fn delete_some_records(&mut self, id: TopicPartition) {
         let mut leaders = self.leading_replicas();
         leaders.retain(|(other, _, view)| *other == id && view.log_start < view.high_watermark);
@@ -138,16 +142,16 @@ impl World {
             return;
         };
 
-        let mut most = view.high_watermark.get() - view.log_start.get();
+        let mut max_count = view.high_watermark.get() - view.log_start.get();
         if self.rng.random_bool(0.8) {
-            most = most.min(8);
+            max_count = max_count.min(8);
         }
-        let offset = view.log_start.plus(self.rng.random_range(1..=most));
+        let offset = view.log_start.plus(self.rng.random_range(1..=max_count));
         self.request_deletion(node, id, offset);
     }
 
     pub(super) fn request_deletion(&mut self, node: NodeId, id: TopicPartition, offset: Offset) {
-        trace!(
+        note!(
             self,
             Some(id),
             "node {node} is asked to delete up to {offset}"
@@ -173,13 +177,13 @@ impl World {
         let bases = segments.iter().skip(1).map(|segment| segment.base);
         let ends: Vec<Offset> = bases.chain([log.log_end()]).collect();
         if let Some(&before) = ends.choose(&mut self.rng) {
-            trace!(self, Some(id), "node {node} needs the space up to {before}");
+            note!(self, Some(id), "node {node} needs the space up to {before}");
             self.step_replica(node, id, Event::DeleteUploaded { before });
         }
     }
 
     /// Lets a leader append records that it cannot commit, and fail its uploads, before it is replaced.
-    fn begin_deposition(&mut self, id: TopicPartition) {
+    fn begin_leader_replacement(&mut self, id: TopicPartition) {
         let Some(leader) = self
             .quorum
             .latest()
@@ -193,17 +197,17 @@ impl World {
         let until = self.now + wait;
         self.cut_off_until(leader, Some(Traffic::Replication), until);
         self.remote_run().store.available_at = until;
-        self.schedule_remote(wait, RemoteEvent::Depose(leader));
+        self.schedule_remote(wait, RemoteEvent::ReplaceLeader(leader));
     }
 
-    pub(super) fn depose(&mut self, node: NodeId) {
+    pub(super) fn replace_leader(&mut self, node: NodeId) {
         let time = ms(self.rng.random_range(50..150));
         self.block_replica_loop_for(node, time);
         self.fence_live_broker(node);
     }
 
     /// Lets a follower fall behind, so that it is elected uncleanly when the other replicas are lost.
-    fn begin_disaster(&mut self, id: TopicPartition) {
+    fn begin_replica_loss(&mut self, id: TopicPartition) {
         let registration = self.quorum.latest().partition(&id).cloned();
         let Some(registration) = registration.filter(|registration| registration.leader.is_some())
         else {
@@ -219,12 +223,12 @@ impl World {
             return;
         };
         let now = self.now;
-        if now < self.remote_run().next_disaster {
+        if now < self.remote_run().next_replica_loss {
             return;
         }
 
         let wait = ms(self.rng.random_range(10..80));
-        self.remote_run().next_disaster = now + wait + ms(200);
+        self.remote_run().next_replica_loss = now + wait + ms(200);
         if self.rng.random_bool(0.5) {
             // The election then drops a plan whose objects are still on their way.
             self.remote_run().store.slow_until = now + wait;

@@ -1,4 +1,5 @@
-//! Consumers that read below the local log start, and look up offsets by time. They ask any node that believes to lead.
+//! Consumers that read below the local log start and look up offsets by time. They ask any node that believes that it
+//! leads.
 
 use std::sync::{Arc, LazyLock};
 
@@ -78,7 +79,7 @@ async fn look_up(host: SimHost, position: OffsetPosition, isolation: Isolation) 
 }
 
 impl World {
-    /// The replicas that believe to lead, with their states.
+    /// The replicas that believe that they lead, with their states.
     pub(super) fn leading_replicas(&self) -> Vec<(TopicPartition, NodeId, ReadView)> {
         let mut leaders = Vec::new();
         for node in self.node_ids() {
@@ -173,9 +174,9 @@ impl World {
             let batches = self.remote_run().logs[&id]
                 .overlapping(view.log_start..view.log_end)
                 .enumerate();
-            let chosen = batches
+            let sample = batches
                 .filter(|(index, batch)| index % 8 == 0 || batch.outcome == BatchOutcome::Aborted);
-            let offsets: Vec<Offset> = chosen
+            let offsets: Vec<Offset> = sample
                 .map(|(_, committed)| committed.batch.base_offset())
                 .collect();
             for offset in offsets {
@@ -209,8 +210,8 @@ impl World {
 
     /// Answers a fetch whose load has ended, by the state that the replica has now.
     pub(super) fn complete_fetch(&mut self, owner: TaskOwner, load: BlockLoad) {
-        if let Err(why) = self.check_fetch(owner, load).unwrap_or(Ok(())) {
-            self.report_violation(Some(owner.id), format!("{why}: node {}", owner.node));
+        if let Err(reason) = self.check_fetch(owner, load).unwrap_or(Ok(())) {
+            self.report_violation(Some(owner.id), format!("{reason}: node {}", owner.node));
         }
     }
 
@@ -302,8 +303,8 @@ impl World {
         }
 
         self.counts.remote.lookups += 1;
-        if let Err(why) = reads::check_lookup(committed, lookup) {
-            self.report_violation(Some(id), format!("{why}: node {}", owner.node));
+        if let Err(reason) = reads::check_lookup(committed, lookup) {
+            self.report_violation(Some(id), format!("{reason}: node {}", owner.node));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Which runs have remote logs, their parameters, and what such a run remembers.
+//! The seeds, parameters and state of runs with remote logs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::remote::committed_log::CommittedLog;
 use crate::remote::store::SimStore;
 use crate::remote::task::Task;
 
-/// The runs of these seeds have remote logs.
+/// The seeds whose runs have remote logs.
 pub(crate) const REMOTE_SEEDS: Range<u64> = 5_000_000_000..6_000_000_000;
 
 /// Each limit of a topic and its values. No local limit exceeds a total one, which would be refused.
@@ -45,19 +45,19 @@ pub(crate) struct RemoteRun {
     pub(crate) loss_rate: f64,
     /// The probability that a write takes effect long after it has timed out.
     pub(crate) late_rate: f64,
-    /// The operator switches `remote.storage.enable` on and off.
-    pub(crate) has_switches: bool,
-    /// Partitions lose all their in-sync replicas.
-    pub(crate) has_disasters: bool,
+    /// Whether the operator switches `remote.storage.enable` on and off.
+    pub(crate) toggles_remote_storage: bool,
+    /// Whether partitions sometimes lose all their in-sync replicas.
+    pub(crate) has_replica_losses: bool,
     /// No further replicas are lost before this time.
-    pub(crate) next_disaster: Duration,
+    pub(crate) next_replica_loss: Duration,
     /// The time by which the leaders' loops have been moved ahead, so that they repeat their deletions.
     pub(crate) skipped_time: Duration,
     pub(crate) store: SimStore,
     pub(crate) tasks: BTreeMap<u64, Task>,
     pub(crate) last_task: u64,
     pub(crate) leaders: BTreeMap<(NodeId, TopicPartition), LeaderTasks>,
-    /// Those of deleted topics are kept for a restore.
+    /// The committed log of each partition. Those of deleted topics are kept, because they may be restored.
     pub(crate) logs: BTreeMap<TopicPartition, CommittedLog>,
 }
 
@@ -69,12 +69,12 @@ impl RemoteRun {
         }
 
         let mut rng = StdRng::seed_from_u64(seed ^ 0x7469_6572);
-        let has_disasters = rng.random_bool(0.4);
+        let has_replica_losses = rng.random_bool(0.4);
         plan.topics.truncate(2);
         for topic in &mut plan.topics {
             topic.partitions = topic.partitions.min(2);
             topic.compacts = false;
-            topic.unclean |= has_disasters;
+            topic.unclean |= has_replica_losses;
         }
         plan.segment_bytes = rng.random_range(300..1_000);
         // Logs need time without faults to grow and to be uploaded.
@@ -90,9 +90,9 @@ impl RemoteRun {
             interval: ms(rng.random_range(3..40)),
             loss_rate: [0.0, 0.02, 0.08][rng.random_range(0..3)],
             late_rate: [0.0, 0.08, 0.25][rng.random_range(0..3)],
-            has_switches: rng.random_bool(0.25),
-            has_disasters,
-            next_disaster: Duration::ZERO,
+            toggles_remote_storage: rng.random_bool(0.25),
+            has_replica_losses,
+            next_replica_loss: Duration::ZERO,
             skipped_time: Duration::ZERO,
             store: SimStore::new(seed.is_multiple_of(2)),
             tasks: BTreeMap::new(),
@@ -105,7 +105,7 @@ impl RemoteRun {
 
     /// The settings of a new topic that concern its remote log.
     pub(crate) fn draw_settings(&mut self) -> BTreeMap<String, String> {
-        let is_enabled = !self.has_switches || self.rng.random_bool(0.3);
+        let is_enabled = !self.toggles_remote_storage || self.rng.random_bool(0.3);
         let mut settings = BTreeMap::from([
             ("remote.storage.enable".to_owned(), is_enabled.to_string()),
             ("remote.log.delete.on.disable".to_owned(), "true".to_owned()),

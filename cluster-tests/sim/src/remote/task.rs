@@ -21,7 +21,7 @@ use quorate_types::{ClusterTime, LeaderEpoch, NodeId, Offset, TopicPartition};
 use crate::remote::store::{StoreRequest, StoreResponse};
 
 pub(crate) enum RemoteEvent {
-    /// Polls a task, after it has got the reply to a call.
+    /// Delivers the reply to a task's call, and polls the task.
     Resume(TaskCallId, Option<TaskReply>),
     /// A request takes effect in the store. Nobody gets the response if there is no caller.
     RequestArrives {
@@ -31,8 +31,8 @@ pub(crate) enum RemoteEvent {
     ReaderTurn,
     OperatorTurn,
     /// Blocks a leader's replica loop and fences its node, whose image then gets ahead of its replicas.
-    Depose(NodeId),
-    /// Ends all replicas of a partition but one, which has fallen behind.
+    ReplaceLeader(NodeId),
+    /// Stops all replicas of a partition except one, which has fallen behind.
     LoseReplicas {
         id: TopicPartition,
         survivor: NodeId,

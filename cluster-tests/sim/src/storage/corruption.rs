@@ -1,4 +1,5 @@
-//! Damages the journal of a stopped process. This finds the frames by itself, because replay is under test.
+//! Damages the journal of a stopped process. This module parses the frames itself, because the journal's replay is
+//! under test.
 
 use bytes::Buf;
 use rand::Rng;

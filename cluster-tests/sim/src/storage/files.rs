@@ -1,4 +1,4 @@
-//! What the files of a storage run may contain after a restart.
+//! A model of the files of a storage run, which says what they may contain after a restart.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +21,7 @@ pub(super) fn folder_paths() -> [String; 2] {
 pub(super) struct ExpectedFile {
     /// All bytes that were written. Appended bytes are never 0, which stands for a byte that has not reached the disk.
     pub(super) content: Vec<u8>,
-    /// How many of them a flush has made durable.
+    /// The length of the prefix that a flush has made durable.
     pub(super) flushed_len: usize,
     /// The content before a truncation that may not be durable.
     pub(super) before_truncation: Vec<u8>,
@@ -29,7 +29,7 @@ pub(super) struct ExpectedFile {
 
 #[derive(Default)]
 pub(super) struct ExpectedFiles {
-    /// By their numbers.
+    /// Indexed by file number.
     pub(super) files: Vec<ExpectedFile>,
     /// The number of the oldest file that each path may refer to. A path that is not listed may be missing.
     pub(super) durable_names: BTreeMap<String, usize>,
@@ -58,6 +58,7 @@ impl ExpectedFiles {
         Ok(number)
     }
 
+    /// Compares the files of a folder with the model. `may_lack_bytes` excuses the loss of flushed bytes.
     pub(super) fn check(
         &self,
         disk: &SimDisk,
@@ -91,9 +92,9 @@ impl ExpectedFiles {
         Ok(())
     }
 
-    /// Accepts what the disk has, creates the missing files, and makes everything durable. Like the recovery of a log,
-    /// this writes again only what had not been flushed.
-    pub(super) fn settle(&mut self, disk: &SimDisk) -> io::Result<()> {
+    /// Takes the disk's contents as the new expected state, creates the missing files, and makes everything durable.
+    /// Like the recovery of a log, this rewrites only the bytes that had not been flushed.
+    pub(super) fn adopt_disk_state(&mut self, disk: &SimDisk) -> io::Result<()> {
         for folder in folder_paths() {
             disk.create_dir(&folder)?;
             for name in FILE_NAMES {

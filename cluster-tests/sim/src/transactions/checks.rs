@@ -1,4 +1,4 @@
-//! When the oracle of transactions looks at the quorum and at the leaders' logs.
+//! Runs the transaction oracle on new images and on the replicas' logs.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,26 +13,28 @@ use crate::world::World;
 
 impl World {
     pub(crate) fn check_transactions_of_entry(&mut self, image: &MetadataImage) {
-        let Some(all) = &mut self.transactions else {
+        let Some(transactions) = &mut self.transactions else {
             return;
         };
-        match all
-            .oracle
-            .on_entry(image, all.input.filter(|id| image.partition(id).is_some()))
-        {
+        match transactions.oracle.on_entry(
+            image,
+            transactions
+                .input
+                .filter(|id| image.partition(id).is_some()),
+        ) {
             Ok(commits) => self.counts.transactions += commits,
-            Err(why) => self.report_violation(None, why),
+            Err(reason) => self.report_violation(None, reason),
         }
     }
 
     /// Handles the recovery from `old` to `new`. Most clients are restarted, and the others continue unaware.
     pub(crate) fn recover_transactions(&mut self, old: &MetadataImage, new: &MetadataImage) {
-        let Some(all) = &mut self.transactions else {
+        let Some(transactions) = &mut self.transactions else {
             return;
         };
-        all.oracle.on_recovery(old, all.input);
+        transactions.oracle.on_recovery(old, transactions.input);
 
-        for client in 0..all.clients.len() {
+        for client in 0..transactions.clients.len() {
             if self.rng.random_bool(0.7) {
                 self.restart_client(client);
             }
@@ -40,45 +42,51 @@ impl World {
         self.check_transactions_of_entry(new);
     }
 
-    /// A committed reader reads all that a node has of a partition, if that node believes that it leads or may
-    /// serve as a follower.
+    /// Reads a replica's whole log as a `read_committed` consumer, if the replica believes that it leads or may serve
+    /// as a follower.
     pub(crate) fn read_transactions(&mut self, id: TopicPartition, node: NodeId) {
-        let host = &self.nodes[&node];
-        let replica = host
+        let state = &self.nodes[&node];
+        let replica = state
             .process
             .as_ref()
             .and_then(|process| process.replicas.get(&id));
-        let (Some(all), Some(hosted), Some(monitor)) =
+        let (Some(transactions), Some(hosted), Some(monitor)) =
             (&mut self.transactions, replica, self.partitions.get(&id))
         else {
             return;
         };
         let view = hosted.core.read_view();
-        let before = match view.leading {
+        let previous_last_stable = match view.leading {
             // A start that only the remote log has also raises the last stable offset, but ends if that log is switched off.
             Some(_) if view.last_stable <= view.log_start && view.log_start > view.local_start => {
                 None
             }
-            Some((epoch, _)) => all.oracle.stable.insert((id, epoch), view.last_stable),
+            Some((epoch, _)) => transactions
+                .oracle
+                .last_stable_offsets
+                .insert((id, epoch), view.last_stable),
             None if view.serves_as_follower => None,
             None => return,
         };
-        let found = match host.disk.without_bit_rot(|| all.oracle.read(&hosted.core)) {
-            _ if before > Some(view.last_stable) => {
-                Some(format!("I16 the last stable offset falls from {before:?}"))
-            }
-            Err(why) => Some(why),
-            Ok(_) if host.has_flipped_bit => None,
-            Ok(seen) => all.oracle.missing(
+        let violation = match state
+            .disk
+            .without_bit_rot(|| transactions.oracle.read(&hosted.core))
+        {
+            _ if previous_last_stable > Some(view.last_stable) => Some(format!(
+                "I16 the last stable offset decreases from {previous_last_stable:?}"
+            )),
+            Err(reason) => Some(reason),
+            Ok(_) if state.has_flipped_bit => None,
+            Ok(visible_records) => transactions.oracle.find_missing_record(
                 id,
                 view.log_start.max(view.local_start)
                     ..view.last_stable.min(Offset::new(monitor.intact_end)),
                 monitor.compacts,
-                &seen,
+                &visible_records,
             ),
         };
-        if let Some(why) = found {
-            self.report_violation(Some(id), format!("{why}: node {node}"));
+        if let Some(reason) = violation {
+            self.report_violation(Some(id), format!("{reason}: node {node}"));
         }
     }
 
@@ -90,35 +98,40 @@ impl World {
         batches: &[Batch],
         aborted: &AbortedBatches,
     ) -> Result<(), String> {
-        let (Some(all), Some(monitor)) = (&self.transactions, self.partitions.get(&id)) else {
+        let (Some(transactions), Some(monitor)) = (&self.transactions, self.partitions.get(&id))
+        else {
             return Ok(());
         };
 
-        let mut seen = BTreeMap::new();
+        let mut visible_records = BTreeMap::new();
         for batch in batches {
             if !batch.header().is_control
                 && !aborted.contains(batch.header())
                 && batch.end_offset() > range.start
             {
-                all.oracle.see(batch, &mut seen)?;
+                transactions
+                    .oracle
+                    .check_visible_batch(batch, &mut visible_records)?;
             }
         }
         let range = range.start..range.end.min(Offset::new(monitor.intact_end));
-        all.oracle
-            .missing(id, range, monitor.compacts, &seen)
+        transactions
+            .oracle
+            .find_missing_record(id, range, monitor.compacts, &visible_records)
             .map_or(Ok(()), Err)
     }
 
-    /// The leaders that can work.
+    /// The leaders without a permanent fault. Empty in runs without transactions.
     fn healthy_leaders(&self) -> Vec<(TopicPartition, NodeId)> {
         let partitions = self.quorum.latest().partitions().iter();
-        let leaders = partitions.filter_map(|(id, known)| Some((*id, known.leader?)));
+        let leaders = partitions.filter_map(|(id, registration)| Some((*id, registration.leader?)));
         leaders
             .filter(|(_, node)| self.transactions.is_some() && self.is_healthy(*node))
             .collect()
     }
 
-    /// I16: once faults stop and clients are gone, no transaction stays open.
+    /// Finds a transaction that is still open. None may remain once the faults have stopped and the clients are gone
+    /// (I16).
     pub(crate) fn open_transaction(&self) -> Option<Violation> {
         self.healthy_leaders().into_iter().find_map(|(id, node)| {
             let core = &self.process(node)?.replicas.get(&id)?.core;
@@ -126,7 +139,7 @@ impl World {
             let open = core.log().producers().open_transactions().next()?;
             Some((
                 Some(id),
-                format!("I16 nothing hangs: node {node} has {open:?}"),
+                format!("I16 no transaction stays open: node {node} has {open:?}"),
             ))
         })
     }

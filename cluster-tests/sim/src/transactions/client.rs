@@ -1,4 +1,4 @@
-//! A transactional producer. It has one request in flight, and gives it up by closing the connection.
+//! A transactional producer. It has one request in flight, which it abandons by closing the connection.
 
 use quorate_metadata::{
     CommittedPosition, Committer, OffsetToCommit, TransactionChange, TransactionOffsets,
@@ -9,34 +9,33 @@ use quorate_types::{NodeId, Offset, Sequence, TransactionKey};
 use rand::Rng;
 use rand::seq::IteratorRandom;
 
-use super::oracle::{Attempt, Written, group};
-use super::{Answer, Kind, Request, TransactionEvent, TxnCall, init_of};
-use crate::environment::clock::BEFORE_START;
-use crate::environment::clock::{ms, us};
-use crate::trace::trace;
+use super::oracle::{AckedRecord, Attempt, pipeline_group};
+use super::{Answer, ClientKind, Request, TransactionCall, TransactionEvent, init_change};
+use crate::environment::clock::{BEFORE_START, ms, us};
+use crate::trace::note;
 use crate::world::World;
 
-/// How often a client tries a write before it aborts.
-const TRIES: u32 = 8;
+/// How many times a client tries a write before it aborts.
+const MAX_WRITE_TRIES: u32 = 8;
 
 impl World {
-    /// Plans a transaction: some writes, the next input of the chain, and the end.
+    /// Plans a transaction: some writes, the commit of the pipeline's next input offset, and the end.
     fn begin_transaction(&mut self, number: usize, named: TransactionKey) {
         let image = self.quorum.latest().clone();
         let commits = self.rng.random_bool(0.7);
-        let each = (0..self.rng.random_range(1..=3)).filter_map(|_| {
+        let writes = (0..self.rng.random_range(1..=3)).filter_map(|_| {
             let to = self.partitions.keys().choose(&mut self.rng)?;
             Some((*to, self.rng.random_range(100..104_u8)))
         });
-        let writes: Vec<_> = each.collect();
-        let all = self.txns();
-        let client = &mut all.clients[number];
-        client.attempt = all.oracle.attempts.len();
-        if client.kind == Kind::KeepsEpoch {
-            // The node that receives it enters its own id.
+        let writes: Vec<_> = writes.collect();
+        let transactions = self.transaction_state();
+        let client = &mut transactions.clients[number];
+        client.attempt = transactions.oracle.attempts.len();
+        if client.kind == ClientKind::KeepsEpoch {
+            // The node that receives the request replaces this with its own ID.
             let coordinator = NodeId::new(1);
             let begin = TransactionChange::Begin { named, coordinator };
-            client.calls.push(TxnCall::Change(begin));
+            client.calls.push(TransactionCall::Change(begin));
         }
         for (write, (to, key)) in writes.into_iter().enumerate() {
             let mut builder = BatchBuilder::new(Compression::None);
@@ -47,14 +46,21 @@ impl World {
                 .build()
                 .in_transaction(ProducerTag::of(named, Sequence::new(*sequence)));
             *sequence += 1;
-            client.calls.push(TxnCall::Produce(to, batch));
+            client.calls.push(TransactionCall::Produce(to, batch));
         }
-        let owner = image.consumer_members(&group()).zip(client.member.as_ref());
+        let owner = image
+            .consumer_members(&pipeline_group())
+            .zip(client.member.as_ref());
         let epoch = owner.and_then(|(members, id)| Some(members.members.get(id)?.epoch));
         let mut input = None;
-        if let (Some(partition), Some(member), Some(at)) = (all.input, client.member.clone(), epoch)
+        if let (Some(partition), Some(member), Some(epoch)) =
+            (transactions.input, client.member.clone(), epoch)
         {
-            let next = match image.offsets(&group()).get(&partition).map(|it| it.offset) {
+            let next = match image
+                .offsets(&pipeline_group())
+                .get(&partition)
+                .map(|commit| commit.offset)
+            {
                 Some(CommittedPosition::Offset(offset)) => offset,
                 _ => Offset::ZERO,
             };
@@ -67,78 +73,91 @@ impl World {
             };
             let by = Some(Committer {
                 member,
-                epoch: at,
+                epoch,
                 seq: None,
             });
             let offsets = TransactionOffsets {
                 via: None,
-                group: group(),
+                group: pipeline_group(),
                 by,
                 offsets: vec![offset],
                 claim: None,
             };
             client
                 .calls
-                .push(TxnCall::Change(TransactionChange::Stage(named, offsets)));
+                .push(TransactionCall::Change(TransactionChange::Stage(
+                    named, offsets,
+                )));
         }
         client.calls.push(client.end(named, commits));
         client.calls.reverse();
         // A fenced client's transaction has no key.
-        let present = image
+        let producer = image
             .transactions()
             .producer(named.id)
-            .filter(|it| it.named == named);
-        let writer = (client.kind == Kind::Writer).then(|| (client.name.clone(), client.number));
-        all.oracle
-            .begin(Attempt::new(present.map(|it| it.open), input, writer));
+            .filter(|producer| producer.named == named);
+        let writer =
+            (client.kind == ClientKind::Writer).then(|| (client.name.clone(), client.number));
+        transactions.oracle.begin(Attempt::new(
+            producer.map(|producer| producer.open),
+            input,
+            writer,
+        ));
     }
 
-    pub(super) fn client_turn(&mut self, number: usize, step: u64) {
-        let client = &self.txns().clients[number];
+    pub(super) fn transaction_client_turn(&mut self, number: usize, step: u64) {
+        let client = &self.transaction_state().clients[number];
         if client.step != step {
             return;
         }
-        if let Some(named) = client.named.filter(|_| client.calls.is_empty()) {
+        if let Some(named) = client.named
+            && client.calls.is_empty()
+        {
             self.begin_transaction(number, named);
         }
-        let anyone = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
+        let random_node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
         let image = self.quorum.latest().clone();
-        let all = self.txns();
-        let client = &all.clients[number];
+        let transactions = self.transaction_state();
+        let client = &transactions.clients[number];
         let call = client.calls.last().cloned().expect("a client has a call");
-        let right = match &call {
-            TxnCall::Produce(to, _) => image.partition(to).and_then(|it| it.leader),
-            TxnCall::Change(TransactionChange::Stage(..)) => {
-                image.coordinator(&group()).coordinator
+        let responsible_node = match &call {
+            TransactionCall::Produce(to, _) => image
+                .partition(to)
+                .and_then(|registration| registration.leader),
+            TransactionCall::Change(TransactionChange::Stage(..)) => {
+                image.coordinator(&pipeline_group()).coordinator
             }
-            TxnCall::Change(_) => image.transaction_coordinator(&client.name),
+            TransactionCall::Change(_) => image.transaction_coordinator(&client.name),
         };
-        if matches!(&call, TxnCall::Change(TransactionChange::End(end)) if end.commits) {
-            all.oracle.attempts[client.attempt].asked_to_commit = true;
+        if matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.commits) {
+            transactions.oracle.attempts[client.attempt].asked_to_commit = true;
         }
         // TX-13 relies on a client sending its ends only to the nodes that it was directed to.
-        let is_end =
-            matches!(&call, TxnCall::Change(TransactionChange::End(end)) if end.keeps_epoch);
-        let node = match right {
+        let is_end = matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.keeps_epoch);
+        let node = match responsible_node {
             Some(node) if is_end || self.rng.random_bool(0.95) => node,
-            None if is_end => return self.next_turn(number, 10_000),
-            _ => anyone,
+            None if is_end => return self.schedule_client_turn(number, 10_000),
+            _ => random_node,
         };
-        self.send(number, node, call);
+        self.send_transaction_request(number, node, call);
     }
 
-    fn send(&mut self, number: usize, node: NodeId, call: TxnCall) {
+    fn send_transaction_request(&mut self, number: usize, node: NodeId, call: TransactionCall) {
         self.clients.next_request += 1;
-        let (id, process_id) = (RequestId(self.clients.next_request), self.process_id(node));
-        let known = self.txns().clients[number].connections.remove(&node);
-        let open = known
+        let id = RequestId(self.clients.next_request);
+        let process_id = self.process_id(node);
+        let connection = self.transaction_state().clients[number]
+            .connections
+            .remove(&node);
+        let connection = connection
             .filter(|connection| connection.process_id == process_id)
-            .or_else(|| self.connect(node));
-        let all = self.txns();
-        let client = &mut all.clients[number];
-        let (step, keeps_epoch) = (client.step, client.kind == Kind::KeepsEpoch);
-        let Some(connection) = open else {
-            return self.next_turn(number, 10_000);
+            .or_else(|| self.open_connection(node));
+        let transactions = self.transaction_state();
+        let client = &mut transactions.clients[number];
+        let step = client.step;
+        let keeps_epoch = client.kind == ClientKind::KeepsEpoch;
+        let Some(connection) = connection else {
+            return self.schedule_client_turn(number, 10_000);
         };
         client.connections.insert(node, connection);
         let request = Request {
@@ -150,7 +169,7 @@ impl World {
             keeps_epoch,
             arrived_at: None,
         };
-        all.requests.insert(id, request);
+        transactions.requests.insert(id, request);
         let is_late = self.rng.random_bool(0.05);
         let wait = if is_late {
             ms(self.rng.random_range(20..60))
@@ -169,20 +188,20 @@ impl World {
 
     /// Abandons the client's transaction, and initializes its producer again.
     pub(super) fn restart_client(&mut self, number: usize) {
-        let client = &mut self.txns().clients[number];
-        client.calls = vec![TxnCall::Change(init_of(&client.name, None))];
-        self.next_turn(number, 10_000);
+        let client = &mut self.transaction_state().clients[number];
+        client.calls = vec![TransactionCall::Change(init_change(&client.name, None))];
+        self.schedule_client_turn(number, 10_000);
     }
 
-    fn next_turn(&mut self, number: usize, longest_us: u64) {
-        // A client that stands still lets its transaction time out.
-        let longest = if self.rng.random_bool(0.02) {
+    fn schedule_client_turn(&mut self, number: usize, max_wait_us: u64) {
+        // A long pause lets the client's transaction time out.
+        let max_wait_us = if self.rng.random_bool(0.02) {
             200_000
         } else {
-            longest_us
+            max_wait_us
         };
-        let wait = us(self.rng.random_range(0..longest));
-        let client = &mut self.txns().clients[number];
+        let wait = us(self.rng.random_range(0..max_wait_us));
+        let client = &mut self.transaction_state().clients[number];
         client.step += 1;
         let step = client.step;
         self.schedule_transaction_event(
@@ -194,8 +213,8 @@ impl World {
         );
     }
 
-    pub(super) fn on_answer(&mut self, id: RequestId, answer: Answer) {
-        let all = self
+    pub(super) fn on_transaction_answer(&mut self, id: RequestId, answer: Answer) {
+        let transactions = self
             .transactions
             .as_mut()
             .expect("the run has transactions");
@@ -205,36 +224,45 @@ impl World {
             node,
             call,
             ..
-        } = &all.requests[&id];
-        let (number, client) = (*sender, &mut all.clients[*sender]);
+        } = &transactions.requests[&id];
+        let number = *sender;
+        let client = &mut transactions.clients[*sender];
         if client.step != *step {
             return;
         }
-        let (mut pause, mut told, attempt) = (500, None, client.attempt);
+        let mut max_wait_us = 500;
+        let mut reported_outcome = None;
+        let attempt = client.attempt;
         client.tries += 1;
         match (call, answer) {
             (_, Answer::Retry) => {
                 client.connections.remove(node);
-                let is_write = matches!(call, TxnCall::Produce(..));
-                if is_write && client.tries >= TRIES || !is_write && client.kind == Kind::Writer {
-                    client.recover();
+                let is_write = matches!(call, TransactionCall::Produce(..));
+                if is_write && client.tries >= MAX_WRITE_TRIES
+                    || !is_write && client.kind == ClientKind::Writer
+                {
+                    client.abandon_transaction();
                 }
-                pause = 5_000;
+                max_wait_us = 5_000;
             }
             (_, Answer::Repeat) => {}
-            (TxnCall::Produce(to, batch), Answer::Written(offset)) => {
-                all.oracle.attempts[attempt]
+            (TransactionCall::Produce(to, batch), Answer::Written(offset)) => {
+                transactions.oracle.attempts[attempt]
                     .writes
-                    .push(Written::new(*to, offset, batch));
+                    .push(AckedRecord::new(*to, offset, batch));
             }
             (
-                TxnCall::Change(TransactionChange::Begin { .. } | TransactionChange::Stage(..)),
+                TransactionCall::Change(
+                    TransactionChange::Begin { .. } | TransactionChange::Stage(..),
+                ),
                 Answer::Done(_),
             ) => {}
-            (TxnCall::Change(change), Answer::Done(next)) => {
+            (TransactionCall::Change(change), Answer::Done(next)) => {
                 if let TransactionChange::End(end) = change {
-                    // A writer's answer stands for an earlier attempt, too.
-                    told = Some(end.commits).filter(|_| client.kind != Kind::Writer);
+                    // A writer's answer may be the outcome of an earlier attempt with the same number.
+                    if client.kind != ClientKind::Writer {
+                        reported_outcome = Some(end.commits);
+                    }
                     client.number += u64::from(end.commits);
                 }
                 if client.named.replace(next) != Some(next) {
@@ -242,23 +270,27 @@ impl World {
                 }
             }
             _ => {
-                // Two instances would only fence each other.
-                pause = 30_000;
-                client.recover();
+                // Back off, because two instances with the same ID would otherwise only fence each other.
+                max_wait_us = 30_000;
+                client.abandon_transaction();
             }
         }
         if matches!(answer, Answer::Written(_) | Answer::Done(_)) {
             client.calls.pop();
             client.tries = 0;
         }
-        let checked = told.map_or(Ok(()), |commits| all.oracle.on_told(attempt, commits));
-        trace!(
+        let result = reported_outcome.map_or(Ok(()), |commits| {
+            transactions.oracle.check_reported_outcome(attempt, commits)
+        });
+        note!(
             self,
-            None, "transactional client {number}, attempt {attempt}: request {} {answer:?}", id.0
+            None,
+            "transactional client {number}, attempt {attempt}: request {} {answer:?}",
+            id.0
         );
-        if let Err(why) = checked {
-            self.report_violation(None, why);
+        if let Err(reason) = result {
+            self.report_violation(None, reason);
         }
-        self.next_turn(number, pause);
+        self.schedule_client_turn(number, max_wait_us);
     }
 }

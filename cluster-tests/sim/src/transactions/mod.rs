@@ -1,5 +1,7 @@
-//! Transactional producers in every fourth run: clients with an epoch for each transaction, clients that keep theirs, and
-//! writers. They share transactional ids, repeat requests, lose answers, reconnect, and stand still.
+//! Transactional producers, which every fourth run has.
+//!
+//! The clients share transactional IDs, repeat requests, lose answers, reconnect and pause. Together they form a
+//! read-process-write pipeline, whose input moves between them as a group rebalances (I25).
 
 mod checks;
 mod client;
@@ -25,12 +27,12 @@ use crate::remote::state::REMOTE_SEEDS;
 const TIMEOUT_MS: u32 = 90;
 
 pub(super) enum TransactionEvent {
-    /// A client sends its next request, unless it has gone on since.
+    /// A client sends its next request, unless it has taken another step since this was scheduled.
     Turn {
         client: usize,
         step: u64,
     },
-    /// A request is at its node, which may have waited for its image before.
+    /// A request arrives at its node, or tries again after it has waited `waits` times for the node's image.
     Arrives {
         id: RequestId,
         waits: u32,
@@ -39,11 +41,11 @@ pub(super) enum TransactionEvent {
         id: RequestId,
         answer: Answer,
     },
-    /// A node reports what it has settled.
+    /// A node reports that it no longer needs the outcomes of aborted transactions (TX-11).
     ReportSettlement {
         node: NodeId,
     },
-    /// The input of the chain gets another owner.
+    /// The pipeline's input gets a new owner.
     Rebalance,
 }
 
@@ -56,7 +58,7 @@ pub(super) struct Transactions {
     /// What the nodes know of the clients' connections.
     connections: Vec<ClientConnection>,
     pub(super) oracle: Oracle,
-    /// Replicas forget silent producers within the run.
+    /// Whether replicas expire idle producers within the run.
     pub(super) forgets_producers: bool,
 }
 
@@ -64,12 +66,11 @@ pub(super) fn has_transactions(seed: u64) -> bool {
     seed % 4 == 1 || (REMOTE_SEEDS.contains(&seed) && seed % 4 == 3)
 }
 
-fn init_of(name: &TransactionalId, from: Option<TransactionKey>) -> TransactionChange {
-    let (client, timeout_ms) = (String::new(), TIMEOUT_MS);
+fn init_change(name: &TransactionalId, from: Option<TransactionKey>) -> TransactionChange {
     TransactionChange::Init(InitTransactions {
         name: name.clone(),
-        timeout_ms,
-        client,
+        timeout_ms: TIMEOUT_MS,
+        client: String::new(),
         from,
         live_index: None,
         node: None,
@@ -78,31 +79,39 @@ fn init_of(name: &TransactionalId, from: Option<TransactionKey>) -> TransactionC
 }
 
 impl Transactions {
-    /// The clients of the seed's run; none for most seeds. Makes room for them in the plan.
+    /// Draws the clients of the seed's run, and adapts the plan to them. Returns `None` for most seeds.
     pub(super) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        let mut rng = has_transactions(seed).then(|| StdRng::seed_from_u64(seed ^ 0x7478))?;
+        if !has_transactions(seed) {
+            return None;
+        }
+
+        let mut rng = StdRng::seed_from_u64(seed ^ 0x7478);
         let forgets_producers = rng.random_bool(0.2);
-        (plan.has_pulses, plan.step_factor) = (true, 2);
+        plan.has_pulses = true;
+        plan.step_factor = 2;
         plan.max_pause_us *= 8;
         plan.max_fault_gap *= 2;
         if forgets_producers {
             plan.timing.producer_id_expiration = ms(240);
         }
-        let each = (0..rng.random_range(1..=3)).map(|number| {
+        let clients = (0..rng.random_range(1..=3)).map(|number| {
             // A client that keeps its epoch relies on being remembered after its transaction, like an idempotent one.
             let kinds = [
-                Kind::Writer,
-                Kind::NewEpochs,
-                Kind::KeepsEpoch,
-                Kind::KeepsEpoch,
+                ClientKind::Writer,
+                ClientKind::EpochPerTransaction,
+                ClientKind::KeepsEpoch,
+                ClientKind::KeepsEpoch,
             ];
             let kind = kinds[rng.random_range(0..if forgets_producers { 2 } else { 4 })];
-            let shares = kind != Kind::Writer && rng.random_bool(0.3);
-            let name = format!("id-{}-{}", if shares { 9 } else { number }, seed / 4 % 7);
-            Client::new(TransactionalId::new(&name).expect("a good name"), kind)
+            let shares_id = kind != ClientKind::Writer && rng.random_bool(0.3);
+            let name = format!("id-{}-{}", if shares_id { 9 } else { number }, seed / 4 % 7);
+            Client::new(
+                TransactionalId::new(&name).expect("the name is valid"),
+                kind,
+            )
         });
         Some(Box::new(Self {
-            clients: each.collect(),
+            clients: clients.collect(),
             requests: BTreeMap::new(),
             input: None,
             members: 0,
@@ -114,22 +123,24 @@ impl Transactions {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    NewEpochs,
+enum ClientKind {
+    /// Gets a new producer epoch for each transaction.
+    EpochPerTransaction,
+    /// Keeps its producer epoch across transactions, like older Kafka clients.
     KeepsEpoch,
     /// Numbers its transactions. Without an answer it starts over with the same number, as through another node (TX-14).
     Writer,
 }
 
 #[derive(Debug, Clone)]
-enum TxnCall {
+enum TransactionCall {
     Produce(TopicPartition, Batch),
     Change(TransactionChange),
 }
 
 #[derive(Clone, Copy)]
 struct NodeConnection {
-    /// The number of the node's process.
+    /// The node's process that accepted the connection.
     process_id: u64,
     /// The index in [`Transactions::connections`].
     index: usize,
@@ -141,7 +152,7 @@ struct Request {
     step: u64,
     node: NodeId,
     connection: NodeConnection,
-    call: TxnCall,
+    call: TransactionCall,
     keeps_epoch: bool,
     /// The last entry of the metadata log when it arrived.
     arrived_at: Option<usize>,
@@ -160,16 +171,17 @@ pub(super) enum Answer {
 
 struct Client {
     name: TransactionalId,
-    kind: Kind,
+    kind: ClientKind,
     member: Option<MemberId>,
-    /// What it calls its transaction; `None` before its init.
+    /// The producer ID and epoch that the client sends. `None` until it is initialized.
     named: Option<TransactionKey>,
     sequences: BTreeMap<TopicPartition, u32>,
     connections: BTreeMap<NodeId, NodeConnection>,
-    /// The calls that are left of its transaction, the next one last.
-    calls: Vec<TxnCall>,
-    /// Its transaction in the oracle.
+    /// The remaining calls of its transaction, in reverse order.
+    calls: Vec<TransactionCall>,
+    /// The index of its current transaction in the oracle.
     attempt: usize,
+    /// The number of a writer's current transaction.
     number: u64,
     /// Counts its requests. Only the answer to the last one reaches it.
     step: u64,
@@ -177,9 +189,9 @@ struct Client {
 }
 
 impl Client {
-    fn new(name: TransactionalId, kind: Kind) -> Self {
+    fn new(name: TransactionalId, kind: ClientKind) -> Self {
         Self {
-            calls: vec![TxnCall::Change(init_of(&name, None))],
+            calls: vec![TransactionCall::Change(init_change(&name, None))],
             name,
             kind,
             member: None,
@@ -193,30 +205,32 @@ impl Client {
         }
     }
 
-    fn end(&self, key: TransactionKey, commits: bool) -> TxnCall {
-        TxnCall::Change(TransactionChange::End(EndTransaction {
-            keeps_epoch: self.kind == Kind::KeepsEpoch,
-            number: (self.kind == Kind::Writer).then_some(self.number),
+    fn end(&self, key: TransactionKey, commits: bool) -> TransactionCall {
+        TransactionCall::Change(TransactionChange::End(EndTransaction {
+            keeps_epoch: self.kind == ClientKind::KeepsEpoch,
+            number: (self.kind == ClientKind::Writer).then_some(self.number),
             ..EndTransaction::new(key, commits)
         }))
     }
 
-    /// Gives up the transaction after an error of its first call.
-    fn recover(&mut self) {
+    /// Abandons the transaction after its current call has failed.
+    fn abandon_transaction(&mut self) {
         let is_init = matches!(
             self.calls.last(),
-            Some(TxnCall::Change(TransactionChange::Init(_)))
+            Some(TransactionCall::Change(TransactionChange::Init(_)))
         );
         let is_end = matches!(
             self.calls.last(),
-            Some(TxnCall::Change(TransactionChange::End(_)))
+            Some(TransactionCall::Change(TransactionChange::End(_)))
         );
         self.calls = vec![match (self.kind, self.named) {
-            (Kind::NewEpochs, Some(key)) if !is_init && !is_end => self.end(key, false),
-            (Kind::NewEpochs | Kind::KeepsEpoch, from) if !is_init => {
-                TxnCall::Change(init_of(&self.name, from))
+            (ClientKind::EpochPerTransaction, Some(key)) if !is_init && !is_end => {
+                self.end(key, false)
             }
-            _ => TxnCall::Change(init_of(&self.name, None)),
+            (ClientKind::EpochPerTransaction | ClientKind::KeepsEpoch, from) if !is_init => {
+                TransactionCall::Change(init_change(&self.name, from))
+            }
+            _ => TransactionCall::Change(init_change(&self.name, None)),
         }];
     }
 }

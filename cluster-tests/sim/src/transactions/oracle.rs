@@ -1,10 +1,11 @@
-//! What clients have done and were told, against what the quorum has decided and committed readers see: I13 to I16, I24,
-//! I25 and I56.
+//! The oracle for transactions (I13 to I16, I24, I25 and I56). It compares what the clients have done and were told
+//! with what the quorum has decided and what `read_committed` consumers see.
 //!
 //! Not verified: that committed records survive an unclean election, except below the range that an election by report
 //! names (OPS-34).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use quorate_metadata::{MetadataImage, TransactionStatus};
@@ -17,20 +18,20 @@ use quorate_types::{
 use crate::environment::disk::NodeDisk;
 use crate::invariants::committed_offset;
 
-/// The group that reads the input of the chain.
-pub(super) fn group() -> GroupId {
-    GroupId::new("chain").expect("a good name")
+/// The group that reads the pipeline's input.
+pub(super) fn pipeline_group() -> GroupId {
+    GroupId::new("chain").expect("the name is valid")
 }
 
 /// A record that was acknowledged.
-pub(super) struct Written {
+pub(super) struct AckedRecord {
     partition: TopicPartition,
     offset: Offset,
     key: Option<Bytes>,
     value: Option<Bytes>,
 }
 
-impl Written {
+impl AckedRecord {
     pub(super) fn new(partition: TopicPartition, offset: Offset, batch: &Batch) -> Self {
         let Record { key, value, .. } = batch
             .records()
@@ -49,10 +50,11 @@ impl Written {
 pub(super) struct Attempt {
     /// The open key of its producer when it began.
     key: Option<TransactionKey>,
-    /// The offset of the chain's input that it processes.
+    /// The offset of the pipeline's input that it processes.
     input: Option<u64>,
+    /// For a writer, its transactional ID and the number of this transaction.
     writer: Option<(TransactionalId, u64)>,
-    pub(super) writes: Vec<Written>,
+    pub(super) writes: Vec<AckedRecord>,
     pub(super) asked_to_commit: bool,
     /// Whether it was committed, once the quorum has decided.
     outcome: Option<bool>,
@@ -79,38 +81,41 @@ impl Attempt {
 pub(crate) struct Oracle {
     pub(super) attempts: Vec<Attempt>,
     undecided: BTreeSet<usize>,
-    /// The inputs with a committed output.
+    /// The number of inputs that have a committed output.
     processed: u64,
-    numbers: BTreeSet<(TransactionalId, u64)>,
+    writer_numbers: BTreeSet<(TransactionalId, u64)>,
     /// The transactions that were not committed in the image from which a recovery started.
     uncommitted: BTreeSet<TransactionKey>,
     /// The last stable offset of each leader.
-    pub(super) stable: BTreeMap<(TopicPartition, LeaderEpoch), Offset>,
+    pub(super) last_stable_offsets: BTreeMap<(TopicPartition, LeaderEpoch), Offset>,
 }
 
 impl Oracle {
     pub(super) fn begin(&mut self, attempt: Attempt) {
-        self.undecided
-            .extend(attempt.key.map(|_| self.attempts.len()));
+        if attempt.key.is_some() {
+            self.undecided.insert(self.attempts.len());
+        }
         self.attempts.push(attempt);
     }
 
-    /// Takes back the commits that a recovery from `image` loses. Their records may still be visible (OPS-45).
+    /// Forgets the commits that a recovery from `image` loses. Their records may still be visible (OPS-45).
     pub(super) fn on_recovery(&mut self, image: &MetadataImage, input: Option<TopicPartition>) {
         let transactions = image.transactions();
         let keys = self.attempts.iter().filter_map(|attempt| attempt.key);
         self.uncommitted
             .extend(keys.filter(|key| transactions.status(*key) != TransactionStatus::Committed));
 
-        self.numbers.retain(|(name, number)| {
+        self.writer_numbers.retain(|(name, number)| {
             let producer = transactions.by_name(name);
             producer.is_some_and(|producer| *number <= producer.written)
         });
-        let committed = input.and_then(|id| Some(image.offsets(&group()).get(&id)?.offset));
+        let committed =
+            input.and_then(|id| Some(image.offsets(&pipeline_group()).get(&id)?.offset));
         self.processed = committed.map_or(0, committed_offset);
     }
 
-    /// Notes what an entry has decided, and returns the number of commits. `input` is the chain's, unless it is deleted.
+    /// Records the outcomes that an entry has decided, and returns the number of commits. `input` is the pipeline's
+    /// input partition, unless that is deleted.
     pub(super) fn on_entry(
         &mut self,
         image: &MetadataImage,
@@ -133,10 +138,9 @@ impl Oracle {
                 continue;
             }
             self.undecided.remove(&number);
-            if !*attempt
-                .outcome
-                .insert(status == Some(TransactionStatus::Committed))
-            {
+            let is_committed = status == Some(TransactionStatus::Committed);
+            attempt.outcome = Some(is_committed);
+            if !is_committed {
                 continue;
             }
             commits += 1;
@@ -148,23 +152,26 @@ impl Oracle {
             if attempt
                 .writer
                 .clone()
-                .is_some_and(|numbered| !self.numbers.insert(numbered))
+                .is_some_and(|writer| !self.writer_numbers.insert(writer))
             {
                 return Err(format!(
-                    "I15 attempt {number} commits a number of its writer again"
+                    "I15 attempt {number} commits a transaction number that its writer has committed before"
                 ));
             }
-            if let Some(processed) = attempt.input.filter(|_| input.is_some()) {
+            if let Some(processed) = attempt.input
+                && input.is_some()
+            {
                 if processed != self.processed {
                     return Err(format!(
-                        "I25 attempt {number} has an output for input {processed}, the next is {}",
+                        "I25 attempt {number} has an output for input {processed}, but the next input is {}",
                         self.processed
                     ));
                 }
                 self.processed += 1;
             }
         }
-        let committed = input.and_then(|id| Some(image.offsets(&group()).get(&id)?.offset));
+        let committed =
+            input.and_then(|id| Some(image.offsets(&pipeline_group()).get(&id)?.offset));
         match committed {
             Some(offset) if offset != Offset::new(self.processed).into() => Err(format!(
                 "I14 {offset:?} is committed, but {} inputs have an output",
@@ -174,13 +181,17 @@ impl Oracle {
         }
     }
 
-    pub(super) fn on_told(&self, number: usize, commits: bool) -> Result<(), String> {
+    pub(super) fn check_reported_outcome(
+        &self,
+        number: usize,
+        commits: bool,
+    ) -> Result<(), String> {
         let outcome = self.attempts[number].outcome;
         if outcome.unwrap_or_default() == commits {
             return Ok(());
         }
         Err(format!(
-            "I14 attempt {number} was told that committed is {commits}, but it is {outcome:?}"
+            "I14 attempt {number} was reported as committed={commits}, but its outcome is {outcome:?}"
         ))
     }
 
@@ -191,7 +202,8 @@ impl Oracle {
     ) -> Result<BTreeMap<Offset, Bytes>, String> {
         let view = replica.read_view();
         let reader = replica.log().reader();
-        let (mut next, mut seen) = (view.log_start.max(view.local_start), BTreeMap::new());
+        let mut next = view.log_start.max(view.local_start);
+        let mut visible_records = BTreeMap::new();
         let clean_end = reader.compacted().clean_end;
         while let Ok(slice) = reader.read(next, view.last_stable, 1_500)
             && slice.to > next
@@ -201,7 +213,7 @@ impl Oracle {
             let batches = Batch::split(slice.bytes).expect("a log holds batches");
             for batch in batches
                 .iter()
-                .filter(|it| !it.header().is_control && !aborted.contains(it.header()))
+                .filter(|batch| !batch.header().is_control && !aborted.contains(batch.header()))
             {
                 if batch.header().is_transactional && batch.end_offset() <= clean_end {
                     return Err(format!(
@@ -209,61 +221,66 @@ impl Oracle {
                         batch.base_offset()
                     ));
                 }
-                self.see(batch, &mut seen)?;
+                self.check_visible_batch(batch, &mut visible_records)?;
             }
         }
-        Ok(seen)
+        Ok(visible_records)
     }
 
-    /// Checks a batch that a committed reader gets, and adds the records of transactions to `seen`.
-    pub(super) fn see(
+    /// Checks a batch that a committed reader gets, and adds the records of transactions to `visible_records`.
+    pub(super) fn check_visible_batch(
         &self,
         batch: &Batch,
-        seen: &mut BTreeMap<Offset, Bytes>,
+        visible_records: &mut BTreeMap<Offset, Bytes>,
     ) -> Result<(), String> {
         for record in batch.records().expect("clients send valid records") {
             let value = record.value.unwrap_or_default();
             let text = String::from_utf8_lossy(&value).into_owned();
-            let named = text
+            let attempt_number = text
                 .strip_prefix('t')
                 .and_then(|rest| rest.split('/').next()?.parse::<usize>().ok());
-            let Some(number) = named else { continue };
+            let Some(number) = attempt_number else {
+                continue;
+            };
             if self.attempts[number].outcome != Some(true) {
                 return Err(format!(
                     "I13 a committed reader sees {text} at offset {}",
                     record.offset
                 ));
             }
-            if seen.values().any(|other| *other == value) {
+            if visible_records.values().any(|other| *other == value) {
                 return Err(format!("I15 a committed reader sees {text} twice"));
             }
-            seen.insert(record.offset, value);
+            visible_records.insert(record.offset, value);
         }
         Ok(())
     }
 
-    /// A committed record that a leader lacks below its last stable offset.
-    pub(super) fn missing(
+    /// Finds a committed record in `range` that a consumer has not seen, and that compaction cannot have removed.
+    pub(super) fn find_missing_record(
         &self,
         id: TopicPartition,
-        range: std::ops::Range<Offset>,
+        range: Range<Offset>,
         compacts: bool,
-        seen: &BTreeMap<Offset, Bytes>,
+        visible_records: &BTreeMap<Offset, Bytes>,
     ) -> Option<String> {
-        let committed = self.attempts.iter().filter(|it| it.outcome == Some(true));
+        let committed = self
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.outcome == Some(true));
         let writes: Vec<_> = committed
-            .flat_map(|it| &it.writes)
-            .filter(|it| it.partition == id)
+            .flat_map(|attempt| &attempt.writes)
+            .filter(|write| write.partition == id)
             .collect();
-        let is_replaced = |write: &Written| {
+        let is_replaced = |write: &AckedRecord| {
             compacts
                 && writes
                     .iter()
-                    .any(|it| it.key == write.key && it.offset > write.offset)
+                    .any(|other| other.key == write.key && other.offset > write.offset)
         };
-        let is_missing = |write: &&&Written| {
+        let is_missing = |write: &&&AckedRecord| {
             range.contains(&write.offset)
-                && seen.get(&write.offset) != write.value.as_ref()
+                && visible_records.get(&write.offset) != write.value.as_ref()
                 && !is_replaced(write)
         };
         let lost = writes.iter().find(is_missing)?;

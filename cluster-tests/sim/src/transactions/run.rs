@@ -1,4 +1,6 @@
-//! Starts the transactional clients, passes their events on, and moves the input of their chain from member to member.
+//! Starts the transactional clients, dispatches their events, and moves the pipeline's input from member to member.
+
+use std::time::Duration;
 
 use quorate_metadata::{
     AlterGroup, Command, MemberChange, MemberProfile, MemberProtocol, TransactionChange,
@@ -6,47 +8,44 @@ use quorate_metadata::{
 use quorate_types::{Assignor, MemberId, NodeId, ProducerEpoch, TransactionKey};
 use rand::Rng;
 
-use super::oracle::group;
-use super::{TransactionEvent, Transactions, init_of};
+use super::oracle::pipeline_group;
+use super::{TransactionEvent, Transactions, init_change};
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
 use crate::world::World;
 
 impl World {
-    pub(super) fn txns(&mut self) -> &mut Transactions {
+    pub(super) fn transaction_state(&mut self) -> &mut Transactions {
         self.transactions
             .as_mut()
             .expect("the run has transactions")
     }
 
-    pub(super) fn schedule_transaction_event(
-        &mut self,
-        wait: std::time::Duration,
-        event: TransactionEvent,
-    ) {
+    pub(super) fn schedule_transaction_event(&mut self, wait: Duration, event: TransactionEvent) {
         self.schedule(wait, SimEvent::Transaction(event));
     }
 
     pub(crate) fn start_transactions(&mut self) {
-        let Some(all) = &mut self.transactions else {
+        let Some(transactions) = &mut self.transactions else {
             return;
         };
-        all.input = self.partitions.keys().next().copied();
-        for client in 0..all.clients.len() {
-            let name = self.txns().clients[client].name.clone();
+        transactions.input = self.partitions.keys().next().copied();
+        for client in 0..transactions.clients.len() {
+            let name = self.transaction_state().clients[client].name.clone();
             if self.rng.random_bool(0.5) {
-                // Its epochs run out within the run.
+                // Start near the highest epoch, so that the producer exhausts its epochs within the run.
                 self.apply_now(Command::AlterTransactions {
-                    changes: vec![init_of(&name, None)],
+                    changes: vec![init_change(&name, None)],
                 });
                 let open = self
                     .quorum
                     .latest()
                     .transactions()
                     .by_name(&name)
-                    .map(|it| it.open);
-                let late = open.map(|key| TransactionKey::new(key.id, ProducerEpoch::new(32_762)));
-                let changes = late.map(TransactionChange::Abort).into_iter().collect();
+                    .map(|producer| producer.open);
+                let last_key =
+                    open.map(|key| TransactionKey::new(key.id, ProducerEpoch::new(32_762)));
+                let changes = last_key.map(TransactionChange::Abort).into_iter().collect();
                 self.apply_now(Command::AlterTransactions { changes });
             }
             self.schedule_transaction_event(ms(1), TransactionEvent::Turn { client, step: 0 });
@@ -71,36 +70,41 @@ impl World {
 
     pub(crate) fn handle_transaction_event(&mut self, event: TransactionEvent) {
         match event {
-            // Clients are gone once faults are over.
+            // The clients stop when the faults end.
             _ if self.is_converging => {}
-            TransactionEvent::Turn { client, step } => self.client_turn(client, step),
-            TransactionEvent::Arrives { id, waits } => self.serve(id, waits),
-            TransactionEvent::Answered { id, answer } => self.on_answer(id, answer),
+            TransactionEvent::Turn { client, step } => self.transaction_client_turn(client, step),
+            TransactionEvent::Arrives { id, waits } => self.serve_transaction_request(id, waits),
+            TransactionEvent::Answered { id, answer } => self.on_transaction_answer(id, answer),
             TransactionEvent::ReportSettlement { node } => {
                 self.report_settlement(node);
                 let wait = us(self.rng.random_range(2_000..25_000));
                 self.schedule_transaction_event(wait, TransactionEvent::ReportSettlement { node });
             }
             TransactionEvent::Rebalance => {
-                self.rebalance();
+                self.rebalance_pipeline();
                 let wait = ms(self.rng.random_range(10..150));
                 self.schedule_transaction_event(wait, TransactionEvent::Rebalance);
             }
         }
     }
 
-    /// Gives the input to a new member. The former owner continues until a commit of its is refused.
-    fn rebalance(&mut self) {
+    /// Assigns the input to a new member. The former owner continues until one of its commits is refused.
+    fn rebalance_pipeline(&mut self) {
         let image = self.quorum.latest().clone();
-        let Some(input) = self.txns().input.filter(|id| image.partition(id).is_some()) else {
+        let Some(input) = self
+            .transaction_state()
+            .input
+            .filter(|id| image.partition(id).is_some())
+        else {
             return;
         };
-        let drawn = self.rng.random_range(0..3);
-        let all = self.txns();
-        all.members += 1;
-        let member = MemberId::new(&format!("m{}", all.members)).expect("a good name");
-        let count = all.clients.len();
-        all.clients[drawn % count].member = Some(member.clone());
+        let client_index = self.rng.random_range(0..3);
+        let transactions = self.transaction_state();
+        transactions.members += 1;
+        let member =
+            MemberId::new(&format!("m{}", transactions.members)).expect("the name is valid");
+        let count = transactions.clients.len();
+        transactions.clients[client_index % count].member = Some(member.clone());
         let profile = MemberProfile {
             instance: None,
             client_id: String::new(),
@@ -115,20 +119,24 @@ impl World {
             is_worker: false,
             assignment_checksum: None,
         };
-        let joins = MemberChange {
+        let join = MemberChange {
             profile: Some(profile),
             assign: vec![input],
             ..MemberChange::of(member)
         };
-        let former = image
-            .consumer_members(&group())
+        let old_members = image
+            .consumer_members(&pipeline_group())
             .into_iter()
-            .flat_map(|it| it.members.keys());
-        let version = image.group(&group()).map(|known| known.version());
+            .flat_map(|group| group.members.keys());
+        let version = image.group(&pipeline_group()).map(|group| group.version());
         let change = AlterGroup {
-            gone: former.cloned().collect(),
-            members: vec![joins],
-            ..AlterGroup::of(group(), image.coordinator(&group()).epoch, version)
+            gone: old_members.cloned().collect(),
+            members: vec![join],
+            ..AlterGroup::of(
+                pipeline_group(),
+                image.coordinator(&pipeline_group()).epoch,
+                version,
+            )
         };
         self.apply_now(Command::AlterGroups {
             changes: vec![change],

@@ -1,4 +1,4 @@
-//! What the gateway and the replica loop of a node do for transactions, around the shipped code that decides.
+//! The simulated gateway and replica loop for transactions, around the production code that makes the decisions.
 
 use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
 use quorate_record::ProducerTag;
@@ -9,23 +9,23 @@ use quorate_replication::{
 use quorate_types::{Acks, Bug, ErrorCode, NodeId, TransactionKey, is_injected};
 use rand::Rng;
 
-use super::{Answer, NodeConnection, Request, TransactionEvent, TxnCall};
+use super::{Answer, NodeConnection, Request, TransactionCall, TransactionEvent};
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::ms;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
-/// How many milliseconds a request waits for its node's image.
-const IMAGE_WAITS: u32 = 30;
+/// How many times a request waits a millisecond for its node's image.
+const MAX_IMAGE_WAITS: u32 = 30;
 
-/// The id and epoch in a call.
-fn key_of(call: &TxnCall) -> Option<TransactionKey> {
+/// The producer ID and epoch that a call names.
+fn key_of(call: &TransactionCall) -> Option<TransactionKey> {
     match call {
-        TxnCall::Produce(_, batch) => batch.header().transaction(),
-        TxnCall::Change(TransactionChange::Begin { named, .. }) => Some(*named),
-        TxnCall::Change(TransactionChange::Stage(key, _)) => Some(*key),
-        TxnCall::Change(TransactionChange::End(end)) => Some(end.key),
-        TxnCall::Change(_) => None,
+        TransactionCall::Produce(_, batch) => batch.header().transaction(),
+        TransactionCall::Change(TransactionChange::Begin { named, .. }) => Some(*named),
+        TransactionCall::Change(TransactionChange::Stage(key, _)) => Some(*key),
+        TransactionCall::Change(TransactionChange::End(end)) => Some(end.key),
+        TransactionCall::Change(_) => None,
     }
 }
 
@@ -33,53 +33,53 @@ fn key_of(call: &TxnCall) -> Option<TransactionKey> {
 fn resolve(
     epochs: &mut KeptEpochs,
     request: KeptRequest<'_>,
-    mut call: TxnCall,
-) -> Result<TxnCall, KeptEpochError> {
+    mut call: TransactionCall,
+) -> Result<TransactionCall, KeptEpochError> {
     match &mut call {
-        TxnCall::Produce(_, batch) => {
+        TransactionCall::Produce(_, batch) => {
             let key = epochs.resolve_records(request)?;
             let sequence = batch.header().producer.map(|tag| tag.base_sequence);
             *batch = batch
                 .clone()
                 .with_producer(ProducerTag::of(key, sequence.unwrap_or_default()));
         }
-        TxnCall::Change(TransactionChange::Begin { coordinator, .. }) => {
+        TransactionCall::Change(TransactionChange::Begin { coordinator, .. }) => {
             *coordinator = request.node;
         }
-        TxnCall::Change(TransactionChange::Stage(key, offsets)) => {
+        TransactionCall::Change(TransactionChange::Stage(key, offsets)) => {
             offsets.via = Some(request.node);
             *key = epochs.resolve_offsets(request, &offsets.group)?;
         }
-        TxnCall::Change(TransactionChange::End(end)) => {
+        TransactionCall::Change(TransactionChange::End(end)) => {
             *end = epochs.resolve_end(request, end.commits)?;
         }
-        TxnCall::Change(_) => {}
+        TransactionCall::Change(_) => {}
     }
     Ok(call)
 }
 
 impl World {
-    pub(super) fn connect(&mut self, node: NodeId) -> Option<NodeConnection> {
+    pub(super) fn open_connection(&mut self, node: NodeId) -> Option<NodeConnection> {
         let process = self.nodes.get_mut(&node)?.process.as_mut()?;
         let process_id = process.process_id;
-        let opened = process.kept_epochs.open(&self.quorum.images[process.image]);
+        let connection = process.kept_epochs.open(&self.quorum.images[process.image]);
 
-        let connections = &mut self.txns().connections;
-        connections.push(opened);
+        let connections = &mut self.transaction_state().connections;
+        connections.push(connection);
         let index = connections.len() - 1;
         Some(NodeConnection { process_id, index })
     }
 
-    fn answer(&mut self, id: RequestId, answer: Answer) {
+    fn send_answer(&mut self, id: RequestId, answer: Answer) {
         if !self.rng.random_bool(0.03) {
             let wait = self.draw_delay();
             self.schedule_transaction_event(wait, TransactionEvent::Answered { id, answer });
         }
     }
 
-    pub(super) fn serve(&mut self, id: RequestId, waits: u32) {
+    pub(super) fn serve_transaction_request(&mut self, id: RequestId, waits: u32) {
         let index = self.quorum.index();
-        let Some(stored) = self.txns().requests.get_mut(&id) else {
+        let Some(stored) = self.transaction_state().requests.get_mut(&id) else {
             return;
         };
         let arrived_at = *stored.arrived_at.get_or_insert(index);
@@ -90,24 +90,25 @@ impl World {
             keeps_epoch,
             ..
         } = stored.clone();
-        let running = self
+        let process = self
             .nodes
             .get_mut(&node)
-            .and_then(|host| host.process.as_mut());
-        let Some(process) = running.filter(|it| it.process_id == connection.process_id) else {
+            .and_then(|node| node.process.as_mut());
+        let Some(process) = process.filter(|process| process.process_id == connection.process_id)
+        else {
             return;
         };
         let image = &self.quorum.images[process.image];
         let Some(named) = key_of(&call) else {
-            return self.carry_out(node, id, call);
+            return self.execute_call(node, id, call);
         };
         let has_key = image
             .transactions()
             .producer(named.id)
-            .is_some_and(|it| it.open >= named);
+            .is_some_and(|producer| producer.open >= named);
         let is_confirmed = process.image >= arrived_at || is_injected(Bug::StampByOldImage);
         if !has_key || keeps_epoch && !is_confirmed {
-            if waits < IMAGE_WAITS {
+            if waits < MAX_IMAGE_WAITS {
                 self.schedule_transaction_event(
                     ms(1),
                     TransactionEvent::Arrives {
@@ -119,7 +120,7 @@ impl World {
             return;
         }
         if !keeps_epoch {
-            return self.carry_out(node, id, call);
+            return self.execute_call(node, id, call);
         }
 
         let transactions = self.transactions.as_mut().expect("it has a request");
@@ -130,19 +131,19 @@ impl World {
             named,
         };
         match resolve(&mut process.kept_epochs, request, call) {
-            Ok(call) => self.carry_out(node, id, call),
+            Ok(call) => self.execute_call(node, id, call),
             Err(KeptEpochError::Fenced | KeptEpochError::NotBegun) => {
-                self.answer(id, Answer::Refused);
+                self.send_answer(id, Answer::Refused);
             }
-            Err(KeptEpochError::Repeat) => self.answer(id, Answer::Repeat),
-            Err(KeptEpochError::Superseded) => self.answer(id, Answer::Retry),
+            Err(KeptEpochError::Repeat) => self.send_answer(id, Answer::Repeat),
+            Err(KeptEpochError::Superseded) => self.send_answer(id, Answer::Retry),
         }
     }
 
-    fn carry_out(&mut self, node: NodeId, id: RequestId, call: TxnCall) {
+    fn execute_call(&mut self, node: NodeId, id: RequestId, call: TransactionCall) {
         match call {
-            TxnCall::Produce(to, batch) if self.replica_mut(node, to).is_some() => {
-                trace!(
+            TransactionCall::Produce(to, batch) if self.replica_mut(node, to).is_some() => {
+                note!(
                     self,
                     Some(to),
                     "node {node} takes request {}: {:?}",
@@ -162,8 +163,8 @@ impl World {
                 };
                 self.step_replica(node, to, Event::Produce(produce));
             }
-            TxnCall::Produce(..) => self.answer(id, Answer::Retry),
-            TxnCall::Change(change) => self.propose_change(node, Some(id), change),
+            TransactionCall::Produce(..) => self.send_answer(id, Answer::Retry),
+            TransactionCall::Change(change) => self.propose_change(node, Some(id), change),
         }
     }
 
@@ -194,16 +195,16 @@ impl World {
         };
 
         if let Answer::Done(key) = answer {
-            self.note_announcement(id, key);
+            self.record_announcement(id, key);
         }
-        self.answer(id, answer);
+        self.send_answer(id, answer);
     }
 
     /// Tells the connection of a request that it has begun a transaction, if it has.
-    fn note_announcement(&mut self, id: RequestId, key: TransactionKey) {
+    fn record_announcement(&mut self, id: RequestId, key: TransactionKey) {
         let transactions = self.transactions.as_mut().expect("it has a request");
         let request = &transactions.requests[&id];
-        if let TxnCall::Change(TransactionChange::Begin { .. }) = request.call
+        if let TransactionCall::Change(TransactionChange::Begin { .. }) = request.call
             && let Some(process) = &self.nodes[&request.node].process
         {
             let image = &self.quorum.images[process.image];
@@ -211,7 +212,7 @@ impl World {
         }
     }
 
-    /// Passes on a replica's answer; `false` if the request is not a transactional client's.
+    /// Passes a replica's answer on to its client. Returns `false` if the request is not from a transactional client.
     pub(crate) fn transaction_write_answered(
         &mut self,
         id: RequestId,
@@ -220,7 +221,7 @@ impl World {
         if self
             .transactions
             .as_ref()
-            .is_none_or(|all| !all.requests.contains_key(&id))
+            .is_none_or(|transactions| !transactions.requests.contains_key(&id))
         {
             return false;
         }
@@ -231,27 +232,28 @@ impl World {
             }
             Err(_) => Answer::Refused,
         };
-        self.answer(id, answer);
+        self.send_answer(id, answer);
         true
     }
 
     pub(super) fn report_settlement(&mut self, node: NodeId) {
-        let running = self.process_mut(node);
-        let Some(process) = running.filter(|it| it.blocked.is_none() && !it.paused) else {
+        let process = self.process_mut(node);
+        let Some(process) = process.filter(|process| process.blocked.is_none() && !process.paused)
+        else {
             return;
         };
         let replica_of = |id: &_| {
             process
                 .replicas
                 .get(id)
-                .filter(|it| it.disk_step.is_none())
-                .map(|it| &it.core)
+                .filter(|replica| replica.disk_step.is_none())
+                .map(|replica| &replica.core)
         };
         let image = process.hosting.image();
         let next = Settlement::begin(node, image, replica_of)
             .filter(|_| image.transactions().aborts() > 0);
         let last = std::mem::replace(&mut process.settlement, next);
-        if let Some(report) = last.and_then(|begun| begun.finish(replica_of)) {
+        if let Some(report) = last.and_then(|settlement| settlement.finish(replica_of)) {
             self.propose(node, ProposalPurpose::Transaction(None), None, report);
         }
     }

@@ -19,7 +19,7 @@ pub(crate) struct PendingBatch {
     pub(crate) expected_end: Option<Offset>,
     /// The number of requests that were sent for it.
     pub(crate) attempts: u32,
-    pub(crate) done: bool,
+    pub(crate) is_done: bool,
     /// The latest request, until it fails.
     pub(crate) request: Option<RequestId>,
 }
@@ -34,20 +34,20 @@ pub(crate) enum Load {
 }
 
 pub(crate) struct Producer {
-    pub(crate) to: TopicPartition,
-    /// Retries a batch under the same sequence until it is acknowledged, or refused for its condition.
-    pub(crate) idempotent: bool,
-    /// Most of its batches name the end offset that they expect.
+    pub(crate) partition: TopicPartition,
+    /// Whether it retries a batch with the same sequence until the batch is acknowledged, or refused for its condition.
+    pub(crate) is_idempotent: bool,
+    /// Whether most of its batches name the end offset that they expect.
     pub(crate) is_conditional: bool,
     /// The end offset that the latest answer reported.
     pub(crate) known_end: u64,
-    /// Between two batches, in microseconds.
+    /// The longest pause between two batches, in microseconds.
     pub(crate) max_pause_us: u64,
     pub(crate) epoch: u16,
     pub(crate) next_sequence: u32,
     pub(crate) batches: VecDeque<PendingBatch>,
-    /// The topic is deleted, or another producer has taken this one's place.
-    pub(crate) ended: bool,
+    /// Whether the topic is deleted, or another producer has replaced this one.
+    pub(crate) has_ended: bool,
 }
 
 /// The end of the log according to an answer.
@@ -67,27 +67,27 @@ pub(crate) struct ProduceRequest {
     pub(crate) records: u64,
     pub(crate) epoch: Option<LeaderEpoch>,
     pub(crate) expected_end: Option<Offset>,
-    /// Its conditional batch had been acknowledged when this request reached a replica.
+    /// Whether its conditional batch was already acknowledged when this request reached a replica.
     pub(crate) follows_success: bool,
     pub(crate) reported_end: Option<ReportedEnd>,
-    /// A replica has answered; a second answer is a violation.
-    pub(crate) answered: bool,
+    /// Whether a replica has answered. A second answer is a violation.
+    pub(crate) is_answered: bool,
 }
 
 impl Producer {
-    /// Whether the batch is the producer's oldest unanswered one: all before it are acknowledged.
+    /// Whether the batch is the producer's oldest unanswered one, so that all earlier ones are acknowledged.
     pub(crate) fn waits_for(&self, batch_id: u64) -> bool {
         let oldest = self
             .batches
             .front()
-            .filter(|op| op.batch_id == batch_id && !op.done);
-        self.idempotent && !self.ended && oldest.is_some()
+            .filter(|pending| pending.batch_id == batch_id && !pending.is_done);
+        self.is_idempotent && !self.has_ended && oldest.is_some()
     }
 
     /// Whether the producer must not send another batch yet. A refusal would leave a gap in its sequence numbers.
     pub(crate) fn waits_for_condition(&self) -> bool {
         let mut batches = self.batches.iter();
-        self.idempotent && batches.any(|batch| batch.expected_end.is_some())
+        self.is_idempotent && batches.any(|batch| batch.expected_end.is_some())
     }
 
     /// Drops a batch of an idempotent producer that was refused for its condition. Returns whether it was still pending.
@@ -119,8 +119,8 @@ pub(crate) struct Clients {
     pub(crate) next_batch_id: u64,
     /// Producers send no new batches during this time.
     pub(crate) quiet: Range<Duration>,
-    pub(crate) stopped: bool,
-    /// Some producers send conditional batches.
+    pub(crate) have_stopped: bool,
+    /// Whether some producers send conditional batches.
     pub(crate) has_conditions: bool,
 }
 
@@ -133,8 +133,11 @@ impl Clients {
     }
 
     /// Whether the partition's idempotent producers wait for no answer.
-    pub(crate) fn at_rest(&self, id: TopicPartition) -> bool {
-        let mut theirs = self.producers.iter().filter(|p| p.to == id && !p.ended);
-        theirs.all(|producer| !producer.idempotent || producer.batches.is_empty())
+    pub(crate) fn are_producers_idle(&self, id: TopicPartition) -> bool {
+        let mut producers = self
+            .producers
+            .iter()
+            .filter(|producer| producer.partition == id && !producer.has_ended);
+        producers.all(|producer| !producer.is_idempotent || producer.batches.is_empty())
     }
 }

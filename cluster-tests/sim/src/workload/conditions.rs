@@ -20,7 +20,7 @@ impl World {
     /// The condition of a producer's next batch. The last batches of a run have none, because they must be appended (I9).
     pub(super) fn draw_expected_end(&mut self, client: usize, acks: Acks) -> Option<Offset> {
         let producer = &self.clients.producers[client];
-        if !producer.is_conditional || acks == Acks::None || self.clients.stopped {
+        if !producer.is_conditional || acks == Acks::None || self.clients.have_stopped {
             return None;
         }
 
@@ -35,9 +35,9 @@ impl World {
     }
 
     /// Tells the checker that a request is about to reach a replica.
-    pub(super) fn deliver_condition(&mut self, to: TopicPartition, id: RequestId) {
+    pub(super) fn deliver_condition(&mut self, partition: TopicPartition, id: RequestId) {
         let request = self.clients.requests.get_mut(&id);
-        let (Some(request), Some(monitor)) = (request, self.partitions.get_mut(&to)) else {
+        let (Some(request), Some(monitor)) = (request, self.partitions.get_mut(&partition)) else {
             return;
         };
 
@@ -49,7 +49,7 @@ impl World {
     pub(super) fn record_reported_end(
         &mut self,
         node: NodeId,
-        to: TopicPartition,
+        partition: TopicPartition,
         id: RequestId,
         result: &Result<Produced, ProduceError>,
     ) {
@@ -63,7 +63,7 @@ impl World {
                 let end = |base: Offset| ReportedEnd::Appended(base.get() + request.records);
                 request.reported_end = produced.base_offset.map(end);
                 if request.expected_end.is_some()
-                    && let Some(monitor) = self.partitions.get_mut(&to)
+                    && let Some(monitor) = self.partitions.get_mut(&partition)
                 {
                     monitor.conditions.on_acknowledged(batch_id);
                     self.counts.conditional_appends += 1;
@@ -82,9 +82,9 @@ impl World {
                     let answer = FinalAnswer::Producer {
                         client: request.client,
                         batch_id,
-                        why: error.to_string(),
+                        reason: error.to_string(),
                     };
-                    self.answer_as_leader(node, to, answer);
+                    self.answer_as_leader(node, partition, answer);
                 }
             }
             Err(_) => {}
@@ -102,7 +102,7 @@ impl World {
             }
             Some(ReportedEnd::Refused(end)) => {
                 producer.known_end = end;
-                producer.idempotent && producer.give_up(request.batch_id)
+                producer.is_idempotent && producer.give_up(request.batch_id)
             }
         }
     }

@@ -1,6 +1,8 @@
-//! Consumers: they read from any node that believes to lead, former leaders included. The shipped code decides what they may
-//! read. Like the project's own client, they name the leader epochs that they know, and forget them when they must read on
-//! elsewhere.
+//! The simulated consumers. They read from any node that believes that it leads, including former leaders, and the
+//! production code decides what they may read.
+//!
+//! Like Quorate's own client, they send the leader epochs that they know, and forget them when they must resume at
+//! another offset.
 
 use std::sync::Arc;
 
@@ -15,11 +17,11 @@ use crate::environment::clock::us;
 use crate::events::SimEvent;
 use crate::world::World;
 
-/// The most bytes that a consumer reads at a time.
-pub(super) const AT_A_TIME: usize = 2_000;
+/// The maximum number of bytes in one read.
+pub(super) const MAX_READ_BYTES: usize = 2_000;
 
 impl World {
-    /// Reads from one leader, drawn at random; returns whether there was anything to read.
+    /// Reads from a random leader. Returns whether there was anything to read.
     pub(crate) fn consumer_turn(&mut self) -> bool {
         if !self.is_converging {
             let wait = us(self.rng.random_range(2_000..20_000));
@@ -27,11 +29,11 @@ impl World {
         }
         let mut leaders = Vec::new();
         for (id, monitor) in &self.partitions {
-            let theirs = monitor
+            let replicas = monitor
                 .replicas
                 .iter()
-                .filter(|(_, s)| s.leading_epoch().is_some());
-            leaders.extend(theirs.map(|(node, _)| (*id, *node)));
+                .filter(|(_, replica)| replica.leading_epoch().is_some());
+            leaders.extend(replicas.map(|(node, _)| (*id, *node)));
         }
         let Some((id, node)) = leaders.choose(&mut self.rng).copied() else {
             return false;
@@ -42,14 +44,16 @@ impl World {
         self.consume(node, id)
     }
 
-    /// At the end of a run, a consumer reads on at each position at which one may have stopped.
+    /// At the end of a run, resumes a consumer at each position at which one may have stopped.
     pub(crate) fn resume_consumers(&mut self) {
         let image = Arc::clone(self.quorum.latest());
         let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
         for id in ids {
-            let leader = image.partition(&id).and_then(|known| known.leader);
+            let leader = image
+                .partition(&id)
+                .and_then(|registration| registration.leader);
             let monitor = self.partitions.get_mut(&id);
-            let positions = monitor.map(|known| std::mem::take(&mut known.read_positions));
+            let positions = monitor.map(|monitor| std::mem::take(&mut monitor.read_positions));
             for position in positions.unwrap_or_default() {
                 if let (Some(node), Some(monitor)) = (leader, self.partitions.get_mut(&id)) {
                     monitor.reader = position;
@@ -59,23 +63,24 @@ impl World {
         }
     }
 
-    /// Reads on at one node; returns whether there was anything to read.
+    /// Continues to read at one node. Returns whether there was anything to read.
     fn consume(&mut self, node: NodeId, id: TopicPartition) -> bool {
-        let process = self.nodes.get(&node).and_then(|host| host.process.as_ref());
-        let replica = process.and_then(|running| running.replicas.get(&id));
+        let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
+        let replica = process.and_then(|process| process.replicas.get(&id));
         let (Some(monitor), Some(core)) = (
             self.partitions.get_mut(&id),
             replica.map(|hosted| &hosted.core),
         ) else {
             return false;
         };
-        let (view, history) = (core.read_view(), core.read_history());
-        // Its metadata never goes back, so a former leader refuses it once it has heard of a later one.
-        let known = monitor.reader.current_epoch;
-        monitor.reader.current_epoch = known.max(Some(view.leader_epoch));
+        let view = core.read_view();
+        let history = core.read_history();
+        // The consumer's metadata never regresses, so a former leader refuses it once it knows of a later one.
+        let current_epoch = monitor.reader.current_epoch;
+        monitor.reader.current_epoch = current_epoch.max(Some(view.leader_epoch));
         let position = monitor.reader;
         let offset = position.offset;
-        let next = match view.next_read(&position, || &history) {
+        let resume_at = match view.next_read(&position, || &history) {
             Ok(Readable::UpTo(end)) => {
                 monitor.reader.seen_epoch.get_or_insert(view.leader_epoch);
                 if offset < end && view.is_remote(offset) {
@@ -84,8 +89,8 @@ impl World {
                     return true;
                 }
                 if offset < end {
-                    let read = core.log().reader().read(offset, end, AT_A_TIME);
-                    self.take_records(node, id, position, history, read);
+                    let read = core.log().reader().read(offset, end, MAX_READ_BYTES);
+                    self.on_read_result(node, id, position, history, read);
                     return true;
                 }
                 // A client may look up the end of the log, and begin there.
@@ -99,7 +104,7 @@ impl World {
             // The client tries again.
             Err(_) => None,
         };
-        if let Some(resume_at) = next {
+        if let Some(resume_at) = resume_at {
             let answer = FinalAnswer::Reader {
                 id,
                 position,
@@ -110,7 +115,7 @@ impl World {
         false
     }
 
-    fn take_records(
+    fn on_read_result(
         &mut self,
         node: NodeId,
         id: TopicPartition,
@@ -126,13 +131,13 @@ impl World {
                     monitor.reader.last_fetched_epoch = history.epochs.epoch_at(last);
                     monitor.read_positions.push(monitor.reader);
                 }
-                let consumed = ConsumerRead {
+                let read = ConsumerRead {
                     node,
                     position,
                     end: slice.to.get(),
                     losses: history.losses,
                 };
-                self.check_partition(id, None, StepEvent::RecordsConsumed(consumed));
+                self.check_partition(id, None, StepEvent::RecordsConsumed(read));
             }
             Ok(_) => {}
             // As in the broker, the reader reports it to the replica.

@@ -1,12 +1,12 @@
 //! Consumers that read from followers (OPS-44). They ask any replica that does not lead, whether it is in sync or not, and
-//! the shipped code decides what they may read. They only observe: a run is the same with and without them.
+//! the production code decides what they may read. They only observe: a run is the same with and without them.
 
 use quorate_replication::FetchPosition;
 use quorate_types::{NodeId, TopicPartition};
 use rand::seq::IndexedRandom;
 
 use crate::checks::observation::{ConsumerRead, StepEvent};
-use crate::workload::consume::AT_A_TIME;
+use crate::workload::consume::MAX_READ_BYTES;
 use crate::world::World;
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// What a replica gives a consumer as a follower; `None` if it gives no records.
+    /// Reads from a replica as a follower. Returns `None` if it serves no records.
     fn follower_read(
         &self,
         node: NodeId,
@@ -52,7 +52,7 @@ impl World {
         let view = core.read_view();
         let end = view.next_follower_read(&position, || &history).ok()?;
         let reader = core.log().reader();
-        let slice = reader.read(position.offset, end, AT_A_TIME).ok()?;
+        let slice = reader.read(position.offset, end, MAX_READ_BYTES).ok()?;
 
         (slice.to > position.offset).then(|| ConsumerRead {
             node,

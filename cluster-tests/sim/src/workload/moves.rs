@@ -1,5 +1,7 @@
-//! Moves: an operator sets random targets, cancels them and marks brokers, and the active controller runs the shipped planner
-//! with constant loads. Also the checks of I18, I19 and I26.
+//! Replica moves, and the checks of I18, I19 and I26.
+//!
+//! An operator sets random targets, cancels them and drains brokers. The active controller runs the production planner
+//! with constant loads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,25 +21,23 @@ use crate::events::SimEvent;
 use crate::invariants::Violation;
 use crate::world::World;
 
-const INTERVAL: Duration = ms(30);
+const PLANNER_INTERVAL: Duration = ms(30);
 /// The planner's clock runs this many times faster, because `replace-after` is at least a second.
-const SPEED: u32 = 8;
+const PLANNER_SPEEDUP: u32 = 8;
 
-/// Each partition has a size of its own that never changes.
+/// The load that a node reports. Each partition has a different, constant size.
 fn load_of(image: &MetadataImage, node: NodeId) -> BrokerLoad {
-    let here = image
+    let partitions = image
         .partitions()
         .iter()
-        .filter(|(_, it)| it.has_replica(node));
-    let replicas = here.map(|(id, _)| {
+        .filter(|(_, registration)| registration.has_replica(node));
+    let replicas = partitions.map(|(id, _)| {
         let bytes = u64::from(id.partition.get() + 1) << 30;
-        (
-            *id,
-            ReplicaLoad {
-                bytes,
-                ..ReplicaLoad::default()
-            },
-        )
+        let load = ReplicaLoad {
+            bytes,
+            ..ReplicaLoad::default()
+        };
+        (*id, load)
     });
     BrokerLoad {
         disk: None,
@@ -47,39 +47,39 @@ fn load_of(image: &MetadataImage, node: NodeId) -> BrokerLoad {
 
 impl World {
     pub(crate) fn start_moves(&mut self) {
-        if self.plan.has_moves {
-            let set = [
-                ("replace-after", "1s"),
-                (
-                    "balance",
-                    ["on", "repair", "off"][self.rng.random_range(0..3)],
-                ),
-                (
-                    "move-bytes",
-                    ["64MiB", "40000", "10000"][self.rng.random_range(0..3)],
-                ),
-            ];
-            self.apply_now(Command::AlterCluster {
-                set: set
-                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                    .into(),
-                unset: Vec::new(),
-            });
-            self.schedule(ms(10), SimEvent::MoveOperatorTurn);
+        if !self.plan.has_moves {
+            return;
         }
+
+        let balance = ["on", "repair", "off"][self.rng.random_range(0..3)];
+        let move_bytes = ["64MiB", "40000", "10000"][self.rng.random_range(0..3)];
+        let settings = [
+            ("replace-after", "1s"),
+            ("balance", balance),
+            ("move-bytes", move_bytes),
+        ];
+        let set = settings
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into();
+        self.apply_now(Command::AlterCluster {
+            set,
+            unset: Vec::new(),
+        });
+
+        self.schedule(ms(10), SimEvent::MoveOperatorTurn);
     }
 
     pub(crate) fn move_operator_turn(&mut self) {
         let ids: Vec<TopicPartition> = self.partitions.keys().copied().collect();
-        let Some(id) = ids
-            .choose(&mut self.rng)
-            .copied()
-            .filter(|_| !self.is_converging)
-        else {
+        let Some(id) = ids.choose(&mut self.rng).copied() else {
             return;
         };
-        let longest = [4, 30, 90][self.rng.random_range(0..3)];
-        let wait = ms(self.rng.random_range(1..=longest));
+        if self.is_converging {
+            return;
+        }
+
+        let max_wait_ms = [4, 30, 90][self.rng.random_range(0..3)];
+        let wait = ms(self.rng.random_range(1..=max_wait_ms));
         self.schedule(wait, SimEvent::MoveOperatorTurn);
         let mut nodes = self.node_ids();
         nodes.shuffle(&mut self.rng);
@@ -103,43 +103,47 @@ impl World {
     }
 
     pub(crate) fn run_planner(&mut self, node: NodeId, term: Term) {
-        let (clock, wall) = (
-            self.clock_of(node),
-            Timestamp::from_millis(self.now.as_millis() as i64),
-        );
+        let clock = self.clock_of(node);
+        let wall = Timestamp::from_millis(self.now.as_millis() as i64);
         let index = self.process(node).map_or(0, |process| process.image);
         let image = Arc::clone(&self.quorum.images[index]);
-        let active = self.process_mut(node).and_then(|it| it.controller.as_mut());
+        let active = self
+            .process_mut(node)
+            .and_then(|process| process.controller.as_mut());
         let Some(planning) = active
-            .map(|it| &mut it.planning)
-            .filter(|it| it.next_at <= clock)
+            .map(|controller| &mut controller.planning)
+            .filter(|planning| planning.next_at <= clock)
         else {
             return;
         };
-        planning.next_at = clock + INTERVAL;
+        planning.next_at = clock + PLANNER_INTERVAL;
         for broker in image.brokers().keys() {
             planning
                 .planner
                 .loads
-                .add(*broker, load_of(&image, *broker), clock * SPEED);
+                .add(*broker, load_of(&image, *broker), clock * PLANNER_SPEEDUP);
         }
-        let plan = planning.planner.plan(&image, clock * SPEED, wall);
+        let plan = planning.planner.plan(&image, clock * PLANNER_SPEEDUP, wall);
         planning.idle_image = plan.changes.is_empty().then_some(index);
-        // What the moves under way will bring about is no reason for another one.
-        let counted: f64 = plan
+        // The planner must count the moves in progress as complete, or it would start needless ones. The sums of the
+        // node IDs are a checksum of the layout that it has assumed.
+        let planned_checksum: f64 = plan
             .shares
             .iter()
             .map(|share| share.amounts[0] * f64::from(share.node.get()))
             .sum();
-        let targets = image.partitions().values().flat_map(|it| it.target());
+        let targets = image
+            .partitions()
+            .values()
+            .flat_map(|registration| registration.target());
         let is_balancing = plan
             .changes
             .iter()
-            .any(|it| it.reason == MoveReason::Balance);
-        if is_balancing && counted as u32 != targets.map(NodeId::get).sum::<u32>() {
-            let what =
-                "I19 the planner comes to rest: it balances a layout that moves are changing";
-            self.report_violation(None, what.to_owned());
+            .any(|change| change.reason == MoveReason::Balance);
+        if is_balancing && planned_checksum as u32 != targets.map(NodeId::get).sum::<u32>() {
+            let message =
+                "I19 the planner eventually stops: it balances a layout that moves are changing";
+            self.report_violation(None, message.to_owned());
         }
         if !plan.changes.is_empty() {
             let command = Command::AlterReplicas {
@@ -149,33 +153,39 @@ impl World {
         }
     }
 
-    /// I18, I19: why the moves have not come to rest yet.
+    /// Finds a move that should have completed (I18), or a planner that is still active (I19).
     pub(crate) fn pending_move(&self) -> Option<Violation> {
         let image = self.quorum.latest();
         for id in image.moves() {
             let registration = image.partition(id)?;
-            let has_source = registration.leader.is_some_and(|it| self.is_healthy(it));
+            let has_source = registration
+                .leader
+                .is_some_and(|leader| self.is_healthy(leader));
             if has_source && registration.target().all(|node| self.is_healthy(node)) {
-                return Some((Some(*id), format!("I18 each move ends: {registration:?}")));
+                return Some((
+                    Some(*id),
+                    format!("I18 every move completes: {registration:?}"),
+                ));
             }
         }
-        let leader = self
-            .quorum
-            .election
-            .leader
-            .filter(|_| self.plan.has_moves)?;
+        if !self.plan.has_moves {
+            return None;
+        }
+
+        let leader = self.quorum.election.leader?;
         let idle_image = self
             .process(leader)?
             .controller
             .as_ref()?
             .planning
             .idle_image;
-        let seen = idle_image.map(|index| self.quorum.images[index].partitions());
-        let is_at_rest = seen.is_some_and(|partitions| partitions.ptr_eq(image.partitions()));
-        (!is_at_rest).then(|| (None, "I19 the planner comes to rest".to_owned()))
+        let planned_partitions = idle_image.map(|index| self.quorum.images[index].partitions());
+        let is_idle =
+            planned_partitions.is_some_and(|partitions| partitions.ptr_eq(image.partitions()));
+        (!is_idle).then(|| (None, "I19 the planner eventually stops".to_owned()))
     }
 
-    /// I26: no copy is elected while the partition has a complete replica.
+    /// Checks that no incomplete copy is elected while the partition has a complete replica (I26).
     pub(crate) fn check_copies(
         &mut self,
         id: TopicPartition,
@@ -192,17 +202,20 @@ impl World {
         let added = after.nodes().filter(|node| !before.has_replica(*node));
         monitor.copies.extend(added);
         let is_copy = |node| monitor.copies.contains(&node) || before.copies.contains(&node);
-        // A replica on a new disk is a copy, even if this entry has ended the move that it leaves by.
+        // A replica on a new disk is a copy, even if this entry has completed the move that removes it.
         let image = self.quorum.latest();
-        let has_disk = |it: &&ReplicaAssignment| {
-            image
-                .broker(it.node)
-                .is_some_and(|now| now.directory == it.directory)
+        let has_disk = |replica: &&ReplicaAssignment| {
+            let broker = image.broker(replica.node);
+            broker.is_some_and(|broker| broker.directory == replica.directory)
         };
-        let mut others = before.replicas.iter().filter(has_disk).map(|it| it.node);
+        let mut others = before
+            .replicas
+            .iter()
+            .filter(has_disk)
+            .map(|replica| replica.node);
         // An election by report compares the logs themselves (OPS-34).
         let is_unclean = after.unclean_epoch != before.unclean_epoch && before.election.is_none();
-        let is_wrong = is_unclean
+        let is_violation = is_unclean
             && after.leader.is_some_and(is_copy)
             && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));
@@ -212,7 +225,7 @@ impl World {
         {
             monitor.elected_copies.insert(leader, after.leader_epoch);
         }
-        if is_wrong {
+        if is_violation {
             self.report_violation(Some(id), format!("I26 no copy leads: {after:?}"));
         }
     }

@@ -1,4 +1,4 @@
-//! Producers. Idempotent ones retry a batch until it is acknowledged, the others send it once.
+//! The simulated producers. Idempotent ones retry a batch until it is acknowledged, and the others send it once.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,60 +14,53 @@ use crate::checks::observation::{AckedBatch, FinalAnswer, ProduceAck, StepEvent}
 use crate::checks::observed_batch::payload_of;
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::workload::clients::{Load, PendingBatch, ProduceRequest, Producer};
 use crate::world::World;
 
-/// The most batches that a producer has in flight.
-const IN_FLIGHT: usize = 3;
-/// Different keys in a compacted topic.
-const KEYS: u8 = 10;
+/// The maximum number of batches that a producer has in flight.
+const MAX_IN_FLIGHT: usize = 3;
+/// The number of distinct keys in a compacted topic.
+const KEY_COUNT: u8 = 10;
 /// How long a producer waits for an answer before it retries.
 const REQUEST_TIMEOUT: Duration = ms(70);
 /// How long a leader may wait for the in-sync replicas.
-const PATIENCE: Duration = ms(50);
+const REPLICATION_TIMEOUT: Duration = ms(50);
 
 impl World {
     /// Adds the producers of a new partition.
-    pub(crate) fn add_producers(&mut self, to: TopicPartition, load: Load) {
+    pub(crate) fn add_producers(&mut self, partition: TopicPartition, load: Load) {
         let max_pause_us = self.plan.max_pause_us;
-        let forgets = self
+        let expires_producers = self
             .transactions
             .as_ref()
-            .is_some_and(|all| all.forgets_producers);
-        let kinds: &[(bool, u64)] = if forgets {
-            // An idempotent one would retry for longer than it is remembered.
-            &[(false, max_pause_us)]
-        } else if load == Load::Heavy && self.remote.is_some() {
-            // The batches of a slow producer are often in the remote log only.
-            &[
-                (true, max_pause_us),
-                (true, max_pause_us),
-                (true, 400_000),
-                (false, max_pause_us),
-            ]
-        } else if load == Load::Heavy {
-            &[
-                (true, max_pause_us),
-                (true, max_pause_us),
-                (false, max_pause_us),
-            ]
-        } else {
-            &[(true, max_pause_us * 4)]
+            .is_some_and(|transactions| transactions.forgets_producers);
+        let (idempotent_pauses_us, has_plain_producer): (&[u64], bool) = match load {
+            // An idempotent producer would retry for longer than the leader remembers it.
+            _ if expires_producers => (&[], true),
+            // The batches of a slow producer are often only in the remote log.
+            Load::Heavy if self.remote.is_some() => (&[max_pause_us, max_pause_us, 400_000], true),
+            Load::Heavy => (&[max_pause_us, max_pause_us], true),
+            Load::Light => (&[max_pause_us * 4], false),
         };
-        for (idempotent, max_pause_us) in kinds.iter().copied() {
+        let idempotent_producers = idempotent_pauses_us
+            .iter()
+            .map(|pause_us| (true, *pause_us));
+        let plain_producer = has_plain_producer.then_some((false, max_pause_us));
+
+        for (is_idempotent, max_pause_us) in idempotent_producers.chain(plain_producer) {
             let client = self.clients.producers.len();
             let is_conditional = self.draw_is_conditional();
             self.clients.producers.push(Producer {
-                to,
-                idempotent,
+                partition,
+                is_idempotent,
                 is_conditional,
                 known_end: 0,
                 max_pause_us,
                 epoch: 0,
                 next_sequence: 0,
                 batches: VecDeque::new(),
-                ended: false,
+                has_ended: false,
             });
             let wait = us(self.rng.random_range(0..5_000));
             self.schedule(wait, SimEvent::ProducerTurn { client });
@@ -76,70 +69,70 @@ impl World {
 
     fn replace_producer(&mut self, client: usize) {
         let producer = &mut self.clients.producers[client];
-        if producer.ended {
+        if producer.has_ended {
             return;
         }
-        producer.ended = true;
+        producer.has_ended = true;
         producer.batches.clear();
-        let to = producer.to;
-        self.add_producers(to, Load::Light);
-        if self.clients.stopped {
+        let partition = producer.partition;
+        self.add_producers(partition, Load::Light);
+        if self.clients.have_stopped {
             self.send_new_batch(self.clients.producers.len() - 1);
         }
     }
 
-    pub(crate) fn end_producers(&mut self, to: TopicPartition) {
-        let theirs = self.clients.producers.iter_mut();
-        for producer in theirs.filter(|producer| producer.to == to) {
-            producer.ended = true;
+    pub(crate) fn end_producers(&mut self, partition: TopicPartition) {
+        let producers = self.clients.producers.iter_mut();
+        for producer in producers.filter(|producer| producer.partition == partition) {
+            producer.has_ended = true;
             producer.batches.clear();
         }
     }
 
-    /// Sends one more batch from each idempotent producer. It must be acknowledged, as faults are over.
+    /// Sends one last batch from each idempotent producer. It must be acknowledged, because the faults have ended.
     pub(crate) fn send_last_batches(&mut self) {
-        self.clients.stopped = true;
+        self.clients.have_stopped = true;
         for client in 0..self.clients.producers.len() {
             let producer = &self.clients.producers[client];
-            if producer.idempotent && !producer.ended && !producer.waits_for_condition() {
+            if producer.is_idempotent && !producer.has_ended && !producer.waits_for_condition() {
                 self.send_new_batch(client);
             }
         }
     }
 
-    /// Sends a batch if the producer may; returns whether it did.
+    /// Sends a batch if the producer may. Returns whether it did.
     pub(crate) fn producer_turn(&mut self, client: usize) -> bool {
         let producer = &self.clients.producers[client];
-        if self.clients.stopped || producer.ended {
+        if self.clients.have_stopped || producer.has_ended {
             return false;
         }
         let max_pause_us = producer.max_pause_us;
         // The sequence numbers of a conditional producer must not depend on a batch that may be refused.
-        let max_in_flight = if producer.is_conditional && producer.idempotent {
+        let max_in_flight = if producer.is_conditional && producer.is_idempotent {
             1
         } else {
-            IN_FLIGHT
+            MAX_IN_FLIGHT
         };
-        let speaks =
+        let may_send =
             !self.clients.quiet.contains(&self.now) && producer.batches.len() < max_in_flight;
-        if speaks {
+        if may_send {
             self.send_new_batch(client);
         }
         let wait = us(self.rng.random_range(500..max_pause_us));
         self.schedule(wait, SimEvent::ProducerTurn { client });
-        speaks
+        may_send
     }
 
     fn send_new_batch(&mut self, client: usize) {
         self.clients.next_batch_id += 1;
         let batch_id = self.clients.next_batch_id;
-        let records = self.rng.random_range(1..=3_u32);
+        let record_count = self.rng.random_range(1..=3_u32);
         let padding = self.rng.random_range(0..120);
         let producer = &mut self.clients.producers[client];
         let mut builder = BatchBuilder::new(Compression::None);
-        let acks = if producer.idempotent {
+        let acks = if producer.is_idempotent {
             let base_sequence = Sequence::new(producer.next_sequence);
-            producer.next_sequence += records;
+            producer.next_sequence += record_count;
             builder = builder.producer(ProducerTag {
                 id: ProducerId::new(client as u64),
                 epoch: ProducerEpoch::new(producer.epoch),
@@ -149,32 +142,32 @@ impl World {
         } else {
             [Acks::All, Acks::All, Acks::Leader, Acks::None][self.rng.random_range(0..4)]
         };
-        let producer_to = producer.to;
+        let partition = producer.partition;
         let expected_end = self.draw_expected_end(client, acks);
         let has_keys = self
             .partitions
-            .get(&producer_to)
+            .get(&partition)
             .is_some_and(|monitor| monitor.compacts);
         let timestamp = self.record_time();
-        for record in 0..records {
+        for record in 0..record_count {
             let text = format!("{batch_id}/{record}/{:padding$}", "");
             // Any record may be written while the topic is not compacted.
             let changes = self.setting_changes.as_mut();
             let has_key = has_keys && changes.is_none_or(|changes| changes.rng.random_bool(0.9));
-            let drawn = has_key.then(|| [self.rng.random_range(0..KEYS)]);
+            let key = has_key.then(|| [self.rng.random_range(0..KEY_COUNT)]);
             // The checker recognizes a conditional batch by its first value.
             let needs_value = expected_end.is_some() && record == 0;
             let is_tombstone = has_key && !needs_value && self.rng.random_bool(0.3);
             let value = (!is_tombstone).then_some(text.as_bytes());
-            let key = drawn.as_ref().map(|key| &key[..]);
+            let key = key.as_ref().map(|key| &key[..]);
             builder.push(timestamp, key, value, &[]);
         }
         let batch = builder.build();
         if let Some(end) = expected_end
-            && let Some(monitor) = self.partitions.get_mut(&producer_to)
+            && let Some(monitor) = self.partitions.get_mut(&partition)
         {
             monitor.conditions.add(batch_id, &batch, end.get());
-            trace!(self, Some(producer_to), "batch {batch_id} expects {end}");
+            note!(self, Some(partition), "batch {batch_id} expects {end}");
         }
         let producer = &mut self.clients.producers[client];
         producer.batches.push_back(PendingBatch {
@@ -183,14 +176,14 @@ impl World {
             acks,
             expected_end,
             attempts: 0,
-            done: false,
+            is_done: false,
             request: None,
         });
         self.send_batch(client, batch_id);
-        if acks == Acks::All && self.clients.producers[client].idempotent {
+        if acks == Acks::All && self.clients.producers[client].is_idempotent {
             // The network or a forwarding node may deliver it twice.
-            let twice = !self.is_converging && self.rng.random_bool(0.06);
-            if twice {
+            let is_duplicated = !self.is_converging && self.rng.random_bool(0.06);
+            if is_duplicated {
                 let wait = us(self.rng.random_range(0..3_000));
                 self.schedule(wait, SimEvent::SendBatch { client, batch_id });
             }
@@ -199,47 +192,48 @@ impl World {
 
     /// Sends a batch to the partition's leader, sometimes to another node or with an older epoch.
     pub(crate) fn send_batch(&mut self, client: usize, batch_id: u64) {
-        let to = self.clients.producers[client].to;
-        let registration = self.quorum.latest().partition(&to);
-        let known = registration.and_then(|r| r.leader);
-        let current = registration.map(|r| r.leader_epoch);
-        let anyone = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
-        let node = known
-            .filter(|_| self.is_converging || self.rng.random_bool(0.9))
-            .unwrap_or(anyone);
+        let partition = self.clients.producers[client].partition;
+        let registration = self.quorum.latest().partition(&partition);
+        let leader = registration.and_then(|registration| registration.leader);
+        let current_epoch = registration.map(|registration| registration.leader_epoch);
+        let random_node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
+        let node = match leader {
+            Some(leader) if self.is_converging || self.rng.random_bool(0.9) => leader,
+            _ => random_node,
+        };
         let epoch = match self.rng.random_range(0..10) {
             0..5 => None,
-            5 => current.map(|epoch| LeaderEpoch::new(epoch.get().saturating_sub(1))),
-            _ => current,
+            5 => current_epoch.map(|epoch| LeaderEpoch::new(epoch.get().saturating_sub(1))),
+            _ => current_epoch,
         };
         let batches = &mut self.clients.producers[client].batches;
-        let Some(op) = batches
+        let Some(pending) = batches
             .iter_mut()
-            .find(|op| op.batch_id == batch_id && !op.done)
+            .find(|pending| pending.batch_id == batch_id && !pending.is_done)
         else {
             return;
         };
         self.clients.next_request += 1;
         let id = RequestId(self.clients.next_request);
-        op.request = Some(id);
-        op.attempts += 1;
+        pending.request = Some(id);
+        pending.attempts += 1;
         let request = ProduceRequest {
             client,
             batch_id,
             node,
-            acks: op.acks,
-            payload: payload_of(&op.batch),
-            records: u64::from(op.batch.header().record_count),
+            acks: pending.acks,
+            payload: payload_of(&pending.batch),
+            records: u64::from(pending.batch.header().record_count),
             epoch,
-            expected_end: op.expected_end,
+            expected_end: pending.expected_end,
             follows_success: false,
             reported_end: None,
-            answered: false,
+            is_answered: false,
         };
         self.clients.requests.insert(id, request);
-        trace!(
+        note!(
             self,
-            Some(to),
+            Some(partition),
             "client {client} sends batch {batch_id} to node {node}"
         );
         let wait = self.draw_stream_delay();
@@ -257,13 +251,14 @@ impl World {
             return;
         };
         let producer = &self.clients.producers[request.client];
-        let (to, node) = (producer.to, request.node);
-        let op = producer
+        let partition = producer.partition;
+        let node = request.node;
+        let pending = producer
             .batches
             .iter()
-            .find(|op| op.batch_id == request.batch_id);
+            .find(|pending| pending.batch_id == request.batch_id);
         // The client may have given up the batch.
-        let Some(batch) = op.map(|pending| pending.batch.clone()) else {
+        let Some(batch) = pending.map(|pending| pending.batch.clone()) else {
             return;
         };
         // Every other producer is a Kafka client. Its connection tells the node which batch is its oldest (R11).
@@ -275,54 +270,58 @@ impl World {
         if self.process(node).is_none() {
             return;
         }
-        if self.replica_mut(node, to).is_none() {
+        if self.replica_mut(node, partition).is_none() {
             let wait = self.draw_delay();
             return self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
         }
-        if request.acks != Acks::All && !self.admit_leader_only_write(node, to, id) {
+        if request.acks != Acks::All && !self.admit_leader_only_write(node, partition, id) {
             return;
         }
         let produce = Produce {
             id,
-            batch: self.recompress(node, to, batch),
+            batch: self.recompress(node, partition, batch),
             acks: request.acks,
-            deadline: self.clock_of(node) + PATIENCE,
+            deadline: self.clock_of(node) + REPLICATION_TIMEOUT,
             current_epoch: request.epoch,
             first_sequence,
             expected_end: request.expected_end,
             size_limit: quorate_replication::SizeLimit::Topic,
         };
-        self.deliver_condition(to, id);
-        self.step_replica(node, to, Event::Produce(produce));
+        self.deliver_condition(partition, id);
+        self.step_replica(node, partition, Event::Produce(produce));
     }
 
-    /// A replica has answered a request. If it acknowledged the batch, the checkers hold it to that from
-    /// now on, even if the answer is lost.
+    /// Handles a replica's answer. The checkers treat an acknowledgment as binding from now on, even if the answer is
+    /// lost.
     pub(crate) fn replica_answered(
         &mut self,
         node: NodeId,
-        to: TopicPartition,
+        partition: TopicPartition,
         id: RequestId,
         result: Result<Produced, ProduceError>,
     ) {
         if self.transaction_write_answered(id, &result) {
             return;
         }
-        let Some(known) = self.clients.requests.get_mut(&id) else {
-            return self.report_violation(Some(to), format!("request {} is not known", id.0));
+        let Some(request) = self.clients.requests.get_mut(&id) else {
+            return self
+                .report_violation(Some(partition), format!("request {} is not known", id.0));
         };
-        if std::mem::replace(&mut known.answered, true) {
-            return self.report_violation(Some(to), format!("request {} is answered again", id.0));
+        if std::mem::replace(&mut request.is_answered, true) {
+            return self.report_violation(
+                Some(partition),
+                format!("request {} is answered twice", id.0),
+            );
         }
-        let request = *known;
-        self.record_reported_end(node, to, id, &result);
+        let request = *request;
+        self.record_reported_end(node, partition, id, &result);
         match &result {
-            Ok(produced) => self.on_acknowledged(node, to, &request, produced),
-            Err(error) => self.on_refused(node, to, &request, error),
+            Ok(produced) => self.on_acknowledged(node, partition, &request, produced),
+            Err(error) => self.on_refused(node, partition, &request, error),
         }
         if self.is_converging || !self.rng.random_bool(0.03) {
             let wait = self.draw_delay();
-            let ok = result.as_ref().map_or_else(is_duplicate, |_| true);
+            let ok = result.as_ref().err().is_none_or(is_duplicate);
             self.schedule(wait, SimEvent::ProduceAnswered { id, ok });
         }
     }
@@ -330,7 +329,7 @@ impl World {
     fn on_acknowledged(
         &mut self,
         node: NodeId,
-        to: TopicPartition,
+        partition: TopicPartition,
         request: &ProduceRequest,
         produced: &Produced,
     ) {
@@ -343,14 +342,14 @@ impl World {
             payload: request.payload,
             epoch: produced.leader_epoch,
         };
-        trace!(
+        note!(
             self,
-            Some(to),
+            Some(partition),
             "node {node} acknowledges {acked:?} ({:?})",
             request.acks
         );
-        let all = request.acks == Acks::All;
-        if all && let Some(monitor) = self.partitions.get_mut(&to) {
+        let is_acks_all = request.acks == Acks::All;
+        if is_acks_all && let Some(monitor) = self.partitions.get_mut(&partition) {
             self.counts.acked += 1;
             monitor.acknowledge(acked.clone());
         }
@@ -359,21 +358,22 @@ impl World {
                 node,
                 acked,
                 requested_epoch: request.epoch,
-                all,
+                is_acks_all,
             }));
     }
 
     fn on_refused(
         &mut self,
         node: NodeId,
-        to: TopicPartition,
+        partition: TopicPartition,
         request: &ProduceRequest,
         error: &ProduceError,
     ) {
-        let (client, batch_id) = (request.client, request.batch_id);
-        trace!(
+        let client = request.client;
+        let batch_id = request.batch_id;
+        note!(
             self,
-            Some(to),
+            Some(partition),
             "node {node} refuses {client}/{batch_id}: {error}"
         );
         if matches!(error, ProduceError::UnexpectedEnd { .. }) {
@@ -390,24 +390,24 @@ impl World {
             let answer = FinalAnswer::Producer {
                 client,
                 batch_id,
-                why: error.to_string(),
+                reason: error.to_string(),
             };
-            self.answer_as_leader(node, to, answer);
+            self.answer_as_leader(node, partition, answer);
         }
         // An unclean election or retention may have taken the producer's earlier batches.
-        let forgotten = self.partitions.get(&to).is_some_and(|monitor| {
+        let may_be_forgotten = self.partitions.get(&partition).is_some_and(|monitor| {
             let mut replicas = monitor.replicas.values();
             monitor.unclean.is_some() || replicas.any(|replica| replica.log_start > 0)
         });
         match error {
             ProduceError::OutOfOrderSequence { .. } | ProduceError::UnknownProducer { .. }
-                if forgotten =>
+                if may_be_forgotten =>
             {
                 self.replace_producer(client);
             }
-            ProduceError::DuplicateSequence { got } if !forgotten => {
-                let what = format!("client {client}: sequence {got} is forgotten");
-                self.report_violation(Some(to), what);
+            ProduceError::DuplicateSequence { got } if !may_be_forgotten => {
+                let message = format!("client {client}: sequence {got} is forgotten");
+                self.report_violation(Some(partition), message);
             }
             _ => {}
         }
@@ -421,14 +421,14 @@ impl World {
         let has_given_up = self.learn_end(&request);
         if !has_given_up {
             self.end_attempt(&request, id, ok);
-        } else if self.clients.stopped {
+        } else if self.clients.have_stopped {
             // The refused batch has kept the producer from sending its last one.
             self.send_new_batch(request.client);
         }
     }
 
     pub(crate) fn request_timed_out(&mut self, id: RequestId) -> bool {
-        // Keeps the request: a late answer refers to it, and a second one is a violation.
+        // Keep the request, because a late answer refers to it and a second answer is a violation.
         let Some(request) = self.clients.requests.get(&id).copied() else {
             return false;
         };
@@ -436,26 +436,27 @@ impl World {
     }
 
     fn end_attempt(&mut self, request: &ProduceRequest, id: RequestId, ok: bool) -> bool {
-        let (client, batch_id) = (request.client, request.batch_id);
+        let client = request.client;
+        let batch_id = request.batch_id;
         let producer = &mut self.clients.producers[client];
-        let Some(op) = producer
+        let Some(pending) = producer
             .batches
             .iter_mut()
-            .find(|op| op.batch_id == batch_id)
+            .find(|pending| pending.batch_id == batch_id)
         else {
             return false;
         };
-        if ok || !producer.idempotent {
-            op.done = true;
-        } else if op.request == Some(id) {
-            op.request = None;
+        if ok || !producer.is_idempotent {
+            pending.is_done = true;
+        } else if pending.request == Some(id) {
+            pending.request = None;
             let wait = us(self.rng.random_range(500..15_000));
             self.schedule(wait, SimEvent::SendBatch { client, batch_id });
         }
-        // Only from the front: a producer must not run ahead of its oldest unanswered batch by more than
-        // the broker remembers.
+        // Remove batches only from the front, because a producer must not get further ahead of its oldest unanswered
+        // batch than the broker remembers.
         let batches = &mut self.clients.producers[client].batches;
-        while batches.front().is_some_and(|op| op.done) {
+        while batches.front().is_some_and(|pending| pending.is_done) {
             batches.pop_front();
         }
         true
@@ -464,19 +465,19 @@ impl World {
     /// Fails the requests in flight to a process that has ended.
     pub(crate) fn fail_requests_of(&mut self, node: NodeId) {
         let producers = self.clients.producers.iter();
-        let theirs: Vec<RequestId> = producers
+        let request_ids: Vec<RequestId> = producers
             .flat_map(|producer| &producer.batches)
-            .filter_map(|op| op.request)
+            .filter_map(|pending| pending.request)
             .filter(|id| self.recipient_of_request(*id) == Some(node))
             .collect();
-        for id in theirs {
+        for id in request_ids {
             let wait = self.draw_delay();
             self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
         }
     }
 }
 
-/// Clients take this error for success: the batch is in the log already.
+/// Clients treat this error as success, because the batch is already in the log.
 fn is_duplicate(error: &ProduceError) -> bool {
     matches!(error, ProduceError::DuplicateSequence { .. })
 }

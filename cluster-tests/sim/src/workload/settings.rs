@@ -17,7 +17,7 @@ use rand::seq::IndexedRandom;
 use crate::checks::observed_batch::MAX_BATCH_BYTES;
 use crate::environment::clock::{ms, true_time};
 use crate::events::SimEvent;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::workload::settings_plan::{ChangeTarget, POLICY};
 use crate::world::World;
 
@@ -32,13 +32,13 @@ impl World {
     /// Changes some settings of a topic. Sometimes it also kills a node, which then misses the next changes.
     pub(crate) fn change_settings(&mut self) {
         let nodes = self.node_ids();
-        let Some(changes) = self
-            .setting_changes
-            .as_mut()
-            .filter(|_| !self.is_converging)
-        else {
+        let Some(changes) = &mut self.setting_changes else {
             return;
         };
+        if self.is_converging {
+            return;
+        }
+
         let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
         let values = changes.draw_values();
         let victim = nodes.choose(&mut changes.rng).copied();
@@ -66,7 +66,7 @@ impl World {
     }
 
     fn alter_defaults(&mut self, set: BTreeMap<String, String>, unset: Vec<String>) {
-        trace!(self, None, "defaults: {set:?}, built-in {unset:?}");
+        note!(self, None, "defaults: {set:?}, built-in {unset:?}");
         let outcome = self.apply_now(Command::AlterCluster { set, unset });
         assert_eq!(outcome, Outcome::Done, "the defaults are valid");
 
@@ -82,7 +82,7 @@ impl World {
     /// Often stops compaction soon after the tombstone horizon has passed a replica that is away. That replica must still
     /// compact, but only up to the horizon (R20).
     pub(crate) fn on_horizon_raised(&mut self, id: TopicPartition, registration: &Registration) {
-        trace!(
+        note!(
             self,
             Some(id),
             "tombstone horizon {}",
@@ -98,8 +98,10 @@ impl World {
     }
 
     pub(crate) fn stop_compaction(&mut self, topic_id: TopicId) {
-        let exists = self.quorum.latest().topic(topic_id).is_some();
-        let Some(changes) = self.setting_changes.as_mut().filter(|_| exists) else {
+        if self.quorum.latest().topic(topic_id).is_none() {
+            return;
+        }
+        let Some(changes) = &mut self.setting_changes else {
             return;
         };
 
@@ -169,9 +171,10 @@ impl World {
         set: BTreeMap<String, String>,
         unset: Vec<String>,
     ) {
-        trace!(
+        note!(
             self,
-            None, "settings of {topic_id}: {set:?}, default {unset:?}"
+            None,
+            "settings of {topic_id}: {set:?}, default {unset:?}"
         );
         let outcome = self.apply_now(Command::AlterTopic(AlterTopic {
             topic_id,
@@ -196,12 +199,13 @@ impl World {
         true_time(self.now + ms(ahead))
     }
 
-    /// Returns how long a pass of compaction waits behind others, so that settings change in the meantime. Some followers are
-    /// killed while they wait. They then have records that the others compact, and fall behind the tombstone horizon.
+    /// Draws how long a compaction pass waits behind others, so that settings can change in the meantime. Some
+    /// followers are killed while they wait. They then keep records that the others compact, and fall behind the
+    /// tombstone horizon.
     pub(crate) fn queue_compaction(&mut self, node: NodeId, id: TopicPartition) -> Duration {
         let registration = self.quorum.latest().partition(&id);
-        let is_leader = registration.is_some_and(|it| it.leader == Some(node));
-        let is_in_sync = registration.is_some_and(|it| it.isr.contains(&node));
+        let is_leader = registration.is_some_and(|registration| registration.leader == Some(node));
+        let is_in_sync = registration.is_some_and(|registration| registration.isr.contains(&node));
         let Some(changes) = &mut self.setting_changes else {
             return Duration::ZERO;
         };

@@ -1,4 +1,5 @@
-//! Which runs change all topic settings, and the values that they choose from. `workload/settings.rs` carries out the changes.
+//! The plan of runs that change all topic settings, and the values that they choose from. `workload/settings.rs` makes
+//! the changes.
 
 use std::collections::BTreeMap;
 
@@ -53,16 +54,16 @@ pub(crate) enum ChangeTarget {
 /// How a run changes settings.
 pub(crate) struct SettingChanges {
     pub(crate) rng: StdRng,
-    /// Topics may be compacted. Otherwise the checkers can compare whole logs, also after unclean elections.
+    /// Whether topics may be compacted. If not, the checkers can compare whole logs, even after unclean elections.
     pub(crate) may_compact: bool,
-    /// Unclean elections may be switched on.
+    /// Whether unclean elections may be enabled.
     pub(crate) may_elect_uncleanly: bool,
     /// Only heartbeats confirm a node's image (R21). Otherwise the latest image counts as confirmed at once, which leaves
     /// more of a short run for compaction.
     pub(crate) waits_for_heartbeats: bool,
     /// The longest time between two random changes, in milliseconds.
     pub(crate) longest_pause_ms: u64,
-    /// Some changes are made to the cluster's defaults.
+    /// Whether some changes apply to the cluster's defaults.
     changes_defaults: bool,
 }
 
@@ -85,8 +86,8 @@ impl SettingChanges {
         plan.max_pause_us = plan.max_pause_us.min(20_000);
 
         // Falling behind the tombstone horizon and catching up takes a while, during which little else may happen.
-        let is_calm = may_compact && rng.random_bool(0.25);
-        if is_calm {
+        let is_quiet = may_compact && rng.random_bool(0.25);
+        if is_quiet {
             plan.topics.truncate(1);
             let topic = &mut plan.topics[0];
             topic.compacts = true;
@@ -96,7 +97,7 @@ impl SettingChanges {
         }
 
         Some(Self {
-            longest_pause_ms: if is_calm { 400 } else { 70 },
+            longest_pause_ms: if is_quiet { 400 } else { 70 },
             changes_defaults: seed % 2 == 1,
             may_compact,
             may_elect_uncleanly: rng.random_bool(0.3),

@@ -1,4 +1,4 @@
-//! The operator: creates topics, changes their settings, deletes them and recreates them under the same
+//! The simulated operator, who creates topics, changes their settings, and deletes and recreates them under the same
 //! name.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::cluster::quorum::Delivery;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::plan::{SimTopic, TopicPlan};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::workload::clients::Load;
 use crate::world::World;
 
@@ -44,7 +44,7 @@ impl World {
             tenant: Tenant::Privileged,
         }));
         if matches!(outcome, Outcome::Refused(_)) {
-            trace!(self, None, "no topic {name}: {outcome:?}");
+            note!(self, None, "no topic {name}: {outcome:?}");
             return;
         }
         self.add_topic(name, id, plan);
@@ -86,16 +86,16 @@ impl World {
         if self.topics.is_empty() {
             return;
         }
-        let at = self.rng.random_range(0..self.topics.len());
+        let index = self.rng.random_range(0..self.topics.len());
         match self.rng.random_range(0..10) {
-            0..6 => self.durability_changes(at),
-            6 if !self.topics[at].plan.compacts && self.setting_changes.is_none() => {
-                self.alter_settings(at, |topic| topic.unclean = !topic.unclean);
+            0..6 => self.toggle_durability(index),
+            6 if !self.topics[index].plan.compacts && self.setting_changes.is_none() => {
+                self.alter_settings(index, |topic| topic.unclean = !topic.unclean);
             }
-            6..=8 => self.alter_settings(at, |topic| topic.min_isr = 3 - topic.min_isr),
+            6..=8 => self.alter_settings(index, |topic| topic.min_isr = 3 - topic.min_isr),
             _ => {
-                let topic = self.topics.remove(at);
-                trace!(self, None, "topic {} is deleted", topic.name);
+                let topic = self.topics.remove(index);
+                note!(self, None, "topic {} is deleted", topic.name);
                 self.counts.topics_deleted += 1;
                 self.apply_now(Command::DeleteTopic { topic_id: topic.id });
                 if !self.maybe_restore(&topic) {
@@ -108,8 +108,8 @@ impl World {
         }
     }
 
-    fn alter_settings(&mut self, at: usize, change: impl FnOnce(&mut TopicPlan)) {
-        let topic = &mut self.topics[at];
+    fn alter_settings(&mut self, index: usize, change: impl FnOnce(&mut TopicPlan)) {
+        let topic = &mut self.topics[index];
         let before = topic.plan.settings();
         change(&mut topic.plan);
         let after = topic.plan.settings().into_iter();
@@ -125,19 +125,16 @@ impl World {
         self.propose_as_operator(command, Delivery::Prompt);
     }
 
-    /// Toggles a topic's durability (R17). A change to `fsync` often meets a stalled disk and then a power
-    /// loss of all nodes: once the registration says `fsync_established`, the records must be on the disks.
-    fn durability_changes(&mut self, at: usize) {
-        self.alter_settings(at, |topic| topic.page_cache = !topic.page_cache);
-        if !self.topics[at].plan.page_cache && self.rng.random_bool(0.7) {
+    /// Toggles a topic's durability (R17). A change to `fsync` is often followed by a stalled disk and a power loss of
+    /// all nodes, because the records must be on disk once the registration says `fsync_established`.
+    fn toggle_durability(&mut self, index: usize) {
+        self.alter_settings(index, |topic| topic.page_cache = !topic.page_cache);
+        if !self.topics[index].plan.page_cache && self.rng.random_bool(0.7) {
             let nodes = self.node_ids();
             if let Some(node) = nodes.choose(&mut self.rng).copied() {
-                let soon = ms(self.rng.random_range(2..40));
-                trace!(self, None, "node {node}: its disk stalls");
-                let until = self.now + soon * 2;
-                let state = self.node_mut(node);
-                state.stalled_until = state.stalled_until.max(until);
-                self.schedule(soon, SimEvent::CutPowerEverywhere);
+                let delay = ms(self.rng.random_range(2..40));
+                self.stall_disk(node, self.now + delay * 2);
+                self.schedule(delay, SimEvent::CutPowerEverywhere);
             }
         }
     }

@@ -1,14 +1,14 @@
 //! Tests of the simulated disk.
 
-use quorate_log::{LogOptions, PartitionLog, RecoveryContext};
+use std::sync::Arc;
+
+use quorate_log::{Dir, DirFile, LogOptions, OpenMode, PartitionLog, RecoveryContext};
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{LeaderEpoch, Offset, Timestamp};
 use rand::SeedableRng;
+use rand::rngs::StdRng;
 
 use crate::environment::disk::*;
-use quorate_log::{Dir, DirFile, OpenMode};
-use rand::rngs::StdRng;
-use std::sync::Arc;
 
 fn disk_with(synced: &[u8], unsynced: &[u8]) -> SimDisk {
     let disk = SimDisk::default();
@@ -22,7 +22,7 @@ fn disk_with(synced: &[u8], unsynced: &[u8]) -> SimDisk {
     disk
 }
 
-/// The first file's content after a power loss, at least.
+/// The durable content of the first file.
 fn durable(disk: &SimDisk) -> Vec<u8> {
     let mut first = None;
     disk.visit_durable_files("d", "", |_, bytes| {
@@ -32,25 +32,30 @@ fn durable(disk: &SimDisk) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_synced_survives_a_power_loss_and_the_rest_may_be_torn() {
-    let (mut whole, mut none, mut torn) = (0, 0, 0);
+fn synced_bytes_survive_a_power_loss_and_the_rest_may_be_torn() {
+    let mut complete = 0;
+    let mut missing = 0;
+    let mut torn = 0;
     for seed in 0..200 {
         let disk = disk_with(b"synced", &[7; 300]);
         disk.lose_power(&mut StdRng::seed_from_u64(seed));
-        let left = durable(&disk);
-        assert!(left.starts_with(b"synced"));
-        match &left[6..] {
-            [] => none += 1,
-            rest if rest == [7; 300] => whole += 1,
+        let content = durable(&disk);
+        assert!(content.starts_with(b"synced"));
+        match &content[6..] {
+            [] => missing += 1,
+            rest if rest == [7; 300] => complete += 1,
             _ => torn += 1,
         }
     }
-    assert!(whole > 0 && none > 0 && torn > 0, "{whole} {none} {torn}");
+    assert!(
+        complete > 0 && missing > 0 && torn > 0,
+        "{complete} {missing} {torn}"
+    );
 }
 
 #[test]
-fn a_name_that_was_not_synced_may_be_gone_with_its_synced_content() {
-    let mut gone = 0;
+fn a_synced_file_may_be_lost_if_its_directory_is_not_synced() {
+    let mut losses = 0;
     for seed in 0..50 {
         let disk = disk_with(b"a", b"");
         let file = disk.open("d/new", OpenMode::Append).unwrap();
@@ -60,13 +65,13 @@ fn a_name_that_was_not_synced_may_be_gone_with_its_synced_content() {
         disk.visit_durable_files("d", "", |_, _| names += 1);
         assert_eq!(names, 1);
         disk.lose_power(&mut StdRng::seed_from_u64(seed));
-        gone += u32::from(disk.list("d").unwrap().len() == 1);
+        losses += u32::from(disk.list("d").unwrap().len() == 1);
     }
-    assert!(gone > 0 && gone < 50, "{gone}");
+    assert!(losses > 0 && losses < 50, "{losses}");
 }
 
 #[test]
-fn what_a_failed_sync_dropped_is_never_durable() {
+fn writes_that_a_failed_sync_dropped_never_become_durable() {
     let disk = disk_with(b"a", b"b");
     let file = disk.open("d/f", OpenMode::Append).unwrap();
     disk.fail_syncs(1);
@@ -83,12 +88,12 @@ fn what_a_failed_sync_dropped_is_never_durable() {
 fn a_log_opened_after_a_failed_sync_is_on_the_disk() {
     let disk = SimDisk::default();
     let open = || {
-        let cx = RecoveryContext {
+        let context = RecoveryContext {
             same_boot: true,
             was_clean: false,
         };
         let shared = Arc::new(disk.clone());
-        PartitionLog::open(shared, "logs/t-0", LogOptions::default(), cx)
+        PartitionLog::open(shared, "logs/t-0", LogOptions::default(), context)
             .unwrap()
             .0
     };

@@ -34,11 +34,11 @@ impl EncodedSubscriptions {
         owned: &Partitions,
         generation: GroupEpoch,
     ) -> Arc<[u8]> {
-        let named = owned.iter().filter_map(|id| {
+        let named_partitions = owned.iter().filter_map(|id| {
             let topic = image.topic(id.topic_id)?;
             Some((topic.name.clone(), id.partition.get()))
         });
-        let owned = named.collect();
+        let owned = named_partitions.collect();
 
         let mut bytes = Vec::new();
         bytes.put_i16(2);
@@ -66,19 +66,21 @@ impl EncodedSubscriptions {
     ) -> Vec<Assignment> {
         let subscriptions = members.iter().map(|(_, member)| &self.0[&member.metadata]);
         let subscriptions: Vec<&Subscription> = subscriptions.collect();
-        let members_with = |has: &dyn Fn(&Subscription) -> bool| -> Vec<usize> {
+        let members_with = |predicate: &dyn Fn(&Subscription) -> bool| -> Vec<usize> {
             let members = 0..subscriptions.len();
-            members.filter(|at| has(subscriptions[*at])).collect()
+            members
+                .filter(|index| predicate(subscriptions[*index]))
+                .collect()
         };
 
         let mut shares = vec![BTreeSet::new(); members.len()];
         let mut free = Vec::new();
         let mut kept = Vec::new();
         for topic in image.topics().values() {
-            let readers = members_with(&|it| it.topics.contains(&topic.name));
+            let readers = members_with(&|subscription| subscription.topics.contains(&topic.name));
             for number in 0..topic.partitions {
                 let partition = (topic.name.clone(), number);
-                match members_with(&|it| it.owned.contains(&partition))[..] {
+                match members_with(&|subscription| subscription.owned.contains(&partition))[..] {
                     [] if !readers.is_empty() => free.push((partition, readers.clone())),
                     [owner] if readers.contains(&owner) => {
                         shares[owner].insert(partition.clone());
@@ -93,7 +95,9 @@ impl EncodedSubscriptions {
         if free.is_empty() {
             let mut loads: Vec<usize> = shares.iter().map(BTreeSet::len).collect();
             for (partition, owner, readers) in kept {
-                let next_owner = readers.into_iter().find(|at| loads[*at] + 1 < loads[owner]);
+                let next_owner = readers
+                    .into_iter()
+                    .find(|index| loads[*index] + 1 < loads[owner]);
                 if let Some(next_owner) = next_owner {
                     shares[owner].remove(&partition);
                     loads[owner] -= 1;
@@ -102,7 +106,7 @@ impl EncodedSubscriptions {
             }
         }
         for (partition, readers) in free {
-            if let Some(reader) = readers.into_iter().min_by_key(|at| shares[*at].len()) {
+            if let Some(reader) = readers.into_iter().min_by_key(|index| shares[*index].len()) {
                 shares[reader].insert(partition);
             }
         }

@@ -120,7 +120,7 @@ impl ClassicProtocol {
             group,
             member: membership.id.clone(),
             // The node that receives the request sets it.
-            new_id: MemberId::new("unnamed").expect("a good name"),
+            new_id: MemberId::new("unnamed").expect("the name is valid"),
             requires_known_member_id: true,
             can_skip_assignment: true,
             protocol_type: "consumer".to_owned(),
@@ -138,7 +138,7 @@ impl ClassicProtocol {
         subscriptions: &EncodedSubscriptions,
     ) {
         if membership.reading.is_empty() {
-            membership.standing.joined_at = joined.generation;
+            membership.session_facts.joined_at = joined.generation;
         }
         self.is_leader = joined.leader.as_ref() == Some(&joined.member);
         let assignments = if self.is_leader && !joined.skips_assignment {
@@ -173,7 +173,7 @@ impl ClassicProtocol {
             (_, ErrorCode::UnknownMemberId) => {
                 membership.lose_partitions();
                 membership.id = None;
-                membership.standing.lost_at = GroupEpoch::ZERO;
+                membership.session_facts.lost_at = GroupEpoch::ZERO;
             }
             _ => return false,
         }

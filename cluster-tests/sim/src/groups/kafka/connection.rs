@@ -1,4 +1,4 @@
-//! The node's side of a Kafka consumer's connection. It completes heartbeats with the shipped [`Completion`].
+//! The node's side of a Kafka consumer's connection. It completes heartbeats with the production [`Completion`].
 
 use std::time::Duration;
 
@@ -14,31 +14,34 @@ use super::consumer_protocol::HeartbeatResponse;
 use crate::groups::calls::CallBody;
 use crate::groups::{Call, CallId, Groups, Reply};
 use crate::invariants::groups::i48_running_members as running_members;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl Groups {
-    /// Tells the checkers if a member's request arrives after one from a newer connection or a newer program.
+    /// Tells the checkers if a member's request arrives after one from a newer connection or a newer client.
     pub(crate) fn record_arrival(&mut self, call: &Call) {
         if matches!(call.body, CallBody::Commit(None, _) | CallBody::Delete) {
             return;
         }
-        let seat = &mut self.seats[call.seat];
-        let sender = (call.process_id, call.connection.map_or(0, |it| it.number));
-        if sender >= seat.newest_sender {
-            seat.newest_sender = sender;
+        let slot = &mut self.slots[call.slot];
+        let sender = (
+            call.process_id,
+            call.connection.map_or(0, |connection| connection.number),
+        );
+        if sender >= slot.newest_sender {
+            slot.newest_sender = sender;
             return;
         }
         if matches!(call.body, CallBody::Commit(..) | CallBody::Fetch(_)) {
             return;
         }
 
-        seat.has_late_request = true;
-        if call.process_id == seat.process_id
+        slot.has_late_request = true;
+        if call.process_id == slot.process_id
             && matches!(call.body, CallBody::Classic(ClassicRequest::Join(_)))
-            && let Some(consumer) = &mut seat.kafka
+            && let Some(consumer) = &mut slot.kafka
         {
-            consumer.membership.standing.has_late_join = true;
+            consumer.membership.session_facts.has_late_join = true;
         }
     }
 
@@ -51,8 +54,9 @@ impl Groups {
 impl World {
     /// Whether the process that accepted the call's connection has ended.
     pub(crate) fn is_connection_reset(&self, call: &Call) -> bool {
-        call.connection
-            .is_some_and(|it| it.process_id == 0 || it.process_id != self.process_id(it.node))
+        call.connection.is_some_and(|connection| {
+            connection.process_id == 0 || connection.process_id != self.process_id(connection.node)
+        })
     }
 
     /// Completes a ConsumerGroupHeartbeat request, or rejects it and returns `None`.
@@ -65,21 +69,21 @@ impl World {
         let call = self.groups.as_ref()?.calls.get(&id)?;
         let image = self.image_of(call.to)?;
         let node = call.to;
-        let seat = call.seat;
+        let slot = call.slot;
         let groups = self.groups.as_deref_mut()?;
-        let seat = &groups.seats[seat];
+        let slot = &groups.slots[slot];
         let sender = HeartbeatSender {
-            group: groups.ids[seat.group].clone(),
+            group: groups.ids[slot.group].clone(),
             member,
             client_id: String::new(),
             client_host: String::new(),
             tenant: Tenant::Privileged,
-            session_timeout: Duration::from_millis(seat.profile.session_timeout_ms.into()),
+            session_timeout: Duration::from_millis(slot.profile.session_timeout_ms.into()),
             heartbeat_interval: groups.plan.timing.heartbeat_interval,
             is_worker: false,
         };
         if image.coordinator(&sender.group).coordinator != Some(node) {
-            self.reply(id, Reply::Elsewhere(None));
+            self.send_reply(id, Reply::NotCoordinator(None));
             return None;
         }
 
@@ -87,8 +91,8 @@ impl World {
         match completion.on_request(request) {
             Ok(()) => Some(completion.heartbeat(sender)),
             Err(error) => {
-                trace!(self, None, "node {node} refuses {id:?}: {error}");
-                self.reply(id, Reply::Consumer(Err(error)));
+                note!(self, None, "node {node} refuses {id:?}: {error}");
+                self.send_reply(id, Reply::Consumer(Err(error)));
                 None
             }
         }
@@ -106,7 +110,7 @@ impl World {
             return None;
         };
         if request.leave != Leave::No {
-            // The program has ended.
+            // The client has ended.
             return None;
         }
         let is_joining = request.epoch == GroupEpoch::ZERO;
@@ -114,8 +118,8 @@ impl World {
         let answer = match result {
             Ok(answer) => answer,
             Err(error) => {
-                if let Err(why) = running_members::check_refusal(self, node, id, &error) {
-                    self.report_violation(None, why);
+                if let Err(reason) = running_members::check_refusal(self, node, id, &error) {
+                    self.report_violation(None, reason);
                 }
                 return Some(Reply::Consumer(Err(error)));
             }
@@ -155,7 +159,7 @@ impl World {
         let groups = self.groups.as_ref()?;
         let member = ClassicMember {
             assignment,
-            ..classic_member(&groups.seats[groups.calls.get(&id)?.seat].profile)
+            ..classic_member(&groups.slots[groups.calls.get(&id)?.slot].profile)
         };
         let partitions = classic_partitions(&*self.image_of(node)?, &member);
         Some(Reply::Classic(Ok(ClassicAnswer::Assigned {
@@ -173,22 +177,22 @@ impl World {
             return;
         };
         let group = &groups.ids[call.group];
-        let seat = &mut groups.seats[call.seat];
-        let Some(consumer) = seat.kafka.as_deref_mut() else {
+        let slot = &mut groups.slots[call.slot];
+        let Some(consumer) = slot.kafka.as_deref_mut() else {
             return;
         };
         let Some(pending) = consumer.pending.filter(|pending| pending.call == id) else {
             return;
         };
 
-        let standing = &mut consumer.membership.standing;
+        let session_facts = &mut consumer.membership.session_facts;
         if image.coordinator(group) != self.quorum.latest().coordinator(group) {
             // A replaced coordinator may hand out an assignment that the consumer has already released (I47).
-            standing.lose_at(joined_at.unwrap_or_default());
+            session_facts.lose_at(joined_at.unwrap_or_default());
         } else if image.consumer_members(group).is_some() {
             // The node's clock may be fast.
-            let session = Duration::from_millis(seat.profile.session_timeout_ms.into());
-            standing.safe_until = pending.sent_at + session * 7 / 8;
+            let session = Duration::from_millis(slot.profile.session_timeout_ms.into());
+            session_facts.safe_until = pending.sent_at + session * 7 / 8;
         }
     }
 }

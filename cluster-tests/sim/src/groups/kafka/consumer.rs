@@ -1,4 +1,4 @@
-//! A program that runs a Kafka consumer, and the choice of its protocol.
+//! A client that runs a Kafka consumer, and the choice of its protocol.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use super::consumer_protocol::ConsumerProtocol;
 use super::membership::{Membership, Partitions};
 use crate::environment::clock::ms;
 use crate::groups::CallId;
+use crate::groups::calls::NetworkState;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProtocolKind {
@@ -23,12 +24,12 @@ pub(crate) enum ProtocolKind {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KafkaPlan {
     is_cooperative: bool,
-    /// Programs that start before this time use the classic protocol.
+    /// Clients that start before this time use the classic protocol.
     classic_until: Duration,
-    /// The probability that a later program does.
-    classic: f64,
-    /// The probability that a program which does not use the classic protocol uses gRPC.
-    grpc: f64,
+    /// The probability that a later client does.
+    classic_rate: f64,
+    /// The probability that a client which does not use the classic protocol uses gRPC.
+    grpc_rate: f64,
 }
 
 impl KafkaPlan {
@@ -36,22 +37,22 @@ impl KafkaPlan {
         Self {
             is_cooperative: assignor == Assignor::Uniform && rng.random_bool(0.8),
             classic_until: ms([0, 50, 80, 200][rng.random_range(0..4)]),
-            classic: [0.1, 0.5, 0.7, 1.0][rng.random_range(0..4)],
-            grpc: [0.0, 0.4][rng.random_range(0..2)],
+            classic_rate: [0.1, 0.5, 0.7, 1.0][rng.random_range(0..4)],
+            grpc_rate: [0.0, 0.4][rng.random_range(0..2)],
         }
     }
 
-    /// Draws the protocol of a seat's next program. Once faults have stopped, it is never gRPC, because such a member
+    /// Draws the protocol of a slot's next client. Once faults have stopped, it is never gRPC, because such a member
     /// cannot join while the group is a classic one.
     pub(crate) fn draw_protocol(
         &self,
         now: Duration,
-        is_converging: bool,
+        network: NetworkState,
         rng: &mut StdRng,
     ) -> ProtocolKind {
-        if now < self.classic_until || rng.random_bool(self.classic) {
+        if now < self.classic_until || rng.random_bool(self.classic_rate) {
             ProtocolKind::Classic
-        } else if !is_converging && rng.random_bool(self.grpc) {
+        } else if network == NetworkState::Faulty && rng.random_bool(self.grpc_rate) {
             ProtocolKind::Grpc
         } else {
             ProtocolKind::Consumer
@@ -94,7 +95,7 @@ pub(crate) struct Consumer {
     pub(super) is_backing_off: bool,
     pub(super) is_heartbeat_due: bool,
     pub(super) is_commit_due: bool,
-    /// Set if the program commits a map of all partitions that it has ever read, including revoked ones (G6).
+    /// Set if the client commits a map of all partitions that it has ever read, including revoked ones (G6).
     pub(super) offset_map: Option<Partitions>,
 }
 
@@ -145,7 +146,7 @@ impl Consumer {
 
     /// Whether it is trying to join a classic generation with this encoded subscription.
     pub(crate) fn is_joining_with(&self, subscription: &[u8]) -> bool {
-        matches!(&self.protocol, ClientProtocol::Classic(it) if it.is_joining_with(subscription))
+        matches!(&self.protocol, ClientProtocol::Classic(protocol) if protocol.is_joining_with(subscription))
     }
 
     pub(crate) fn waits_for(&self, call: CallId) -> bool {

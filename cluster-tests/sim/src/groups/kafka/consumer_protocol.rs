@@ -65,9 +65,11 @@ impl ConsumerProtocol {
         let follows_error = self.sent_topics.is_none();
         if follows_error {
             let reconciling = membership.reconciliation.iter();
-            let coming = reconciling.flat_map(|it| &it.target).chain(&self.target);
-            let unreported = coming.filter(|partition| !membership.reading.contains(partition));
-            membership.standing.unreported.extend(unreported);
+            let upcoming = reconciling
+                .flat_map(|reconciliation| &reconciliation.target)
+                .chain(&self.target);
+            let unreported = upcoming.filter(|partition| !membership.reading.contains(partition));
+            membership.session_facts.unreported.extend(unreported);
         }
 
         let has_new_topics = self.sent_topics.as_ref() != Some(&profile.topics);
@@ -93,12 +95,12 @@ impl ConsumerProtocol {
 
     pub(super) fn on_response(&mut self, membership: &mut Membership, response: HeartbeatResponse) {
         if membership.epoch == GroupEpoch::ZERO {
-            membership.standing.joined_at = response.epoch;
+            membership.session_facts.joined_at = response.epoch;
         }
         membership.epoch = response.epoch;
 
         if let Some(assignment) = response.assignment {
-            let unreported = &mut membership.standing.unreported;
+            let unreported = &mut membership.session_facts.unreported;
             unreported.retain(|partition| !assignment.contains(partition));
             self.has_new_target |= assignment != self.target;
             self.target = assignment;

@@ -19,7 +19,7 @@ pub(super) struct Reconciliation {
 
 /// What the checkers of I47 and I48 know about a consumer's session. The consumer never acts on it.
 #[derive(Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct SessionFacts {
     /// The epoch at which the consumer last joined without partitions; 0 after it has lost them.
     pub(crate) joined_at: GroupEpoch,
     /// The highest epoch at which the group is known to have continued without the consumer.
@@ -34,7 +34,7 @@ pub(crate) struct Standing {
     revocation_deadline: Option<Duration>,
 }
 
-impl Standing {
+impl SessionFacts {
     pub(crate) fn keeps_session(&self) -> bool {
         self.joined_at > self.lost_at && !self.has_late_join
     }
@@ -56,13 +56,15 @@ pub(crate) struct Membership {
     pub(crate) epoch: GroupEpoch,
     pub(crate) reading: Partitions,
     pub(super) reconciliation: Option<Reconciliation>,
-    pub(crate) standing: Standing,
+    pub(crate) session_facts: SessionFacts,
 }
 
 impl Membership {
     pub(super) fn reconcile(&mut self, target: Partitions) {
-        let until = None;
-        self.reconciliation = Some(Reconciliation { target, until });
+        self.reconciliation = Some(Reconciliation {
+            target,
+            until: None,
+        });
     }
 
     /// Stops reading at once, because the coordinator has rejected the consumer's ID or epoch.
@@ -70,8 +72,8 @@ impl Membership {
         self.epoch = GroupEpoch::ZERO;
         self.reading.clear();
         self.reconciliation = None;
-        self.standing.joined_at = GroupEpoch::ZERO;
-        self.standing.safe_until = Duration::ZERO;
+        self.session_facts.joined_at = GroupEpoch::ZERO;
+        self.session_facts.safe_until = Duration::ZERO;
     }
 
     /// Records, from the member in a new image, when the consumer's rebalance timeout can expire. Returns whether it may have
@@ -79,7 +81,7 @@ impl Membership {
     /// once when it repeats the join (G5).
     pub(crate) fn track_revocation(&mut self, stored: Option<&Member>, now: Duration) -> bool {
         let is_joining = self.epoch == GroupEpoch::ZERO;
-        let deadline = &mut self.standing.revocation_deadline;
+        let deadline = &mut self.session_facts.revocation_deadline;
         let is_overdue = is_joining && deadline.is_some_and(|deadline| deadline <= now);
 
         match stored.filter(|member| member.profile.protocol == MemberProtocol::Consumer) {
@@ -97,15 +99,18 @@ impl Membership {
 
     /// The partitions that the group must not take from the consumer, because it reads them or is starting to (I47).
     pub(crate) fn needed_partitions(&self) -> impl Iterator<Item = &TopicPartition> {
-        let coming = self.reconciliation.iter().flat_map(|it| &it.target);
-        let partitions = self.reading.iter().chain(coming);
-        partitions.filter(|partition| self.standing.protects(partition))
+        let upcoming = self
+            .reconciliation
+            .iter()
+            .flat_map(|reconciliation| &reconciliation.target);
+        let partitions = self.reading.iter().chain(upcoming);
+        partitions.filter(|partition| self.session_facts.protects(partition))
     }
 
     /// The partitions that no other member may read (I47).
     pub(crate) fn exclusive_partitions(&self) -> impl Iterator<Item = TopicPartition> {
         let reading = self.reading.iter().copied();
-        reading.filter(|partition| self.standing.protects(partition))
+        reading.filter(|partition| self.session_facts.protects(partition))
     }
 }
 

@@ -14,21 +14,23 @@ use rand::seq::IndexedRandom;
 
 use super::ProtocolKind;
 use crate::environment::clock::{ms, us};
-use crate::groups::KAFKA_GROUP;
-use crate::invariants::groups::convergence as groups_converge;
+use crate::groups::{KAFKA_GROUP, StartMode};
+use crate::invariants::groups::convergence as group_convergence;
 use crate::invariants::groups::i48_running_members::{NAME, unread_partitions};
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 /// The number of restarts in a run.
 const RESTARTS: usize = 3;
 /// The time between two observations of the group.
 const POLL_INTERVAL: Duration = ms(5);
-/// How long the group must be at rest before the first restart. It exceeds the coordinator's delay for retrying a proposal.
-const REST: Duration = ms(60);
-/// How long to wait for that, and how long the group may take to converge after a restart.
+/// How long the group must be stable before the first restart. This exceeds the coordinator's delay for retrying a
+/// proposal.
+const STABLE_TIME: Duration = ms(60);
+/// How long the group may take to become stable, both initially and after a restart.
 const TIMEOUT: Duration = ms(500);
-/// What a partition may wait in addition to three heartbeat intervals, for the restart, messages and the quorum.
+/// How long a partition may stay unread beyond three heartbeat intervals, to allow for the restart, messages and the
+/// quorum.
 const LATENCY: Duration = ms(50);
 
 /// Everything that must stay the same for the cluster to count as undisturbed.
@@ -49,28 +51,32 @@ impl World {
             return;
         }
         // Slow requests from the time of the faults must not arrive any more.
-        let seats = &groups.seats;
+        let slots = &groups.slots;
         groups.calls.retain(|id, call| {
-            let seat = &seats[call.seat];
-            seat.up && seat.kafka.as_ref().is_some_and(|it| it.waits_for(*id))
+            let slot = &slots[call.slot];
+            slot.is_running
+                && slot
+                    .kafka
+                    .as_ref()
+                    .is_some_and(|consumer| consumer.waits_for(*id))
         });
 
-        let Some(conditions) = self.await_rest() else {
+        let Some(conditions) = self.await_stable_group() else {
             return;
         };
-        self.set_restarting(true);
+        self.set_start_mode(StartMode::Manual);
         for _ in 0..RESTARTS {
             if self.restart_one_consumer(conditions).is_none() {
                 break;
             }
             self.counts.fault_free_restarts += 1;
         }
-        self.set_restarting(false);
+        self.set_start_mode(StartMode::Automatic);
     }
 
-    fn set_restarting(&mut self, is_restarting: bool) {
+    fn set_start_mode(&mut self, mode: StartMode) {
         if let Some(groups) = &mut self.groups {
-            groups.is_restarting = is_restarting;
+            groups.start_mode = mode;
             groups.running.last_expelled = None;
         }
     }
@@ -92,16 +98,16 @@ impl World {
             term: self.quorum.election.term,
             failed_proposals: groups.failed_proposals,
         };
-        let is_well = self.violation.is_none()
+        let is_healthy = self.violation.is_none()
             && !process.paused
             && process.image >= index
             && self.quorum_wait().is_zero()
-            && self.coordinates(node, KAFKA_GROUP)?.is_ok();
-        is_well.then_some(conditions)
+            && self.check_coordinator(node, KAFKA_GROUP)?.is_ok();
+        is_healthy.then_some(conditions)
     }
 
-    /// Waits until the groups have been at rest for a while, during which every member's session was extended.
-    fn await_rest(&mut self) -> Option<Conditions> {
+    /// Waits until the groups have been stable for a while, during which every member's session was extended.
+    fn await_stable_group(&mut self) -> Option<Conditions> {
         let end = self.now + TIMEOUT;
         let mut since = self.now;
         let mut last = None;
@@ -109,20 +115,20 @@ impl World {
             let conditions = self.observe(POLL_INTERVAL);
             if conditions.is_none()
                 || conditions != last
-                || groups_converge::why_not_converged(self).is_some()
+                || group_convergence::why_not_converged(self).is_some()
             {
                 since = self.now;
                 last = conditions;
-            } else if self.now >= since + REST {
-                let since = since + REST / 2;
-                let mut seats = self.groups.as_ref()?.running_seats(KAFKA_GROUP);
-                if seats.all(|seat| {
-                    let is_confirmed = match &seat.kafka {
+            } else if self.now >= since + STABLE_TIME {
+                let since = since + STABLE_TIME / 2;
+                let mut slots = self.groups.as_ref()?.running_slots(KAFKA_GROUP);
+                if slots.all(|slot| {
+                    let is_confirmed = match &slot.kafka {
                         Some(consumer) => consumer.confirmed_at > since,
-                        None => seat.confirmed_at > seat.clock.now(since),
+                        None => slot.confirmed_at > slot.clock.now(since),
                     };
-                    // A late response causes a heartbeat even if a sleep still defers the member's timer.
-                    is_confirmed && seat.deferred_until <= self.now
+                    // A late response causes a heartbeat even if a pause still defers the member's timer.
+                    is_confirmed && slot.deferred_until <= self.now
                 }) {
                     return conditions;
                 }
@@ -134,26 +140,26 @@ impl World {
     /// Returns `None` if the phase must end.
     fn restart_one_consumer(&mut self, conditions: Conditions) -> Option<()> {
         let groups = self.groups.as_deref_mut()?;
-        let seats = groups.seats.iter().enumerate();
-        let consumers = seats.filter(|(_, seat)| seat.up && seat.kafka.is_some());
-        let consumers: Vec<usize> = consumers.map(|(at, _)| at).collect();
-        let seat = *consumers.choose(&mut groups.rng)?;
-        // Long enough for the request to leave to arrive.
+        let slots = groups.slots.iter().enumerate();
+        let consumers = slots.filter(|(_, slot)| slot.is_running && slot.kafka.is_some());
+        let consumers: Vec<usize> = consumers.map(|(index, _)| index).collect();
+        let slot = *consumers.choose(&mut groups.rng)?;
+        // This is long enough for the leave request to arrive.
         let downtime = us(groups.rng.random_range(2_000..10_000));
 
         // A consumer that closes waits for its last response.
         let end = self.now + POLL_INTERVAL * 4;
-        while self.consumer_in(seat)?.pending.is_some() {
+        while self.consumer_in(slot)?.pending.is_some() {
             if !self.run_next_event(end) {
                 return None;
             }
         }
-        let kind = if self.consumer_in(seat)?.is_classic() {
+        let kind = if self.consumer_in(slot)?.is_classic() {
             ProtocolKind::Consumer
         } else {
             ProtocolKind::Classic
         };
-        let member = &self.groups.as_ref()?.seats[seat];
+        let member = &self.groups.as_ref()?.slots[slot];
         let topics = member.topics().clone();
         let leave = if member.is_static() {
             Leave::ForNow
@@ -161,13 +167,13 @@ impl World {
             Leave::ForGood
         };
 
-        trace!(self, None, "a consumer restarts with protocol {kind:?}");
+        note!(self, None, "a consumer restarts with protocol {kind:?}");
         let stopped_at = self.now;
-        self.send_leave(seat, leave);
-        self.groups.as_mut()?.seats[seat].up = false;
+        self.send_leave(slot, leave);
+        self.groups.as_mut()?.slots[slot].is_running = false;
         self.run_until(stopped_at + downtime);
         self.now = stopped_at + downtime;
-        self.start_program(seat, topics, kind);
+        self.start_client(slot, topics, kind);
         self.await_readers(conditions, stopped_at)
     }
 
@@ -178,7 +184,7 @@ impl World {
         let mut unread_since: BTreeMap<TopicPartition, Duration> =
             unread.map(|partition| (partition, stopped_at)).collect();
 
-        let (partition, why) = loop {
+        let (partition, reason) = loop {
             if self.observe(POLL_INTERVAL) != Some(conditions) {
                 return None;
             }
@@ -199,13 +205,13 @@ impl World {
                 );
             }
 
-            match groups_converge::why_not_converged(self) {
+            match group_convergence::why_not_converged(self) {
                 None => return Some(()),
-                Some(why) if self.now > stopped_at + TIMEOUT => break (None, why),
+                Some(reason) if self.now > stopped_at + TIMEOUT => break (None, reason),
                 Some(_) => {}
             }
         };
-        self.report_violation(partition, format!("{NAME}: {why}"));
+        self.report_violation(partition, format!("{NAME}: {reason}"));
         None
     }
 }

@@ -13,22 +13,22 @@ use crate::groups::member::missing_topic;
 use crate::groups::{CallId, GroupEvent, Groups, Reply, partition_names};
 use crate::invariants::groups::i47_single_ownership as single_ownership;
 use crate::invariants::groups::i48_running_members as running_members;
-use crate::trace::trace;
+use crate::trace::note;
 use crate::world::World;
 
 impl World {
-    pub(super) fn consumer_in(&mut self, seat: usize) -> Option<&mut Consumer> {
-        self.groups.as_mut()?.seats[seat].kafka.as_deref_mut()
+    pub(super) fn consumer_in(&mut self, slot: usize) -> Option<&mut Consumer> {
+        self.groups.as_mut()?.slots[slot].kafka.as_deref_mut()
     }
 
     /// The part of a member's turn that is specific to Kafka consumers.
-    pub(crate) fn kafka_turn(&mut self, seat: usize, commits: bool) {
-        let must_reassign = self.is_converging && self.has_outdated_assignment(seat);
+    pub(crate) fn kafka_turn(&mut self, slot: usize, commits: bool) {
+        let must_reassign = self.is_converging && self.has_outdated_assignment(slot);
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let breaks = !self.is_converging && groups.rng.random_bool(groups.plan.lost / 4.0);
-        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+        let reconnects = !self.is_converging && groups.rng.random_bool(groups.plan.loss_rate / 4.0);
+        let Some(consumer) = groups.slots[slot].kafka.as_deref_mut() else {
             return;
         };
 
@@ -38,7 +38,7 @@ impl World {
                 consumer.on_failure();
             }
             // The client library reconnects, and the group protocol does not notice.
-            None if breaks => consumer.connection = None,
+            None if reconnects => consumer.connection = None,
             _ => {}
         }
         if must_reassign && let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
@@ -47,47 +47,47 @@ impl World {
         consumer.is_backing_off = false;
         consumer.is_heartbeat_due = true;
         consumer.is_commit_due |= commits;
-        self.advance_consumer(seat);
+        self.advance_consumer(slot);
     }
 
-    /// Whether a classic group is at rest although nobody reads one of its partitions. As in Kafka, that happens if a
+    /// Whether a classic group is stable although nobody reads one of its partitions. As in Kafka, that happens if a
     /// static member restarts with other topics or between two rounds of a rebalance, or if a topic is recreated.
-    fn has_outdated_assignment(&self, seat: usize) -> bool {
+    fn has_outdated_assignment(&self, slot: usize) -> bool {
         let Some(groups) = self.groups.as_deref() else {
             return false;
         };
-        let group = groups.seats[seat].group;
+        let group = groups.slots[slot].group;
         let image = self.quorum.latest();
-        let mut seats = groups.running_seats(group);
+        let mut slots = groups.running_slots(group);
         image.consumer_members(&groups.ids[group]).is_none()
-            && seats.all(|seat| seat.up && !seat.is_busy())
+            && slots.all(|slot| slot.is_running && !slot.is_busy())
             && !running_members::unread_partitions(self, group).is_empty()
     }
 
     /// Sends the consumer's next request if one is due, and schedules the end of a new reconciliation.
-    fn advance_consumer(&mut self, seat: usize) {
-        if let Some(body) = self.next_request_of(seat) {
-            self.send_on_connection(seat, body);
+    fn advance_consumer(&mut self, slot: usize) {
+        if let Some(body) = self.next_request_of(slot) {
+            self.send_on_connection(slot, body);
         }
 
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let process_id = groups.seats[seat].process_id;
-        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+        let process_id = groups.slots[slot].process_id;
+        let Some(consumer) = groups.slots[slot].kafka.as_deref_mut() else {
             return;
         };
         if let Some(reconciliation) = &mut consumer.membership.reconciliation
             && reconciliation.until.is_none()
         {
             let is_slow =
-                !self.is_converging && groups.rng.random_bool(groups.plan.slow_to_give_up);
-            let longest = if is_slow {
+                !self.is_converging && groups.rng.random_bool(groups.plan.slow_revocation_rate);
+            let max_us = if is_slow {
                 [40_000, 100_000, 400_000][groups.rng.random_range(0..3)]
             } else {
                 2_000
             };
-            let wait = us(groups.rng.random_range(0..longest));
+            let wait = us(groups.rng.random_range(0..max_us));
             reconciliation.until = Some(self.now + wait);
             consumer.is_commit_due = true;
             let is_revoking = !consumer
@@ -96,45 +96,46 @@ impl World {
                 .is_subset(&reconciliation.target);
             self.schedule(
                 wait,
-                SimEvent::Group(GroupEvent::Reconciled { seat, process_id }),
+                SimEvent::Group(GroupEvent::Reconciled { slot, process_id }),
             );
             if is_slow && is_revoking {
-                self.try_to_convert(seat);
+                self.try_to_convert(slot);
             }
         }
     }
 
-    /// Starts a member with the consumer protocol in a free seat while a classic one is slow to revoke. By chance alone,
+    /// Starts a member with the consumer protocol in a free slot while a classic one is slow to revoke. By chance alone,
     /// hardly any group would be converted between the two rounds of a cooperative rebalance.
-    fn try_to_convert(&mut self, revoking_seat: usize) {
+    fn try_to_convert(&mut self, revoking_slot: usize) {
         let Some(groups) = self.groups.as_deref() else {
             return;
         };
-        let revoking = &groups.seats[revoking_seat];
+        let revoking = &groups.slots[revoking_slot];
         let id = &groups.ids[revoking.group];
-        let mut seats = groups.seats.iter();
+        let mut slots = groups.slots.iter();
         if self.quorum.latest().consumer_members(id).is_none()
-            && let Some(seat) = seats.position(|seat| seat.group == revoking.group && !seat.up)
+            && let Some(slot) =
+                slots.position(|slot| slot.group == revoking.group && !slot.is_running)
         {
-            self.start_program(seat, revoking.topics().clone(), ProtocolKind::Consumer);
+            self.start_client(slot, revoking.topics().clone(), ProtocolKind::Consumer);
         }
     }
 
-    fn next_request_of(&mut self, seat: usize) -> Option<CallBody> {
+    fn next_request_of(&mut self, slot: usize) -> Option<CallBody> {
         let image = self.quorum.latest();
         let Groups {
-            seats,
+            slots,
             ids,
             subscriptions,
             ..
         } = self.groups.as_deref_mut()?;
-        let seat = &mut seats[seat];
-        let consumer = seat.kafka.as_deref_mut()?;
+        let slot = &mut slots[slot];
+        let consumer = slot.kafka.as_deref_mut()?;
         if consumer.pending.is_some() || consumer.is_backing_off {
             return None;
         }
         if let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
-            protocol.advance(&mut consumer.membership, &seat.profile, image);
+            protocol.advance(&mut consumer.membership, &slot.profile, image);
         }
 
         if !std::mem::take(&mut consumer.is_heartbeat_due) && !consumer.has_urgent_request() {
@@ -144,12 +145,12 @@ impl World {
         let membership = &mut consumer.membership;
         Some(match &mut consumer.protocol {
             ClientProtocol::Consumer(protocol) => {
-                let request = protocol.next_request(membership, &seat.profile);
+                let request = protocol.next_request(membership, &slot.profile);
                 CallBody::Consumer(membership.id.clone()?, request)
             }
             ClientProtocol::Classic(protocol) => {
-                let group = ids[seat.group].clone();
-                let profile = &seat.profile;
+                let group = ids[slot.group].clone();
+                let profile = &slot.profile;
                 let request =
                     protocol.next_request(group, membership, profile, image, subscriptions);
                 CallBody::Classic(request)
@@ -158,18 +159,18 @@ impl World {
     }
 
     /// Connects to the coordinator, or to a node that was the coordinator according to another node's old image.
-    fn connect_to_coordinator(&mut self, seat: usize) -> Option<Connection> {
+    fn connect_to_coordinator(&mut self, slot: usize) -> Option<Connection> {
         let groups = self.groups.as_deref_mut()?;
-        let id = groups.ids[groups.seats[seat].group].clone();
-        let asked = NodeId::new(groups.rng.random_range(1..=self.plan.nodes));
+        let id = groups.ids[groups.slots[slot].group].clone();
+        let bootstrap_node = NodeId::new(groups.rng.random_range(1..=self.plan.nodes));
         groups.last_connection += 1;
         let number = groups.last_connection;
 
-        let image = match self.image_of(asked) {
+        let image = match self.image_of(bootstrap_node) {
             Some(image) if !self.is_converging => image,
             _ => self.quorum.latest().clone(),
         };
-        let node = image.coordinator(&id).coordinator.unwrap_or(asked);
+        let node = image.coordinator(&id).coordinator.unwrap_or(bootstrap_node);
         Some(Connection {
             number,
             node,
@@ -177,17 +178,17 @@ impl World {
         })
     }
 
-    fn send_on_connection(&mut self, seat: usize, body: CallBody) -> Option<()> {
-        let connection = self.consumer_in(seat)?.connection;
-        let connection = connection.or_else(|| self.connect_to_coordinator(seat))?;
+    fn send_on_connection(&mut self, slot: usize, body: CallBody) -> Option<()> {
+        let connection = self.consumer_in(slot)?.connection;
+        let connection = connection.or_else(|| self.connect_to_coordinator(slot))?;
         let groups = self.groups.as_deref_mut()?;
-        let member = &groups.seats[seat];
+        let member = &groups.slots[slot];
         let mut timeout = ms(groups.rng.random_range(30..150));
         if matches!(body, CallBody::Classic(ClassicRequest::Join(_))) && groups.rng.random_bool(0.8)
         {
             timeout += ms(member.profile.rebalance_timeout_ms.into());
         }
-        trace!(
+        note!(
             self,
             None,
             "member {} sends CallId({}) on connection {} to node {}: {}",
@@ -198,9 +199,9 @@ impl World {
             crate::groups::describe_request(&body)
         );
 
-        let call = self.send_call(seat, connection.node, Some(connection), body)?;
+        let call = self.send_call(slot, connection.node, Some(connection), body)?;
         let sent_at = self.now;
-        let consumer = self.consumer_in(seat)?;
+        let consumer = self.consumer_in(slot)?;
         consumer.connection = Some(connection);
         consumer.pending = Some(PendingRequest {
             call,
@@ -211,11 +212,11 @@ impl World {
     }
 
     /// Sends the last request of a consumer that has stopped reading. It does not wait for a pending response.
-    pub(crate) fn kafka_leave(&mut self, seat: usize, leave: Leave) {
+    pub(crate) fn kafka_leave(&mut self, slot: usize, leave: Leave) {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let member = &mut groups.seats[seat];
+        let member = &mut groups.slots[slot];
         let Some(consumer) = member.kafka.as_deref_mut() else {
             return;
         };
@@ -242,15 +243,15 @@ impl World {
             // A static member says nothing when it stops.
             return;
         };
-        self.send_on_connection(seat, body);
+        self.send_on_connection(slot, body);
     }
 
-    pub(crate) fn kafka_reply(&mut self, seat: usize, call: CallId, reply: Reply) {
+    pub(crate) fn kafka_reply(&mut self, slot: usize, call: CallId, reply: Reply) {
         let image = self.quorum.latest();
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let member = &mut groups.seats[seat];
+        let member = &mut groups.slots[slot];
         let id = &groups.ids[member.group];
         let Some(consumer) = member.kafka.as_deref_mut() else {
             return;
@@ -273,7 +274,7 @@ impl World {
                         if group.is_none_or(|group| !group.members.contains(&joined.member))
                             || joined.generation < groups.running.last_generation
                         {
-                            membership.standing.lose_at(joined.generation);
+                            membership.session_facts.lose_at(joined.generation);
                         }
                         protocol.on_joined(membership, joined, image, &groups.subscriptions);
                     }
@@ -284,7 +285,7 @@ impl World {
                 }
             }
             (Reply::Consumer(Err(error)) | Reply::Classic(Err(error)), _) => {
-                return self.kafka_error(seat, &error);
+                return self.kafka_error(slot, &error);
             }
             (Reply::Commit, _) => {}
             _ => {
@@ -292,14 +293,14 @@ impl World {
                 consumer.on_failure();
             }
         }
-        self.advance_consumer(seat);
+        self.advance_consumer(slot);
     }
 
-    fn kafka_error(&mut self, seat: usize, error: &GroupError) {
+    fn kafka_error(&mut self, slot: usize, error: &GroupError) {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
-        let Some(consumer) = groups.seats[seat].kafka.as_deref_mut() else {
+        let Some(consumer) = groups.slots[slot].kafka.as_deref_mut() else {
             return;
         };
         let membership = &mut consumer.membership;
@@ -316,7 +317,7 @@ impl World {
             }
         };
         if rejoins {
-            return self.advance_consumer(seat);
+            return self.advance_consumer(slot);
         }
 
         match error.code() {
@@ -330,25 +331,25 @@ impl World {
                 }
                 consumer.on_failure();
             }
-            // The program ends, and its supervisor starts another one.
+            // The client ends, and its supervisor starts another one.
             ErrorCode::UnreleasedInstanceId | ErrorCode::FencedInstanceId => {
-                let id = groups.seats[seat].id();
-                trace!(self, None, "member {id} ends: {error}");
+                let id = groups.slots[slot].id();
+                note!(self, None, "member {id} ends: {error}");
                 groups.running.last_expelled = Some(id.clone());
-                self.end_member(seat);
+                self.end_member(slot);
             }
             code => {
-                let id = groups.seats[seat].id();
-                let why = format!("G4 error codes: {id} gets {code}: {error}");
-                self.report_violation(None, why);
+                let id = groups.slots[slot].id();
+                let reason = format!("G4 error codes: {id} gets {code}: {error}");
+                self.report_violation(None, reason);
             }
         }
     }
 
     /// Ends a consumer's reconciliation, unless it has lost its partitions since that was scheduled.
-    pub(crate) fn reconciled(&mut self, seat: usize, process_id: u64) {
-        if !self.is_awake(seat, process_id, || GroupEvent::Reconciled {
-            seat,
+    pub(crate) fn reconciled(&mut self, slot: usize, process_id: u64) {
+        if !self.is_awake(slot, process_id, || GroupEvent::Reconciled {
+            slot,
             process_id,
         }) {
             return;
@@ -358,21 +359,22 @@ impl World {
             return;
         };
         let image = self.quorum.latest();
-        let member = &mut groups.seats[seat];
+        let member = &mut groups.slots[slot];
         let is_server_assigned = image.consumer_members(&groups.ids[member.group]).is_some();
         let Some(consumer) = member.kafka.as_deref_mut() else {
             return;
         };
         let membership = &mut consumer.membership;
         let reconciliation = &mut membership.reconciliation;
-        let Some(done) = reconciliation.take_if(|it| it.until.is_some_and(|until| until <= now))
+        let Some(reconciliation) = reconciliation
+            .take_if(|reconciliation| reconciliation.until.is_some_and(|until| until <= now))
         else {
             return;
         };
 
-        let added = done.target.difference(&membership.reading);
+        let added = reconciliation.target.difference(&membership.reading);
         let added: Vec<TopicPartition> = added.copied().collect();
-        membership.reading = done.target;
+        membership.reading = reconciliation.target;
         let count = added.len() as u64;
         self.counts.assigned += count;
         match &mut consumer.protocol {
@@ -393,7 +395,7 @@ impl World {
             }
             ClientProtocol::Classic(_) => {}
         }
-        trace!(
+        note!(
             self,
             None,
             "member {} reads {}",
@@ -401,10 +403,11 @@ impl World {
             partition_names(&member.owned_partitions(now).collect::<Vec<_>>())
         );
 
-        if let Err((partition, why)) = single_ownership::check(&groups.seats, seat, &added, now) {
-            self.report_violation(Some(partition), why);
+        if let Err((partition, reason)) = single_ownership::check(&groups.slots, slot, &added, now)
+        {
+            self.report_violation(Some(partition), reason);
         }
-        self.advance_consumer(seat);
+        self.advance_consumer(slot);
     }
 }
 

@@ -1,5 +1,5 @@
-//! Classic generations: a generation has one leader, and all of its members hear assignments of the same plan,
-//! whichever node answers them.
+//! A generation of a classic group has one leader, and all its members receive parts of the same assignment, whichever
+//! node answers them.
 //!
 //! Not verified: which members a generation has, and that a coordinator that fails over causes no new one.
 
@@ -12,40 +12,50 @@ const NAME: &str = "classic generations";
 /// A group's number, and its generation.
 type Generation = (usize, GroupEpoch);
 
-/// What members have heard of their generations.
+/// What the members have learned about their generations.
 #[derive(Default)]
 pub(crate) struct Generations {
-    /// By seat: a static member may lead under one id after another.
+    /// The slot of each leader. A static member may lead under several IDs in turn.
     leaders: BTreeMap<Generation, usize>,
     plans: BTreeMap<Generation, u64>,
 }
 
 impl Generations {
-    /// A member hears that it leads.
+    /// Records that a member was told that it leads a generation.
     ///
     /// # Errors
-    /// Another one leads this generation.
-    pub(crate) fn lead(&mut self, generation: Generation, seat: usize) -> Result<(), String> {
-        let known = *self.leaders.entry(generation).or_insert(seat);
-        agree(generation, "is led by members", known as u64, seat as u64)
+    /// Another member leads this generation.
+    pub(crate) fn on_leader(&mut self, generation: Generation, slot: usize) -> Result<(), String> {
+        let first = *self.leaders.entry(generation).or_insert(slot);
+        ensure_equal(generation, "is led by members", first as u64, slot as u64)
     }
 
-    /// A member hears its part of a plan.
+    /// Records that a member has received its part of an assignment plan.
     ///
     /// # Errors
     /// Another plan was assigned in this generation.
-    pub(crate) fn assign(&mut self, generation: Generation, plan: u64) -> Result<(), String> {
-        let known = *self.plans.entry(generation).or_insert(plan);
-        agree(generation, "has the plans", known, plan)
+    pub(crate) fn on_assignment(
+        &mut self,
+        generation: Generation,
+        plan: u64,
+    ) -> Result<(), String> {
+        let first = *self.plans.entry(generation).or_insert(plan);
+        ensure_equal(generation, "has the plans", first, plan)
     }
 }
 
-fn agree((group, epoch): Generation, what: &str, one: u64, other: u64) -> Result<(), String> {
+fn ensure_equal(
+    generation: Generation,
+    description: &str,
+    one: u64,
+    other: u64,
+) -> Result<(), String> {
+    let (group, epoch) = generation;
     if one == other {
         Ok(())
     } else {
         Err(format!(
-            "{NAME}: generation {epoch} of group {group} {what} {one} and {other}"
+            "{NAME}: generation {epoch} of group {group} {description} {one} and {other}"
         ))
     }
 }

@@ -1,7 +1,9 @@
-//! Convergence of groups within the bound of I9: once faults stop, the members of a group are exactly its
-//! running programs. Each partition of a subscribed topic has one owner, which subscribes to the topic
-//! and knows of the assignment. No revocation is pending, and shares are as even as the assignor makes
-//! them. In a classic group, all programs know what they got in the current generation.
+//! Once faults stop, groups converge within the time limit of I9.
+//!
+//! The members of a group are then exactly its running clients. Each partition of a subscribed topic has one owner,
+//! which subscribes to the topic and knows of the assignment. No revocation is pending, and the assignment is as
+//! balanced as the assignor can make it. In a classic group, all clients know their assignments in the current
+//! generation.
 //!
 //! Not verified: the number of reassignments, and whether members kept the partitions that they could.
 
@@ -19,19 +21,19 @@ pub(crate) const NAME: &str = "groups converge";
 /// The first reason why the groups have not converged yet.
 pub(crate) fn why_not_converged(world: &World) -> Option<String> {
     let groups = world.groups.as_deref()?;
-    (0..groups.ids.len()).find_map(|number| group_unsettled(world, groups, number))
+    (0..groups.ids.len()).find_map(|number| why_group_not_converged(world, groups, number))
 }
 
-fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<String> {
+fn why_group_not_converged(world: &World, groups: &Groups, number: usize) -> Option<String> {
     let image = world.quorum.latest();
-    let live: Vec<&MemberSlot> = groups.running_seats(number).collect();
-    if live.is_empty() {
+    let slots: Vec<&MemberSlot> = groups.running_slots(number).collect();
+    if slots.is_empty() {
         return None;
     }
-    if let Some(seat) = live.iter().find(|seat| !seat.up || seat.is_busy()) {
+    if let Some(slot) = slots.iter().find(|slot| !slot.is_running || slot.is_busy()) {
         return Some(format!(
-            "a member is not done: {:?} {:?}",
-            seat.core, seat.kafka
+            "a member is down or busy: {:?} {:?}",
+            slot.core, slot.kafka
         ));
     }
     let id = &groups.ids[number];
@@ -42,9 +44,9 @@ fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<Stri
         GroupMembers::Classic(classic) => classic.members.keys().collect(),
         GroupMembers::Consumer(consumer) => consumer.members.keys().collect(),
     };
-    let programs: BTreeSet<&MemberId> = live.iter().map(|seat| seat.id()).collect();
-    if members != programs {
-        return Some(format!("members {members:?}, programs {programs:?}"));
+    let clients: BTreeSet<&MemberId> = slots.iter().map(|slot| slot.id()).collect();
+    if members != clients {
+        return Some(format!("members {members:?}, but clients {clients:?}"));
     }
     let Some(group) = stored.members.consumer() else {
         if groups.plan.groups[number].kafka.is_some()
@@ -52,52 +54,62 @@ fn group_unsettled(world: &World, groups: &Groups, number: usize) -> Option<Stri
         {
             return Some(format!("nobody reads {partition}"));
         }
-        let mut seats = live.iter();
-        let late = seats.find(|seat| !seat.is_assigned_in(stored.epoch));
-        return late.map(|seat| format!("{} has no part in {}", seat.id(), stored.epoch));
+        let mut slots = slots.iter();
+        let unassigned = slots.find(|slot| !slot.is_assigned_in(stored.epoch));
+        return unassigned.map(|slot| {
+            format!(
+                "{} has no assignment in generation {}",
+                slot.id(),
+                stored.epoch
+            )
+        });
     };
-    for seat in &live {
+    for slot in &slots {
         let registered: BTreeSet<TopicPartition> = group
             .members
-            .get(seat.id())
+            .get(slot.id())
             .map(|member| member.assigned().collect())
             .unwrap_or_default();
-        let owned: BTreeSet<TopicPartition> = seat.owned_partitions(world.now).collect();
+        let owned: BTreeSet<TopicPartition> = slot.owned_partitions(world.now).collect();
         if owned != registered {
-            let name = seat.id();
+            let name = slot.id();
             return Some(format!("{name} owns {owned:?}, registered {registered:?}"));
         }
     }
-    unbalanced(image, &live, group)
+    why_unbalanced(image, &slots, group)
 }
 
-fn unbalanced(
+fn why_unbalanced(
     image: &MetadataImage,
-    live: &[&MemberSlot],
+    slots: &[&MemberSlot],
     group: &ConsumerMembers,
 ) -> Option<String> {
     let mut readers: BTreeMap<TopicId, (u32, Vec<&MemberId>)> = BTreeMap::new();
-    for seat in live {
-        let topics = seat.topics().iter();
+    for slot in slots {
+        let topics = slot.topics().iter();
         for topic in topics.filter_map(|name| image.topic_by_name(name)) {
-            let entry = readers.entry(topic.id);
-            entry
-                .or_insert((topic.partitions, Vec::new()))
-                .1
-                .push(seat.id());
+            let (_, members) = readers
+                .entry(topic.id)
+                .or_insert((topic.partitions, Vec::new()));
+            members.push(slot.id());
         }
     }
     let total: u32 = readers.values().map(|(partitions, _)| partitions).sum();
     if group.owners.len() != total as usize {
-        return Some(format!("of {total} partitions owned: {:?}", group.owners));
+        return Some(format!(
+            "there are {total} partitions, but the owners are {:?}",
+            group.owners
+        ));
     }
     let mut load: BTreeMap<&MemberId, usize> = BTreeMap::new();
-    let mut of_topic: BTreeMap<(TopicId, &MemberId), usize> = BTreeMap::new();
+    let mut load_by_topic: BTreeMap<(TopicId, &MemberId), usize> = BTreeMap::new();
     for (partition, owner) in &group.owners {
         *load.entry(owner).or_default() += 1;
-        *of_topic.entry((partition.topic_id, owner)).or_default() += 1;
+        *load_by_topic
+            .entry((partition.topic_id, owner))
+            .or_default() += 1;
     }
-    let ranges = live.iter().all(|seat| seat.assignor() == Assignor::Range);
+    let uses_range_assignor = slots.iter().all(|slot| slot.assignor() == Assignor::Range);
     for (partition, owner) in &group.owners {
         let topic = partition.topic_id;
         let Some((_, members)) = readers
@@ -107,8 +119,8 @@ fn unbalanced(
             return Some(format!("{owner} does not read {partition}"));
         };
         let share = |member: &MemberId| {
-            let share = if ranges {
-                of_topic.get(&(topic, member))
+            let share = if uses_range_assignor {
+                load_by_topic.get(&(topic, member))
             } else {
                 load.get(member)
             };

@@ -1,6 +1,5 @@
-//! Coordinator epochs: a change of a group is refused unless it names the group's current coordinator
-//! epoch, so a former coordinator changes nothing. A shard's epoch rises with each change of its
-//! coordinator and never falls.
+//! A change to a group is refused unless it names the group's current coordinator epoch, so a former coordinator cannot
+//! change anything. A shard's epoch increases with each change of its coordinator, and never decreases.
 //!
 //! Not verified: which node becomes coordinator, and whether it runs.
 
@@ -18,43 +17,43 @@ impl EntryChecker for CoordinatorEpochs {
 
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
         let items: Vec<(&GroupId, CoordinatorEpoch)> = match &entry.envelope.commands[..] {
-            [Command::AlterGroups { changes }] => {
-                let item = changes.iter();
-                item.map(|change| (&change.group, change.coordinator_epoch))
-                    .collect()
-            }
-            [Command::CommitOffsets { commits }] => {
-                let item = commits.iter();
-                item.map(|commit| (&commit.group, commit.coordinator_epoch))
-                    .collect()
-            }
-            _ => return shards_are_sound(entry).map_err(|why| (None, why)),
+            [Command::AlterGroups { changes }] => changes
+                .iter()
+                .map(|change| (&change.group, change.coordinator_epoch))
+                .collect(),
+            [Command::CommitOffsets { commits }] => commits
+                .iter()
+                .map(|commit| (&commit.group, commit.coordinator_epoch))
+                .collect(),
+            _ => return check_shards(entry).map_err(|reason| (None, reason)),
         };
         if entry.repeat {
             return Ok(());
         }
         for (number, (id, epoch)) in (0..).zip(&items) {
-            let present = entry.before.coordinator(id).epoch;
-            let refused = match entry.outcome {
+            let current_epoch = entry.before.coordinator(id).epoch;
+            let is_refused = match entry.outcome {
                 Outcome::Refused(_) => true,
                 Outcome::Judged { refused } => refused.iter().any(|item| item.group == number),
                 _ => false,
             };
-            if *epoch != present && !refused {
-                let why = format!("{id}: taken at epoch {epoch}, it is coordinated at {present}");
-                return Err((None, why));
+            if *epoch != current_epoch && !is_refused {
+                let reason = format!(
+                    "{id}: accepted with epoch {epoch}, but the coordinator's epoch is {current_epoch}"
+                );
+                return Err((None, reason));
             }
-            let fenced = items
+            let is_fenced = items
                 .iter()
-                .all(|(group, epoch)| group != id || *epoch != present);
-            let same = entry.before.group(id) == entry.after.group(id)
+                .all(|(group, epoch)| group != id || *epoch != current_epoch);
+            let is_unchanged = entry.before.group(id) == entry.after.group(id)
                 && entry.before.offsets(id) == entry.after.offsets(id);
             // At `max-groups`, another item of the command may have evicted the group to create its own.
             let is_created = |(group, _): &(&GroupId, _)| {
                 entry.before.group(group).is_none() && entry.after.group(group).is_some()
             };
             let is_evicted = entry.after.group(id).is_none() && items.iter().any(is_created);
-            if fenced && !same && !is_evicted {
+            if is_fenced && !is_unchanged && !is_evicted {
                 return Err((None, format!("{id}: changed by a former coordinator")));
             }
         }
@@ -62,11 +61,12 @@ impl EntryChecker for CoordinatorEpochs {
     }
 }
 
-fn shards_are_sound(entry: &AppliedEntry<'_>) -> Result<(), String> {
+fn check_shards(entry: &AppliedEntry<'_>) -> Result<(), String> {
     for shard in (0..GROUP_SHARDS).map(GroupShard::new) {
-        let (before, after) = (entry.before.shard(shard), entry.after.shard(shard));
-        let moved = before.coordinator != after.coordinator;
-        if before.epoch > after.epoch || moved && before.epoch == after.epoch {
+        let before = entry.before.shard(shard);
+        let after = entry.after.shard(shard);
+        let has_moved = before.coordinator != after.coordinator;
+        if before.epoch > after.epoch || has_moved && before.epoch == after.epoch {
             return Err(format!("shard {shard}: {after:?} after {before:?}"));
         }
     }

@@ -1,6 +1,5 @@
-//! Deletions: a group is deleted only if it has no members and has not changed since the image by which
-//! its coordinator proposed the deletion. Later members and commits stay, also those of a new group with
-//! the same name.
+//! A group is deleted only if it has no members and has not changed since the image on which its coordinator proposed
+//! the deletion. Later members and commits are kept, including those of a new group with the same name.
 //!
 //! Not verified: that an unchanged group is really deleted, and expiry, which proposes the same command.
 
@@ -16,72 +15,77 @@ const NAME: &str = "deletions of groups";
 /// Proposed deletions, and the last change of each group.
 #[derive(Default)]
 pub(crate) struct Deletions {
-    /// Each with the metadata index that the proposer had applied.
+    /// The proposed deletions, each with the metadata index that its proposer had applied.
     proposed: Vec<(AlterGroup, u64)>,
     /// The index of each group's last change.
-    changed: BTreeMap<GroupId, u64>,
+    changed_at: BTreeMap<GroupId, u64>,
 }
 
 impl Deletions {
     /// Records a proposal by a coordinator that has applied the metadata log up to `seen`.
-    pub(crate) fn propose(&mut self, change: &AlterGroup, seen: u64) {
+    pub(crate) fn propose(&mut self, change: &AlterGroup, applied_index: u64) {
         if change.delete {
-            self.proposed.push((change.clone(), seen));
+            self.proposed.push((change.clone(), applied_index));
         }
     }
 
-    /// Returns how many groups the entry deleted.
+    /// Checks an entry, and returns the number of groups that it has deleted.
     ///
     /// # Errors
-    /// A group that must not be deleted.
+    /// The entry has deleted a group that it must not delete.
     pub(crate) fn check_entry(&mut self, entry: &AppliedEntry<'_>) -> Result<u64, Violation> {
         if entry.repeat {
             return Ok(0);
         }
-        let (mut deleted, index) = (0, entry.at.index.get());
+        let mut deleted_count = 0;
+        let index = entry.at.index.get();
         match &entry.envelope.commands[..] {
             [Command::AlterGroups { changes }] => {
                 let applied = (0..)
                     .zip(changes)
-                    .filter(|(at, _)| !is_refused(entry, *at, 1));
-                let mut seen = BTreeSet::new();
+                    .filter(|(number, _)| !is_refused(entry, *number, 1));
+                let mut changed_groups = BTreeSet::new();
                 for (_, change) in applied {
-                    let is_first = seen.insert(&change.group);
+                    let is_first = changed_groups.insert(&change.group);
                     if !change.delete {
-                        self.changed.insert(change.group.clone(), index);
+                        self.changed_at.insert(change.group.clone(), index);
                         continue;
                     }
-                    deleted += 1;
-                    let before = entry.before.group(&change.group).filter(|_| is_first);
-                    if before.is_some_and(|group| !group.members.is_empty()) {
-                        let why = format!("{NAME}: {} goes with members", change.group);
-                        return Err((None, why));
+                    deleted_count += 1;
+                    let before = entry.before.group(&change.group);
+                    if is_first && before.is_some_and(|group| !group.members.is_empty()) {
+                        let reason = format!(
+                            "{NAME}: {} is deleted although it has members",
+                            change.group
+                        );
+                        return Err((None, reason));
                     }
-                    self.check_deletion(change).map_err(|why| (None, why))?;
+                    self.check_deletion(change)
+                        .map_err(|reason| (None, reason))?;
                 }
             }
             [Command::CommitOffsets { commits }] => {
-                for (at, commit) in (0..).zip(commits) {
-                    if !is_refused(entry, at, commit.offsets.len()) {
-                        self.changed.insert(commit.group.clone(), index);
+                for (number, commit) in (0..).zip(commits) {
+                    if !is_refused(entry, number, commit.offsets.len()) {
+                        self.changed_at.insert(commit.group.clone(), index);
                     }
                 }
             }
             _ => {}
         }
-        Ok(deleted)
+        Ok(deleted_count)
     }
 
     fn check_deletion(&self, change: &AlterGroup) -> Result<(), String> {
         let mut proposed = self.proposed.iter().rev();
-        let seen = proposed
+        let proposed_at = proposed
             .find(|(deletion, _)| deletion == change)
-            .map(|(_, seen)| *seen);
-        let changed = self.changed.get(&change.group).copied();
-        if seen.is_none() || seen < changed {
+            .map(|(_, proposed_at)| *proposed_at);
+        let changed_at = self.changed_at.get(&change.group).copied();
+        if proposed_at.is_none() || proposed_at < changed_at {
             let id = &change.group;
             return Err(format!(
-                "{NAME}: {id} goes by what was seen at {seen:?}, and changed at {changed:?}"
+                "{NAME}: {id} is deleted as of index {proposed_at:?}, but has changed at {changed_at:?}"
             ));
         }
         Ok(())

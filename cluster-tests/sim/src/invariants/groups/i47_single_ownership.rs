@@ -1,7 +1,7 @@
 //! I47, single ownership: two members of a group never own the same partition at the same simulated time. A
 //! member owns a partition from the answer that assigned it until it has given the partition up or its
 //! session ends. The session is counted by the member's own clock from when it sent the last answered
-//! heartbeat, also while the program sleeps. In the image, only a partition's owner lists it.
+//! heartbeat, also while the client is paused. In the image, only a partition's owner lists it.
 //!
 //! A Kafka consumer does not count its session. It owns the partitions that it reads until the group continues without it,
 //! which `i48_running_members.rs` records.
@@ -9,6 +9,7 @@
 //! Not verified: clocks that drift apart by more than the members' margin, and the exceptions that I47 lists.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_metadata::MetadataImage;
 use quorate_types::TopicPartition;
@@ -22,26 +23,31 @@ const NAME: &str = "I47 single ownership";
 /// Checks the partitions that a member has just been assigned.
 ///
 /// # Errors
-/// A partition that another member still owns.
+/// Another member still owns one of them.
 pub(crate) fn check(
-    seats: &[MemberSlot],
-    taker: usize,
-    new: &[TopicPartition],
-    now: std::time::Duration,
+    slots: &[MemberSlot],
+    slot_index: usize,
+    new_partitions: &[TopicPartition],
+    now: Duration,
 ) -> Result<(), (TopicPartition, String)> {
-    let me = &seats[taker];
-    for partition in me
+    let owner = &slots[slot_index];
+    for partition in owner
         .exclusive_partitions(now)
         .into_iter()
-        .filter(|id| new.contains(id))
+        .filter(|id| new_partitions.contains(id))
     {
-        let all = seats.iter().enumerate();
-        let mut others = all.filter(|(seat, member)| *seat != taker && member.group == me.group);
+        let others = slots.iter().enumerate();
+        let mut others =
+            others.filter(|(slot, member)| *slot != slot_index && member.group == owner.group);
         if let Some((_, other)) =
             others.find(|(_, member)| member.exclusive_partitions(now).contains(&partition))
         {
-            let why = format!("{NAME}: {} takes what {} owns", me.id(), other.id());
-            return Err((partition, why));
+            let reason = format!(
+                "{NAME}: {} takes a partition that {} owns",
+                owner.id(),
+                other.id()
+            );
+            return Err((partition, reason));
         }
     }
     Ok(())
@@ -56,13 +62,19 @@ pub(crate) fn check_consumers(groups: &Groups, image: &MetadataImage) -> Result<
     let Some(members) = image.consumer_members(&groups.ids[KAFKA_GROUP]) else {
         return Ok(());
     };
-    for seat in groups.running_seats(KAFKA_GROUP).filter(|seat| seat.up) {
-        let consumers = seat.kafka.iter();
-        for partition in consumers.flat_map(|it| it.membership.needed_partitions()) {
+    for slot in groups
+        .running_slots(KAFKA_GROUP)
+        .filter(|slot| slot.is_running)
+    {
+        let consumers = slot.kafka.iter();
+        for partition in consumers.flat_map(|consumer| consumer.membership.needed_partitions()) {
             let owner = members.owners.get(partition);
-            if owner != Some(seat.id()) && image.partition(partition).is_some() {
-                let why = format!("{NAME}: {} needs what {owner:?} owns", seat.id());
-                return Err((Some(*partition), why));
+            if owner != Some(slot.id()) && image.partition(partition).is_some() {
+                let reason = format!(
+                    "{NAME}: {} needs a partition that {owner:?} owns",
+                    slot.id()
+                );
+                return Err((Some(*partition), reason));
             }
         }
     }
@@ -83,25 +95,28 @@ impl EntryChecker for OneOwner {
         }
         for (id, stored) in entry.after.groups() {
             let before = entry.before.group(id);
-            if before.is_some_and(|former| Arc::ptr_eq(former, stored)) {
+            if before.is_some_and(|before| Arc::ptr_eq(before, stored)) {
                 continue;
             }
             let Some(group) = stored.members.consumer() else {
                 continue;
             };
-            let mut listed = 0;
+            let mut listed_count = 0;
             for (name, member) in &group.members {
                 for partition in member.owned.keys() {
-                    listed += 1;
+                    listed_count += 1;
                     if group.owners.get(partition) != Some(name) {
-                        let why = format!("{name} has what {:?} owns", group.owners.get(partition));
-                        return Err((Some(*partition), why));
+                        let reason = format!(
+                            "{name} lists a partition that {:?} owns",
+                            group.owners.get(partition)
+                        );
+                        return Err((Some(*partition), reason));
                     }
                 }
             }
-            if listed != group.owners.len() {
-                let why = format!("{id}: owners without a member: {:?}", group.owners);
-                return Err((None, why));
+            if listed_count != group.owners.len() {
+                let reason = format!("{id}: owners without a member: {:?}", group.owners);
+                return Err((None, reason));
             }
         }
         Ok(())

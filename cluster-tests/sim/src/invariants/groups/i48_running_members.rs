@@ -8,7 +8,7 @@
 //!
 //! This checker also records which consumers have lost their session, for I47.
 //!
-//! Not verified: seats in which a request has arrived after a newer one, the removal of a consumer that exceeds its
+//! Not verified: slots in which a request has arrived after a newer one, the removal of a consumer that exceeds its
 //! rebalance timeout before it has learned its epoch, and commits that the coordinator rejects itself.
 
 use std::collections::BTreeSet;
@@ -29,19 +29,22 @@ pub(crate) const NAME: &str = "I48 running members are served";
 /// The partitions that a running member of a group subscribes to, and that no member reads.
 pub(crate) fn unread_partitions(world: &World, group: usize) -> BTreeSet<TopicPartition> {
     let image = world.quorum.latest();
-    let seats = || {
-        let seats = world.groups.iter().flat_map(|it| it.running_seats(group));
-        seats.filter(|seat| seat.up)
+    let slots = || {
+        let slots = world
+            .groups
+            .iter()
+            .flat_map(|groups| groups.running_slots(group));
+        slots.filter(|slot| slot.is_running)
     };
 
     let mut unread = BTreeSet::new();
-    for name in seats().flat_map(|seat| seat.topics()) {
+    for name in slots().flat_map(|slot| slot.topics()) {
         if let Some(topic) = image.topic_by_name(name) {
             let ids = (0..topic.partitions).map(PartitionId::new);
             unread.extend(ids.map(|id| TopicPartition::new(topic.id, id)));
         }
     }
-    for partition in seats().flat_map(|seat| seat.owned_partitions(world.now)) {
+    for partition in slots().flat_map(|slot| slot.owned_partitions(world.now)) {
         unread.remove(&partition);
     }
     unread
@@ -74,15 +77,15 @@ pub(crate) fn check_image(
     };
     count_changes(groups, before, after, counts);
 
-    let seats = groups.seats.iter_mut();
-    for seat in seats.filter(|seat| seat.group == KAFKA_GROUP && seat.up) {
-        let member = seat.id().clone();
+    let slots = groups.slots.iter_mut();
+    for slot in slots.filter(|slot| slot.group == KAFKA_GROUP && slot.is_running) {
+        let member = slot.id().clone();
         let is_removed = old.members.contains(&member)
             && new.is_none_or(|group| !group.members.contains(&member));
         if is_removed {
             groups.running.last_expelled = Some(member.clone());
         }
-        let Some(consumer) = &mut seat.kafka else {
+        let Some(consumer) = &mut slot.kafka else {
             continue;
         };
 
@@ -91,20 +94,20 @@ pub(crate) fn check_image(
             && let Some(stored) = classic.members.get(&member)
             && !consumer.is_joining_with(&stored.metadata)
         {
-            consumer.membership.standing.lose_at(epoch);
+            consumer.membership.session_facts.lose_at(epoch);
         }
         let stored = after
             .consumer_members(id)
-            .and_then(|it| it.members.get(&member));
+            .and_then(|group| group.members.get(&member));
         let is_overdue = consumer
             .membership
-            .track_revocation(stored.map(|it| &**it), now);
+            .track_revocation(stored.map(|member| &**member), now);
         if is_removed {
-            let standing = &mut consumer.membership.standing;
-            standing.lose_at(old.epoch);
-            if now < standing.safe_until && !seat.has_late_request && !is_overdue {
-                let why = format!("{NAME}: {member} is removed within its session");
-                return Err((None, why));
+            let session_facts = &mut consumer.membership.session_facts;
+            session_facts.lose_at(old.epoch);
+            if now < session_facts.safe_until && !slot.has_late_request && !is_overdue {
+                let reason = format!("{NAME}: {member} is removed within its session");
+                return Err((None, reason));
             }
         }
     }
@@ -115,11 +118,11 @@ pub(crate) fn check_image(
 fn check_instance_ids(image: &MetadataImage, group: &GroupId) -> Result<(), Violation> {
     let members = image.consumer_members(group).into_iter();
     let members = members.flat_map(|group| group.members.values());
-    let mut seen = BTreeSet::new();
+    let mut instances = BTreeSet::new();
     for instance in members.filter_map(|member| member.profile.instance.as_ref()) {
-        if !seen.insert(instance) {
-            let why = format!("{NAME}: two members have the instance ID {instance}");
-            return Err((None, why));
+        if !instances.insert(instance) {
+            let reason = format!("{NAME}: two members have the instance ID {instance}");
+            return Err((None, reason));
         }
     }
     Ok(())
@@ -146,7 +149,11 @@ fn count_changes(
         return;
     };
 
-    for (id, member) in old.members.iter().filter(|(_, it)| it.profile.is_away) {
+    for (id, member) in old
+        .members
+        .iter()
+        .filter(|(_, member)| member.profile.is_away)
+    {
         let instance = member.profile.instance.as_ref();
         let holder = instance.and_then(|instance| new.with_instance(instance));
         counts.static_returns += u64::from(holder.is_some_and(|(holder, _)| holder != id));
@@ -155,6 +162,8 @@ fn count_changes(
 
 /// # Errors
 /// The entry refuses a valid commit of a Kafka consumer.
+/// Checks the commits that an entry has refused.
+///
 pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
     let ([Command::CommitOffsets { commits }], Outcome::Judged { refused }, false) =
         (&entry.envelope.commands[..], entry.outcome, entry.repeat)
@@ -168,24 +177,25 @@ pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result
             continue;
         };
         // A consumer that no longer waits for its commit may have released the partitions since.
-        let mut consumers = groups.seats.iter().filter_map(|seat| seat.kafka.as_ref());
+        let mut consumers = groups.slots.iter().filter_map(|slot| slot.kafka.as_ref());
         let is_valid = committer.epoch >= groups.running.last_generation
             && consumers.any(|consumer| {
-                consumer.waits_for(CallId(arrival)) && consumer.membership.standing.keeps_session()
+                consumer.waits_for(CallId(arrival))
+                    && consumer.membership.session_facts.keeps_session()
             })
             && groups
-                .seats
+                .slots
                 .iter()
-                .any(|seat| seat.up && *seat.id() == committer.member);
-        let is_unrelated = [
+                .any(|slot| slot.is_running && *slot.id() == committer.member);
+        let unrelated_codes = [
             ErrorCode::NotCoordinator,
             ErrorCode::UnknownTopicOrPartition,
         ];
-        if is_valid && !is_unrelated.contains(&item.code) {
+        if is_valid && !unrelated_codes.contains(&item.code) {
             let partition = commit.offsets[item.item as usize].partition;
             let member = &committer.member;
-            let why = format!("{NAME}: a commit of {member} gets {}", item.code);
-            return Err((Some(partition), why));
+            let reason = format!("{NAME}: a commit of {member} gets {}", item.code);
+            return Err((Some(partition), reason));
         }
     }
     Ok(())
@@ -213,17 +223,17 @@ pub(crate) fn check_refusal(
     }
 }
 
-/// The previous consumer in the seat that waits for this call, if the node's image shows it as away.
+/// The previous consumer in the slot that waits for this call, if the node's image shows it as away.
 fn absent_predecessor(world: &World, node: NodeId, call: CallId) -> Option<&MemberId> {
     let groups = world.groups.as_deref()?;
-    let seat = &groups.seats[groups.calls.get(&call)?.seat];
-    if !seat.kafka.as_ref()?.waits_for(call) || seat.has_late_request {
+    let slot = &groups.slots[groups.calls.get(&call)?.slot];
+    if !slot.kafka.as_ref()?.waits_for(call) || slot.has_late_request {
         return None;
     }
 
-    let predecessor = seat.previous_consumer.as_ref()?;
+    let predecessor = slot.previous_consumer.as_ref()?;
     let image = &world.quorum.images[world.process(node)?.image];
-    let members = image.consumer_members(&groups.ids[seat.group])?;
+    let members = image.consumer_members(&groups.ids[slot.group])?;
     let is_away = members.members.get(predecessor)?.profile.is_away;
     is_away.then_some(predecessor)
 }

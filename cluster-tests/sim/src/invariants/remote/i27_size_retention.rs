@@ -28,7 +28,7 @@ pub(crate) fn check(
     let size = committed_bytes as u64 + log.reader().size_from(committed.end);
     if size + TOLERANCE_BYTES < limit {
         return Err(format!(
-            "{NAME}: {size} bytes are left from {} on, but the limit is {limit}",
+            "{NAME}: {size} bytes remain from offset {}, but the limit is {limit}",
             committed.start
         ));
     }

@@ -27,11 +27,11 @@ pub(crate) fn check_change(
         || new.first < old.first
         || new.next < old.next
     {
-        return Err(format!("{old:?} goes back to {new:?}"));
+        return Err(format!("{old:?} regresses to {new:?}"));
     }
     let is_renamed = |number: &u64| old.run_of(*number) != new.run_of(*number);
     if let Some(number) = (new.first..old.next).find(is_renamed) {
-        return Err(format!("object {number} has got another name"));
+        return Err(format!("object {number} was renamed"));
     }
 
     for number in old.first..new.first {
@@ -97,7 +97,7 @@ pub(crate) fn check_object(
     let Some(range) = committed.objects.get(path) else {
         return Ok(());
     };
-    let in_object = |why| format!("{path} with {range:?}: {why}");
+    let in_object = |reason| format!("{path} with {range:?}: {reason}");
     let content = store
         .object(path)
         .ok_or_else(|| in_object("it is missing".to_owned()))?;

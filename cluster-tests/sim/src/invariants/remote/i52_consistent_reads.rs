@@ -22,7 +22,7 @@ pub(crate) fn check_batches(
     range: Range<Offset>,
     batches: &[Batch],
 ) -> Result<(), String> {
-    compare_batches(committed, range, batches).map_err(|why| format!("{NAME}: {why}"))
+    compare_batches(committed, range, batches).map_err(|reason| format!("{NAME}: {reason}"))
 }
 
 /// Checks the aborted transactions that a fetch has returned with its batches.
@@ -32,7 +32,7 @@ pub(crate) fn check_outcomes(
     aborted: &AbortedBatches,
 ) -> Result<(), String> {
     compare_outcomes(committed, batches, aborted)
-        .map_err(|why| format!("I13 a committed reader: {why}"))
+        .map_err(|reason| format!("I13 a committed reader: {reason}"))
 }
 
 /// Checks that `batches` are the committed ones in `range`, apart from those that may be deleted.

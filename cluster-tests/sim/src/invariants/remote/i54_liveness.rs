@@ -9,9 +9,9 @@ use quorate_types::{NodeId, Offset, TopicPartition};
 use crate::invariants::checker::Violation;
 use crate::world::World;
 
-const NAME: &str = "I54 uploads and deletions end";
+const NAME: &str = "I54 uploads and deletions complete";
 
-/// The leaders of remote logs in the latest image that have no lasting fault, with their states.
+/// The leaders of remote logs in the latest image that have no permanent fault, with their states.
 pub(crate) fn working_leaders(world: &World) -> Vec<(TopicPartition, NodeId, ReadView)> {
     let image = world.quorum.latest();
     let leaders = image.store().logs.keys().filter_map(|id| {
@@ -39,12 +39,13 @@ pub(crate) fn pending_upload(world: &World) -> Option<Violation> {
             };
             let is_uploaded =
                 remote.planned.is_empty() && remote.max_local_start().max(view.local_start) >= end;
-            (!is_uploaded).then(|| {
-                (
-                    Some(id),
-                    format!("{NAME}: {remote:?} does not reach {view:?}"),
-                )
-            })
+            if is_uploaded {
+                return None;
+            }
+            Some((
+                Some(id),
+                format!("{NAME}: {remote:?} does not reach {view:?}"),
+            ))
         })
 }
 
@@ -62,12 +63,13 @@ pub(crate) fn unexpired_objects(world: &World) -> Option<Violation> {
             .bytes
             .is_some_and(|limit| remote.size() > limit + MAX_OBJECT_BYTES);
         let is_due = is_too_large || (expires && !remote.numbers().is_empty());
-        is_due.then(|| {
-            (
-                Some(id),
-                format!("{NAME}: {remote:?} exceeds {retention:?}"),
-            )
-        })
+        if !is_due {
+            return None;
+        }
+        Some((
+            Some(id),
+            format!("{NAME}: {remote:?} exceeds {retention:?}"),
+        ))
     })
 }
 
@@ -85,12 +87,13 @@ pub(crate) fn undropped_objects(
             let remote = world.quorum.latest().remote_log(&id)?;
             let is_dropped =
                 remote.start >= end && (remote.numbers().is_empty() || remote.end() > remote.start);
-            (!is_dropped).then(|| {
-                (
-                    Some(id),
-                    format!("{NAME}: all before {end} is deleted, but there is {remote:?}"),
-                )
-            })
+            if is_dropped {
+                return None;
+            }
+            let reason = format!(
+                "{NAME}: the records below {end} are deleted, but the image has {remote:?}"
+            );
+            Some((Some(id), reason))
         })
 }
 

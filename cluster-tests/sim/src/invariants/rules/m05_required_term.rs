@@ -8,16 +8,16 @@ pub(crate) struct RequiredTerm;
 
 impl EntryChecker for RequiredTerm {
     fn name(&self) -> &'static str {
-        "a command is applied under the term that it names"
+        "M5 a command is applied only in its required term"
     }
 
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
-        let refused = matches!(entry.outcome, Outcome::Refused(_));
+        let is_refused = matches!(entry.outcome, Outcome::Refused(_));
         match entry.envelope.required_term {
-            Some(named) if !refused && named != entry.at.term => Err((
+            Some(term) if !is_refused && term != entry.at.term => Err((
                 None,
                 format!(
-                    "named {named}, applied under {}: {:?}",
+                    "it requires term {term}, but was applied in term {}: {:?}",
                     entry.at.term, entry.envelope
                 ),
             )),

@@ -1,8 +1,8 @@
 //! I17 for controlled shutdowns (OPS-27): unless its broker insists, a shutdown does not make a writable partition refuse
 //! writes while a replica on a running broker is catching up.
 //!
-//! The controller decides on an image that may be old by the time that its proposal is applied. A shutdown is therefore
-//! judged only if nothing but other such shutdowns has changed the partition since that image.
+//! The controller decides on an image that may be outdated by the time its proposal is applied. A shutdown is therefore
+//! checked only if nothing but other such shutdowns has changed the partition since that image.
 //!
 //! Not verified: the wait for voters, because Raft is not simulated.
 
@@ -24,7 +24,7 @@ pub(crate) struct Shutdowns {
     /// The index of the image on which a controller first proposed the shutdown.
     proposed_at: BTreeMap<BrokerEpoch, usize>,
     /// The indexes of the entries that began a shutdown on which the broker had not insisted.
-    patient_entries: Vec<usize>,
+    voluntary_entries: Vec<usize>,
 }
 
 impl Shutdowns {
@@ -59,7 +59,7 @@ impl Shutdowns {
         if self.insists(epoch, now) {
             return Ok(());
         }
-        self.patient_entries.push(images.len());
+        self.voluntary_entries.push(images.len());
 
         for (id, before) in entry.before.partitions() {
             let (Some(after), Some(topic)) =
@@ -67,9 +67,9 @@ impl Shutdowns {
             else {
                 continue;
             };
-            let is_harmed =
+            let became_unwritable =
                 is_writable(before, &topic.settings) && !is_writable(after, &topic.settings);
-            if !is_harmed || !self.is_changed_only_by_shutdowns(id, images, first) {
+            if !became_unwritable || !self.is_changed_only_by_shutdowns(id, images, first) {
                 continue;
             }
 
@@ -78,15 +78,15 @@ impl Shutdowns {
                     .iter()
                     .all(|image| self.can_catch_up(image, *other))
             };
-            let decided_on = images[first].partition(id);
+            let proposed_on = images[first].partition(id);
             if let Some(other) =
-                decided_on.and_then(|partition| partition.out_of_sync().find(was_running))
+                proposed_on.and_then(|partition| partition.out_of_sync().find(was_running))
             {
-                let why = format!(
-                    "I17 a stop harms nothing: node {node} did not wait for node {other}, and the partition refuses \
+                let reason = format!(
+                    "I17 controlled shutdowns are safe: node {node} did not wait for node {other}, and the partition refuses \
                      writes: {before:?} became {after:?}"
                 );
-                return Err((Some(*id), why));
+                return Err((Some(*id), reason));
             }
         }
         Ok(())
@@ -106,8 +106,9 @@ impl Shutdowns {
                 topic.map(|topic| topic.settings.min_insync_replicas),
             )
         };
-        (first + 1..images.len())
-            .all(|index| state(index - 1) == state(index) || self.patient_entries.contains(&index))
+        (first + 1..images.len()).all(|index| {
+            state(index - 1) == state(index) || self.voluntary_entries.contains(&index)
+        })
     }
 
     fn can_catch_up(&self, image: &MetadataImage, node: NodeId) -> bool {

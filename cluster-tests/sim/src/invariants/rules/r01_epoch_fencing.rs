@@ -12,27 +12,27 @@ pub(crate) struct EpochFencing;
 
 impl Checker for EpochFencing {
     fn name(&self) -> &'static str {
-        "R1 only at the epoch that was asked for"
+        "R1 requests and batches are fenced by leader epoch"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        if let StepEvent::ProduceAcknowledged(answered) = &observed.event
-            && let Some(asked) = answered.requested_epoch
-            && asked != answered.acked.epoch
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        if let StepEvent::ProduceAcknowledged(ack) = &observation.event
+            && let Some(requested_epoch) = ack.requested_epoch
+            && requested_epoch != ack.acked.epoch
         {
             return Err(format!(
-                "node {} took at epoch {} what was asked of epoch {asked}",
-                answered.node, answered.acked.epoch
+                "node {} accepted in epoch {} a request for epoch {requested_epoch}",
+                ack.node, ack.acked.epoch
             ));
         }
-        let Some((node, replica)) = observed.stepped_replica() else {
+        let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         let Status::Follower { epoch, .. } = replica.status else {
             return Ok(());
         };
         // A log that is observed for the first time has batches of earlier roles.
-        if replica.known == 0 {
+        if replica.previous_batch_count == 0 {
             return Ok(());
         }
         match replica

@@ -1,5 +1,5 @@
-//! R3: a leader acknowledges a batch with `acks=all` only once its high watermark has passed the batch,
-//! also for a duplicate and when it loses its role.
+//! R3: a leader acknowledges a batch with `acks=is_acks_all` only once its high watermark has passed the batch. This includes
+//! duplicates, and requests that are pending when it loses its leadership.
 //!
 //! Not verified: that the high watermark is right (see I3 and I8).
 
@@ -10,20 +10,20 @@ pub(crate) struct AckedIsCommitted;
 
 impl Checker for AckedIsCommitted {
     fn name(&self) -> &'static str {
-        "R3 success means committed"
+        "R3 acknowledged batches are committed"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let StepEvent::ProduceAcknowledged(answered) = &observed.event else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let StepEvent::ProduceAcknowledged(ack) = &observation.event else {
             return Ok(());
         };
-        let Some(replica) = observed.replicas.get(&answered.node) else {
+        let Some(replica) = observation.replicas.get(&ack.node) else {
             return Ok(());
         };
-        if answered.all && replica.high_watermark < answered.acked.end {
+        if ack.is_acks_all && replica.high_watermark < ack.acked.end {
             return Err(format!(
-                "node {} acknowledged {:?}, its high watermark is {}",
-                answered.node, answered.acked, replica.high_watermark
+                "node {} acknowledged {:?}, but its high watermark is {}",
+                ack.node, ack.acked, replica.high_watermark
             ));
         }
         Ok(())

@@ -9,14 +9,14 @@ pub(crate) struct Subscriptions;
 
 impl Checker for Subscriptions {
     fn name(&self) -> &'static str {
-        "R4 subscriptions are of the leader's epoch"
+        "R4 subscriptions name the leader's epoch"
     }
 
-    fn check(&mut self, observed: &Observation<'_>) -> Result<(), String> {
-        let StepEvent::SubscriptionAccepted(accepted) = &observed.event else {
+    fn check(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let StepEvent::SubscriptionAccepted(accepted) = &observation.event else {
             return Ok(());
         };
-        let Some(replica) = observed.replicas.get(&accepted.node) else {
+        let Some(replica) = observation.replicas.get(&accepted.node) else {
             return Ok(());
         };
         match replica.leading_epoch() {

@@ -14,7 +14,7 @@ pub(crate) struct IsrBrokerEpochs;
 
 impl EntryChecker for IsrBrokerEpochs {
     fn name(&self) -> &'static str {
-        "R5 members of an ISR are current"
+        "R5 ISR members have their current broker epochs"
     }
 
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
@@ -26,19 +26,19 @@ impl EntryChecker for IsrBrokerEpochs {
             [Command::AlterPartitions { changes }] => changes,
             _ => return Ok(()),
         };
-        for (number, alter) in (0..).zip(changes) {
+        for (number, change) in (0..).zip(changes) {
             if refused_items(entry.outcome, number).next().is_some() {
                 continue;
             }
-            for (node, epoch) in &alter.isr {
+            for (node, epoch) in &change.isr {
                 let broker = entry.before.broker(*node);
-                let current = broker.is_some_and(|known| {
-                    known.epoch == *epoch
-                        && (known.state == BrokerState::Active || alter.leader == *node)
+                let is_current = broker.is_some_and(|broker| {
+                    broker.epoch == *epoch
+                        && (broker.state == BrokerState::Active || change.leader == *node)
                 });
-                if !current {
-                    let what = format!("node {node} at broker epoch {epoch}: {broker:?}");
-                    return Err((Some(alter.partition), what));
+                if !is_current {
+                    let message = format!("node {node} at broker epoch {epoch}: {broker:?}");
+                    return Err((Some(change.partition), message));
                 }
             }
         }

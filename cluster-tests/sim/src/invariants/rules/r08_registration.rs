@@ -1,6 +1,5 @@
-//! R8, after every entry: ISR and ELR are disjoint, the ELR is empty if the ISR is large enough, the
-//! leader is in the ISR, epochs do not fall, and only a broker's registration that reports a loss
-//! empties the ISR (R9).
+//! R8: after every entry, the ISR and ELR are disjoint, the ELR is empty if the ISR is large enough, the leader is in
+//! the ISR, and epochs do not decrease. Only a broker's registration that reports a loss empties the ISR (R9).
 //!
 //! Not verified: which of several candidates becomes leader.
 
@@ -15,75 +14,77 @@ pub(crate) struct ValidRegistration;
 
 impl EntryChecker for ValidRegistration {
     fn name(&self) -> &'static str {
-        "R8 the ISR and the ELR"
+        "R8 partition registrations are valid"
     }
 
     fn check(&mut self, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
         for (id, after) in entry.after.partitions() {
             let before = entry.before.partition(id);
-            if before.is_some_and(|former| Arc::ptr_eq(former, after)) {
+            if before.is_some_and(|before| Arc::ptr_eq(before, after)) {
                 continue;
             }
-            let minimum = entry
+            let min_isr = entry
                 .after
                 .topic(id.topic_id)
                 .map_or(0, |topic| after.effective_min_isr(&topic.settings));
             let violation = if after.isr.iter().any(|node| after.elr.contains(node)) {
                 Some("a node is in the ISR and in the ELR")
-            } else if after.isr.len() >= minimum && !after.elr.is_empty() {
-                Some("the ISR is large enough, the ELR is not empty")
+            } else if after.isr.len() >= min_isr && !after.elr.is_empty() {
+                Some("the ISR is large enough, but the ELR is not empty")
             } else if after
                 .leader
                 .is_some_and(|leader| !after.isr.contains(&leader))
             {
                 Some("the leader is not in the ISR")
-            } else if before.is_some_and(|former| {
-                former.leader_epoch > after.leader_epoch
-                    || former.partition_epoch >= after.partition_epoch
+            } else if before.is_some_and(|before| {
+                before.leader_epoch > after.leader_epoch
+                    || before.partition_epoch >= after.partition_epoch
             }) {
-                Some("an epoch does not rise")
-            } else if before.is_some_and(|former| was_emptied(entry, *id, former, after)) {
+                Some("the leader epoch has decreased, or the partition epoch has not increased")
+            } else if before
+                .is_some_and(|before| was_emptied_without_loss(entry, *id, before, after))
+            {
                 Some("the last member left the ISR without a loss")
             } else {
                 None
             };
-            if let Some(wrong) = violation {
-                return Err((Some(*id), format!("{wrong}: {after:?}")));
+            if let Some(reason) = violation {
+                return Err((Some(*id), format!("{reason}: {after:?}")));
             }
         }
         Ok(())
     }
 }
 
-fn was_emptied(
+fn was_emptied_without_loss(
     entry: &AppliedEntry<'_>,
     id: TopicPartition,
     before: &Registration,
     after: &Registration,
 ) -> bool {
-    let emptied = after.isr.is_empty() && !before.isr.is_empty();
-    let tells_of_loss = |command: &Command| match command {
-        Command::RegisterBroker(register) => has_lost(entry, id, before, register),
+    let is_emptied = after.isr.is_empty() && !before.isr.is_empty();
+    let reports_loss = |command: &Command| match command {
+        Command::RegisterBroker(register) => may_have_lost_records(entry, id, before, register),
         _ => false,
     };
-    emptied && !entry.envelope.commands.iter().any(tells_of_loss)
+    is_emptied && !entry.envelope.commands.iter().any(reports_loss)
 }
 
 /// Whether a broker's registration shows that the node may have lost records of the partition.
-fn has_lost(
+fn may_have_lost_records(
     entry: &AppliedEntry<'_>,
     id: TopicPartition,
     before: &Registration,
     register: &RegisterBroker,
 ) -> bool {
-    let Some(known) = entry.before.broker(register.node) else {
+    let Some(broker) = entry.before.broker(register.node) else {
         return false;
     };
-    let cache_lost = register.boot != known.boot && register.clean_epoch != Some(known.epoch);
-    register.directory != known.directory
+    let has_lost_cache = register.boot != broker.boot && register.clean_epoch != Some(broker.epoch);
+    register.directory != broker.directory
         || register
             .damaged
             .iter()
             .any(|replica| replica.partition == id)
-        || cache_lost && !before.fsync_established
+        || has_lost_cache && !before.fsync_established
 }

@@ -1,10 +1,11 @@
-//! R18: a client that follows the protocol never gets an answer that makes it give up. No reader hears
-//! that it must go back, which would let its group's offsets fall (I12). No producer
-//! hears that its batch does not follow the acknowledged ones. No member in its session hears that it is
-//! unknown.
+//! R18: a client that follows the protocol never gets an answer that makes it give up.
 //!
-//! Not verified: clients that an unclean election or retention has affected, and members that ever had
-//! to give up a partition.
+//! - No consumer is told to go back, which would decrease its group's offsets (I12).
+//! - No producer is told that its batch does not follow the acknowledged ones.
+//! - No member is told during its session that it is unknown.
+//!
+//! Not verified: clients that an unclean election or retention has affected, and members that ever had to revoke a
+//! partition.
 
 use std::sync::Arc;
 
@@ -18,11 +19,12 @@ use crate::world::World;
 const NAME: &str = "R18 final answers";
 
 /// # Errors
-/// The client does not deserve this answer.
+/// The answer is not justified.
 pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result<(), Violation> {
-    let is_whole = |id: &TopicPartition, next: u64| {
+    let is_intact = |id: &TopicPartition, next: u64| {
         let monitor = world.partitions.get(id);
-        monitor.is_some_and(|known| known.unclean.is_none() && known.highest_log_start <= next)
+        monitor
+            .is_some_and(|monitor| monitor.unclean.is_none() && monitor.highest_log_start <= next)
     };
     match answer {
         FinalAnswer::Reader {
@@ -31,26 +33,27 @@ pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result
             resume_at,
         } => {
             let next = position.offset;
-            if *resume_at >= next || !is_whole(id, next.get()) {
+            if *resume_at >= next || !is_intact(id, next.get()) {
                 return Ok(());
             }
-            let why = format!(
-                "{NAME}: node {node} tells a reader that has read up to {next} to read on at {resume_at}"
+            let reason = format!(
+                "{NAME}: node {node} tells a consumer that has read up to {next} to resume at {resume_at}"
             );
-            Err((Some(*id), why))
+            Err((Some(*id), reason))
         }
         FinalAnswer::Producer {
             client,
             batch_id,
-            why,
+            reason,
         } => {
             let producer = &world.clients.producers[*client];
-            if !producer.waits_for(*batch_id) || !is_whole(&producer.to, 0) {
+            if !producer.waits_for(*batch_id) || !is_intact(&producer.partition, 0) {
                 return Ok(());
             }
-            let message =
-                format!("{NAME}: node {node} refuses batch {batch_id} of client {client}: {why}");
-            Err((Some(producer.to), message))
+            let message = format!(
+                "{NAME}: node {node} refuses batch {batch_id} of client {client}: {reason}"
+            );
+            Err((Some(producer.partition), message))
         }
         FinalAnswer::Member { group, member } => {
             let member_in = |image: &MetadataImage| {
@@ -61,18 +64,18 @@ pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result
             };
             let is_member = member_in(world.quorum.latest()).is_some();
             // A member that had to give up a partition may have been removed because it was too late.
-            let had_to_give_up = |image: &Arc<MetadataImage>| {
+            let had_to_revoke = |image: &Arc<MetadataImage>| {
                 member_in(image).is_some_and(|member| member.revoking().next().is_some())
             };
-            let stays = is_member && !world.quorum.images.iter().any(had_to_give_up);
-            let seats = world.groups.iter().flat_map(|groups| &groups.seats);
-            let mut in_session = seats.filter(|seat| seat.in_session(world.now));
-            if !stays || !in_session.any(|seat| seat.core.id() == member) {
+            let must_stay = is_member && !world.quorum.images.iter().any(had_to_revoke);
+            let slots = world.groups.iter().flat_map(|groups| &groups.slots);
+            let mut in_session = slots.filter(|slot| slot.in_session(world.now));
+            if !must_stay || !in_session.any(|slot| slot.core.id() == member) {
                 return Ok(());
             }
-            let why =
-                format!("{NAME}: node {node} tells member {member} of {group} that it is none");
-            Err((None, why))
+            let reason =
+                format!("{NAME}: node {node} tells member {member} of {group} that it is unknown");
+            Err((None, reason))
         }
     }
 }

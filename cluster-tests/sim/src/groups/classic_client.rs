@@ -1,4 +1,4 @@
-//! What a member of a classic group knows besides its partitions, and what it asks next.
+//! The protocol state of a classic group's member, which determines its next request.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use quorate_types::{GroupEpoch, MemberId};
 
 use super::CallId;
 
-/// What all simulated members call themselves and their assignor.
+/// The protocol type and the assignor name of all simulated members.
 const PROTOCOL: &str = "consumer";
 
 #[derive(Debug, Default)]
-pub(super) struct ClassicProgram {
-    /// Whether the coordinator has named the member.
+pub(super) struct ClassicClient {
+    /// Whether the coordinator has assigned a member ID.
     pub(super) has_id: bool,
-    /// The members of its generation, if it leads them.
-    pub(super) leads: Option<Vec<MemberId>>,
-    /// Whether it knows what it was assigned in its generation.
+    /// The members of the generation, if this member is its leader.
+    pub(super) led_members: Option<Vec<MemberId>>,
+    /// Whether the member knows its assignment in this generation.
     pub(super) has_assignment: bool,
-    /// The request whose answer it waits for, and until when.
+    /// The pending request and its deadline.
     pub(super) pending: Option<(CallId, Duration)>,
-    /// When its last commit arrives. The next one comes later: they use one connection.
-    pub(super) commit_arrives: Duration,
+    /// When the last commit arrives. The next one must arrive later, because they share a connection.
+    pub(super) last_commit_arrival: Duration,
 }
 
-impl ClassicProgram {
-    /// The request with which the member continues. `plan` is the number of what it assigns, if it leads.
+impl ClassicClient {
+    /// Builds the next request. `plan` is the number of the assignment plan, if the member is the leader.
     pub(super) fn next_request(
         &self,
         profile: &MemberProfile,
@@ -59,7 +59,7 @@ impl ClassicProgram {
         if self.has_assignment {
             return ClassicRequest::Heartbeat(caller);
         }
-        let members = (0_u64..).zip(self.leads.iter().flatten());
+        let members = (0_u64..).zip(self.led_members.iter().flatten());
         let assignments = members.map(|(part, member)| Assignment {
             member: member.clone(),
             assignment: Arc::from([plan.to_be_bytes(), part.to_be_bytes()].concat()),
