@@ -31,10 +31,12 @@ impl World {
             }
             self.end_producers(*id);
         }
+
         for id in &delta.partitions {
             let Some(registration) = new.partition(id) else {
                 continue;
             };
+
             self.check_survivors(*id, registration);
             let topic = new.topic(id.topic_id);
             let compacts = match &self.setting_changes {
@@ -51,11 +53,13 @@ impl World {
             let entry = self.partitions.entry(*id);
             let monitor = entry.or_insert_with(|| PartitionMonitor::new(compaction));
             monitor.retention_safety.time_lag_ms = time_lag_ms;
+
             for topic in old.topic(id.topic_id).into_iter().chain(topic) {
                 monitor
                     .retention_safety
                     .allow(&topic.settings, true_time(self.now));
             }
+
             monitor.page_cache = !registration.fsync_established;
             let may_lack_batches = monitor.may_lack_batches();
             let before = old.partition(id);
@@ -65,9 +69,11 @@ impl World {
                 monitor.on_unclean_election(epoch);
                 self.counts.unclean_elections += 1;
             }
+
             if before.is_some_and(|before| before.leader_epoch != registration.leader_epoch) {
                 self.counts.elections += 1;
             }
+
             note!(
                 self,
                 Some(*id),
@@ -85,6 +91,7 @@ impl World {
                     ""
                 }
             );
+
             self.check_remote_change(*id, old, new);
             if let Some(before) = before {
                 self.check_copies(*id, before, registration);
@@ -92,6 +99,7 @@ impl World {
                     self.on_horizon_raised(*id, registration);
                 }
             }
+
             self.check_partition(*id, None, StepEvent::None);
             if may_lack_batches && self.transactions.is_none() {
                 self.check_replicas_values(*id);
@@ -108,6 +116,7 @@ impl World {
             self.step_events.clear();
             return;
         };
+
         let state = &self.nodes[&node];
         let Some(process) = &state.process else {
             return;
@@ -115,10 +124,12 @@ impl World {
         let Some(hosted) = process.replicas.get(&id) else {
             return;
         };
+
         // A failed journal can interrupt a truncation, which leaves the log unreadable until the node stops (J7).
         if process.disk.failure().is_some() && !hosted.core.log().is_usable() {
             return self.step_events.clear();
         }
+
         let entry = monitor.replicas.entry(node);
         let replica = entry.or_insert_with(|| ObservedReplica::new(hosted.number));
         let generation = replica.generation;
@@ -128,6 +139,7 @@ impl World {
             damage: state.has_replaced_disk
                 || process.damaged.iter().any(|damage| damage.partition == id),
         };
+
         let registration = self.quorum.latest().partition(&id);
         let horizon = registration.map_or(0, |registration| registration.tombstone_horizon.get());
         let originals = monitor
@@ -142,17 +154,20 @@ impl World {
         monitor.confirm_doubtful(node);
         self.counts.truncations += truncations;
         self.trace.mix(positions);
+
         if let Err(reason) = result {
             let message =
                 format!("I22 compaction removes only obsolete records: node {node}: {reason}");
             self.report_violation(Some(id), message);
         }
+
         self.observe_remote_replica(id, node, truncations > 0);
         self.check_retention_safety(id, node);
         let mut step_events = std::mem::take(&mut self.step_events);
         if step_events.is_empty() {
             self.check_partition(id, Some(node), StepEvent::None);
         }
+
         for event in step_events.drain(..) {
             self.check_partition(id, Some(node), event);
         }
@@ -164,6 +179,7 @@ impl World {
         if self.setting_changes.is_none() && self.remote.is_none() {
             return;
         }
+
         let time_lag_ms = self.time_lag_ms();
         let state = &self.nodes[&node];
         let replica = state
@@ -202,6 +218,7 @@ impl World {
         let Some(monitor) = self.partitions.get_mut(&id) else {
             return;
         };
+
         let registration = self.quorum.latest().partition(&id);
         let observation = Observation {
             stepped_node,
@@ -213,19 +230,23 @@ impl World {
             unclean: monitor.unclean,
             event,
         };
+
         let mut violation = None;
         for checker in &mut monitor.checkers {
             if let Err(reason) = checker.check(&observation) {
                 violation.get_or_insert_with(|| format!("{}: {reason}", checker.name()));
             }
         }
+
         if let Err(reason) = monitor.conditions.check(&observation) {
             violation.get_or_insert_with(|| format!("{}: {reason}", conditional_appends::NAME));
         }
+
         if let (Some(node), StepEvent::ProduceRefused(refusal)) = (stepped_node, observation.event)
         {
             monitor.acknowledge_end(node, refusal.end);
         }
+
         if let Some(message) = violation {
             self.report_violation(Some(id), message);
         }

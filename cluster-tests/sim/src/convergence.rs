@@ -29,6 +29,7 @@ impl World {
         if self.violation.is_some() {
             return;
         }
+
         self.is_converging = true;
         // Otherwise the permanent fault could take away the last intact copy of a damaged segment.
         self.nodes
@@ -40,6 +41,7 @@ impl World {
             "the faults end; permanent fault: {:?}",
             self.plan.permanent_fault
         );
+
         self.network.heal();
         self.quorum.available_at = self.now;
         for node in self.node_ids() {
@@ -48,12 +50,14 @@ impl World {
             self.release_streams_of(node);
             self.schedule(ms(1), SimEvent::Start { node });
         }
+
         self.lift_produce_limits();
         self.correct_wrong_clock();
         self.restart_stuck_nodes();
         self.begin_permanent_fault();
         self.send_last_batches();
         self.end_group_faults();
+
         let end = self.now + CONVERGENCE_TIMEOUT;
         let mut event_count = 0;
         while self.violation.is_none() {
@@ -66,10 +70,12 @@ impl World {
                 self.restart_stuck_nodes();
                 self.accept_losses();
             }
+
             if !self.run_next_event(end) {
                 break;
             }
         }
+
         if self.violation.is_none()
             && let Some((partition, reason)) = self.why_not_converged()
         {
@@ -120,6 +126,7 @@ impl World {
         let Some(process) = self.process(node) else {
             return true;
         };
+
         // A replica notices a stalled disk only when it writes, and this one may have nothing to write.
         let is_disk_stalled = self.plan.permanent_fault == PermanentFault::DiskStalled(node);
         let image = self.quorum.latest();

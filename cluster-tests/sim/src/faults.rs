@@ -59,6 +59,7 @@ impl World {
         let Some(registration) = self.quorum.latest().partition(&id) else {
             return false;
         };
+
         let isr_size = registration.isr.len();
         let is_healthy = |node: &NodeId| {
             let process = self.process(*node);
@@ -173,10 +174,12 @@ impl World {
         if !relies_on_page_cache {
             return self.cut_power(node);
         }
+
         // The stalled disk keeps records in the page cache, where they can be lost.
         let delay = ms(self.rng.random_range(2..40));
         self.stall_disk(node, self.now + delay);
         self.hold_streams_of(node);
+
         // Without new batches, the lost records stay at the end of the log.
         let quiet_from = self.now + delay * 2 / 3;
         self.clients.quiet = quiet_from..quiet_from + ms(150);
@@ -240,6 +243,7 @@ impl World {
         let Some(chosen) = others.choose(&mut self.rng).copied() else {
             return;
         };
+
         let other = self.rng.random_bool(0.6).then_some(chosen);
         let traffic = match self.rng.random_range(0..4) {
             0 => None,
@@ -253,6 +257,7 @@ impl World {
             None,
             "node {node} is cut off from {other:?} for {traffic:?}: out {blocks_outgoing}, in {blocks_incoming}"
         );
+
         if blocks_outgoing {
             self.network.add(BlockRule {
                 from: Some(node),
@@ -261,6 +266,7 @@ impl World {
                 until,
             });
         }
+
         if blocks_incoming {
             self.network.add(BlockRule {
                 from: other,
@@ -269,6 +275,7 @@ impl World {
                 until,
             });
         }
+
         // Blocked connections either break or deliver late.
         if traffic != Some(Traffic::Control) && self.rng.random_bool(0.6) {
             self.break_streams_between(node, other);

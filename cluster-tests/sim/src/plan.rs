@@ -233,9 +233,11 @@ impl Plan {
         if topics.iter().any(|topic| topic.page_cache) {
             faults.extend([Fault::PowerLoss, Fault::StallDisk]);
         }
+
         if faults.is_empty() {
             faults.push(Fault::Kill);
         }
+
         if has_pulses && rng.random_bool(0.5) {
             faults = vec![faults[0], Fault::Silence, Fault::Silence];
         }
@@ -272,6 +274,7 @@ impl Plan {
             // The remaining defaults are longer than a run, so producers can retry throughout it.
             ..Timing::default()
         };
+
         let liveness = LivenessTiming {
             session_timeout: SESSION_TIMEOUT,
             probe_interval: ms(2),

@@ -138,11 +138,13 @@ impl World {
         if self.rng.random_bool(0.3) {
             self.strand_leader();
         }
+
         self.stop_all_nodes();
         let image = self.recovered_image(survivor, &declared_lost);
         for node in &survivors {
             self.join(*node, &image);
         }
+
         let awaited = survivors
             .iter()
             .filter(|node| !declared_lost.contains(node));
@@ -226,6 +228,7 @@ impl World {
             time: Timestamp::from_millis(self.now.as_millis() as i64),
             key: Secret::new("key"),
         };
+
         let image = old.recover(&recovery).expect("the recovery is valid");
         self.recover_transactions(&old, &image);
         image

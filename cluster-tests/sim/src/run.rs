@@ -22,6 +22,7 @@ impl World {
         let faulty_steps = steps * self.plan.step_factor;
         self.next_fault_step = first_step + 5;
         self.schedule_recoveries(faulty_steps);
+
         while self.violation.is_none() && self.counts.steps < first_step + faulty_steps {
             if self.counts.steps >= self.next_fault_step {
                 let gap = self.plan.max_fault_gap;
@@ -34,6 +35,7 @@ impl World {
             self.maybe_start_duplicate();
             self.recovery_turn();
         }
+
         self.counts.steps_with_faults = self.counts.steps - first_step;
         self.converge();
         if self.violation.is_none() {
@@ -52,6 +54,7 @@ impl World {
         let Some((at, event)) = self.events.pop(end) else {
             return false;
         };
+
         self.now = at;
         self.trace.mix(at.as_nanos() as u64);
         self.made_progress = true;
@@ -185,6 +188,7 @@ impl World {
                 return;
             }
         }
+
         match event {
             SimEvent::Start { node } => self.start(node),
             SimEvent::Register { node, .. } => self.register(node),

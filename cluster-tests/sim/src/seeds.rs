@@ -151,6 +151,7 @@ pub fn run(bug: Option<Bug>, seed: u64, trace_mode: TraceMode) -> Run {
     if let Err(panic) = catch_panic(|| world.run(steps)) {
         world.report_violation(None, panic);
     }
+
     Run {
         violation: world.violation.take(),
         hash: world.trace.hash(),
@@ -360,6 +361,7 @@ pub fn first_failure(
                     else {
                         return;
                     };
+
                     let run = run(bug, seed, TraceMode::HashOnly);
                     if run.violation.is_some() {
                         lowest_failed_seed.fetch_min(seed, Ordering::Relaxed);
@@ -371,6 +373,7 @@ pub fn first_failure(
             });
         }
     });
+
     match lowest_failed_seed.into_inner() {
         u64::MAX => Ok(totals.into_inner().unwrap_or_default()),
         seed => Err(Box::new(explain(bug, seed))),
@@ -471,6 +474,7 @@ impl std::fmt::Display for Totals {
             average(conditional_retries),
             average(conditional_refusals)
         )?;
+
         if remote.objects > 0 {
             write!(f, "; in all seeds: {remote:?}")?;
         }

@@ -19,6 +19,7 @@ impl World {
         for node in self.node_ids() {
             self.start(node);
         }
+
         self.elect();
         if !self.plan.simulated_registration {
             for node in self.node_ids() {
@@ -32,6 +33,7 @@ impl World {
                 }
             }
         }
+
         while self.violation.is_none() && !self.are_all_brokers_active() {
             if !self.run_next_event(STARTUP_TIMEOUT) || self.now >= STARTUP_TIMEOUT {
                 return self.report_violation(
@@ -40,20 +42,24 @@ impl World {
                 );
             }
         }
+
         self.warm_up_pulses();
         self.start_remote_logs();
         for (number, plan) in self.plan.topics.clone().into_iter().enumerate() {
             let name = TopicName::new(["a", "b", "c"][number % 3]).expect("the name is valid");
             self.create_topic(&name, plan);
         }
+
         let index = self.quorum.index();
         for node in self.node_ids() {
             self.image_arrives(node, index);
         }
+
         self.schedule(ms(1), SimEvent::ConsumerTurn);
         if self.plan.has_operator {
             self.schedule_operator();
         }
+
         self.schedule_setting_change();
         self.start_moves();
         self.start_groups();

@@ -119,6 +119,7 @@ impl StorageRun {
             let may_lack_bytes = is_damaged || corruption == Some(Corruption::NewestAppends);
             self.expected.check(&self.disk, &folder, may_lack_bytes)?;
         }
+
         self.expected
             .adopt_disk_state(&self.disk)
             .expect("the disk works");
@@ -197,6 +198,7 @@ mod tests {
         let (dir, mut log) = open_log(&disk, 1);
         append_and_flush(&dir, &mut log);
         log.checkpoint().expect("the disk works");
+
         for end in [2, 3] {
             let gap = log.log_end()..Offset::new(end);
             let result = log.append_range(gap, &[], Timestamp::from_millis(0));
@@ -240,6 +242,7 @@ mod tests {
             let (dir, mut log) = open_log(&disk, 1);
             dir.sync_dir("logs").expect("the disk works");
             append_and_flush(&dir, &mut log);
+
             let gap = log.log_end()..Offset::new(10);
             let result = log.append_range(gap, &[], Timestamp::from_millis(0));
             result.expect("the disk works");

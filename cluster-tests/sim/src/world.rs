@@ -112,6 +112,7 @@ impl World {
         if groups.is_some() {
             plan.adapt_to_groups();
         }
+
         let transactions = Transactions::draw(seed, &mut plan);
         let setting_changes = if has_remote_logs {
             None
@@ -138,6 +139,7 @@ impl World {
         if journal_rng.random_bool(0.5) {
             journal_options.capacity_bytes = 0;
         }
+
         Self {
             plan,
             rng,

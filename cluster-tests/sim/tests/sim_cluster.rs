@@ -101,6 +101,7 @@ fn the_same_seed_is_the_same_run() {
         );
         assert_eq!(first, second, "seed {seed}");
         assert!(!first.lines.is_empty());
+
         // Keeping the trace does not change the run.
         assert_eq!(
             run(None, seed, TraceMode::HashOnly).hash,

@@ -43,10 +43,12 @@ impl LatestValues {
                 ..Self::default()
             };
         }
+
         // An unclean election briefly resets the horizon to 0.
         if horizon > 0 {
             self.horizon = horizon;
         }
+
         let client_log_start = replica.log().log_start().get();
         self.log_start = self.log_start.max(client_log_start);
         let from = self.next_offset.max(client_log_start);
@@ -58,6 +60,7 @@ impl LatestValues {
         let Ok(read) = replica.log().reader().read(start, end, max_bytes) else {
             return false;
         };
+
         for batch in Batch::split(read.bytes).expect("a log holds batches") {
             for record in batch.records().expect("producers send valid records") {
                 if let Some(key) = record.key

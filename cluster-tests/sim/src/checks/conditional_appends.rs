@@ -132,6 +132,7 @@ impl ConditionalAppends {
         if batch.possible_appends == 0 {
             return Err(format!("refuses batch {batch_id}, but has appended it"));
         }
+
         // At or above the end, another request may have appended the batch while this refusal was waiting.
         if (replica.client_log_start..end).contains(&stored.base) {
             return Err(format!(

@@ -41,6 +41,7 @@ impl World {
         if self.is_converging {
             return;
         }
+
         let leader = self.quorum.election.leader;
         let reached = leader.is_some_and(|id| {
             self.network
@@ -73,15 +74,18 @@ impl World {
         let Some(applied) = self.process(node).map(|process| process.image) else {
             return;
         };
+
         let image = &self.quorum.images[applied];
         let current_image = (reached && applied >= index).then_some(&**image);
         if !unconfirmed.tenure.holds(node, current_image) {
             return;
         }
+
         self.counts.final_answers += 1;
         if let Err((id, reason)) = final_answers::check(self, node, &unconfirmed.answer) {
             self.report_violation(id, reason);
         }
+
         if let FinalAnswer::Reader {
             id,
             position,

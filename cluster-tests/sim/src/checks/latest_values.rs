@@ -40,6 +40,7 @@ impl World {
         let Some(latest_values) = monitor.and_then(|monitor| monitor.latest_values.as_mut()) else {
             return;
         };
+
         let mut values = std::mem::take(latest_values);
         if let Some((leader, horizon)) = self.leader_of_compacted(id)
             && let Some(hosted) = self
@@ -59,6 +60,7 @@ impl World {
                 );
             }
         }
+
         if let Some(monitor) = self.partitions.get_mut(&id) {
             monitor.latest_values = Some(values);
         }
@@ -89,6 +91,7 @@ impl World {
         let Some(registration) = self.quorum.latest().partition(&id) else {
             return;
         };
+
         let replicas = registration.isr.iter().filter_map(|node| {
             let replica = self.process(*node)?.replicas.get(&id)?;
             let log = replica.core.log();
@@ -96,6 +99,7 @@ impl World {
             Some((*node, log.high_watermark().max(compared_end).get()))
         });
         let replicas: Vec<_> = replicas.collect();
+
         // A new leader may not know yet how much is committed, and a restarted replica may have known more.
         let highest = replicas.iter().map(|(_, committed)| *committed).max();
         let end = highest.unwrap_or_default();
@@ -105,6 +109,7 @@ impl World {
         let Some(leader_values) = leader else {
             return;
         };
+
         let violation = replicas.into_iter().find_map(|(node, _)| {
             let replica = self.values_of(id, node, horizon, end)?;
             replica
@@ -127,6 +132,7 @@ impl World {
             let Some((replica, horizon)) = self.leader_of_compacted(id) else {
                 continue;
             };
+
             let high_watermark = replica.log().high_watermark().get();
             while reader.read(replica, horizon, high_watermark, usize::MAX) {}
             if knows_committed_end(replica) {

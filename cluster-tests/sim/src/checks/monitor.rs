@@ -132,6 +132,7 @@ impl PartitionMonitor {
         let Some(replica) = self.replicas.get(&node) else {
             return;
         };
+
         let batch = replica.batches.iter().rfind(|batch| batch.end == end);
         if let (Some(batch), Some(epoch)) = (batch, replica.leading_epoch())
             && !self.may_lack_batches()
@@ -151,6 +152,7 @@ impl PartitionMonitor {
         self.doubtful
             .extend(acked.into_iter().map(|acked| (epoch, acked)));
         self.acked_version += 1;
+
         if self.latest_values.is_some() {
             // Consumers are notified of the data loss and restart.
             self.latest_values = Some(LatestValues::default());
@@ -159,6 +161,7 @@ impl PartitionMonitor {
             self.originals = None;
             self.checkers.clear();
         }
+
         self.unclean = Some(UncleanElection {
             epoch,
             lost_from: None,
@@ -174,6 +177,7 @@ impl PartitionMonitor {
         if unclean.lost_from.is_some() || replica.leading_epoch() < Some(unclean.epoch) {
             return;
         }
+
         let epoch_start = match replica.status {
             Status::Leader { epoch_start, .. } => epoch_start.get(),
             _ => replica.log_end,
@@ -188,6 +192,7 @@ impl PartitionMonitor {
                 self.doubtful.push((election, acked));
             }
         }
+
         self.acked.sort_by_key(|acked| acked.base);
         unclean.lost_from = Some(lost_from);
         self.acked_version += 1;

@@ -114,17 +114,20 @@ impl ObservedReplica {
                 "records from a log that was clean up to {old_source:?} count as clean up to {source:?}"
             ));
         }
+
         if generation != self.generation {
             // Batches that were truncated and replaced within one step may have the same offsets.
             self.batches.clear();
             self.on_disk = DurablePrefix::default();
         }
+
         let is_rewritten = clean_end != self.clean_end || hosted.repairs != self.repairs;
         if is_rewritten {
             // Compaction or a repair has replaced segments.
             self.batches.clear();
             self.on_disk = DurablePrefix::default();
         }
+
         self.previous_batch_count = self.batches.len();
         let from = self.batches.last().map_or(start, |batch| batch.end);
         let batches = read_batches(&log.reader(), from, end);
@@ -141,11 +144,13 @@ impl ObservedReplica {
             }
         };
         self.durable_end = None;
+
         if flushed != self.flushed || generation != self.generation || is_rewritten || is_first {
             self.on_disk
                 .advance(disk, &hosted.path, start, flushed, has_gaps);
             self.durable_end = Some(self.on_disk.end);
         }
+
         self.unreported = unreported;
         self.status = hosted.core.status();
         self.log_start = start;
@@ -224,6 +229,7 @@ impl DurablePrefix {
         if from.is_empty() {
             self.end = log_start;
         }
+
         disk.visit_durable_files_with_journal(folder, &from, |name, bytes| {
             let Some(base) = name.strip_suffix(".log") else {
                 return;
@@ -231,6 +237,7 @@ impl DurablePrefix {
             if has_ended {
                 return;
             }
+
             if name != self.segment {
                 let base_offset = base.parse::<u64>();
                 // Segments below the log's start may not be deleted yet.
@@ -245,10 +252,12 @@ impl DurablePrefix {
                     has_ended = true;
                     return;
                 }
+
                 self.end = self.end.max(after_gap.unwrap_or_default());
                 self.segment = name.to_owned();
                 self.position = 0;
             }
+
             while self.end < flushed {
                 let Some(header) = batch_at(bytes, self.position, log_start) else {
                     let Some(size) = deleted_size(bytes, self.position, log_start) else {

@@ -89,6 +89,7 @@ impl OriginalBatches {
         let ends = batches
             .iter()
             .map(|batch| (batch.base_offset().get(), Some(batch)));
+
         for (until, next_batch) in ends.chain([(range.end, None)]) {
             // Compaction keeps the first batch of each epoch, so a gap lies within the epoch before it. Only a log that
             // begins with a gap may have held newer epochs there.
@@ -113,6 +114,7 @@ impl OriginalBatches {
                 epoch = batch.leader_epoch();
             }
         }
+
         output.extend(
             restored
                 .iter()
@@ -133,6 +135,7 @@ impl OriginalBatches {
         if range.is_empty() {
             return Some(Vec::new());
         }
+
         let may_begin_inside = start == RangeStart::MaybeInsideBatch;
         let first = if may_begin_inside { 0 } else { range.start };
         let positions = (first, LeaderEpoch::ZERO)..=(range.start, *epochs.end());
@@ -148,6 +151,7 @@ impl OriginalBatches {
             // likely.
             newest_first.sort_by_key(|(position, _)| Reverse(position.1));
         }
+
         newest_first.into_iter().find_map(|(position, original)| {
             let later_epochs = position.1..=*epochs.end();
             let mut rest = self.find_cover(
@@ -175,6 +179,7 @@ impl OriginalBatches {
         let records = committed.clone().flat_map(|original| &original.records);
         let mut later_keys: BTreeSet<&Bytes> = records.map(|(_, key, _)| key).collect();
         let mut producers: BTreeSet<u64> = committed.filter_map(OriginalBatch::producer).collect();
+
         for (position, batch) in restored.iter().rev() {
             let original = &self.batches[position];
             if let Some(id) = original.producer()
@@ -185,6 +190,7 @@ impl OriginalBatches {
                     "the last batch of producer {id} is missing: {position:?}"
                 ));
             }
+
             let remaining = batch.map(OriginalBatch::of);
             let remaining_records = remaining
                 .as_ref()
@@ -197,6 +203,7 @@ impl OriginalBatches {
                     "the batch at {position:?} has the unknown record {record:?}"
                 ));
             }
+
             for record in original.records.iter().rev() {
                 let (offset, key, value) = record;
                 let is_old_tombstone = value.is_none() && *offset < horizon;

@@ -327,12 +327,14 @@ impl SimDisk {
         for change in &pending[..surviving_count] {
             change.apply(&mut state.durable);
         }
+
         let folders = state.durable.folders.clone();
         state.durable.files.retain(|path, _| {
             let folder = folder_of(path);
             folder.is_empty() || folders.contains(folder)
         });
         state.cached = state.durable.clone();
+
         for content in &mut state.contents {
             let pending = std::mem::take(&mut content.pending);
             if pending.is_empty() {
@@ -342,10 +344,12 @@ impl SimDisk {
                 }
                 continue;
             }
+
             let surviving_count = rng.random_range(0..=pending.len());
             for write in &pending[..surviving_count] {
                 apply(&mut content.durable, write);
             }
+
             if let Some(Write::At(at, bytes)) = pending.get(surviving_count) {
                 // The write in progress: any of its pages may have reached the disk.
                 let size = rng.random_range(0..=bytes.len());
@@ -373,6 +377,7 @@ impl SimDisk {
         if !state.durable.folders.contains(folder) {
             return;
         }
+
         let first = format!("{folder}/{from}");
         for (path, inode) in state.durable.files.range(first..) {
             if !is_within(path, folder) {
@@ -394,6 +399,7 @@ impl SimDisk {
             let Some(extents) = journal.files.get(&format!("{folder}/{name}")) else {
                 return visit(name, bytes);
             };
+
             let mut bytes = bytes.to_vec();
             for extent in extents {
                 apply(
@@ -569,6 +575,7 @@ impl Dir for SimDisk {
         let to = normalize(to);
         let mut state = self.state();
         state.begin_change()?;
+
         if state.cached.folders.contains(from) {
             for change in &mut state.pending {
                 change.move_to(from, to);
@@ -673,6 +680,7 @@ impl DirFile for SimFile {
         if state.is_killed {
             return synced;
         }
+
         let content = &mut state.contents[self.inode];
         let pending = std::mem::take(&mut content.pending);
         if synced.is_ok() {

@@ -27,6 +27,7 @@ impl World {
         {
             return;
         }
+
         let replicas = self.process(node).map(|process| &process.replicas);
         let replicas = replicas.into_iter().flat_map(BTreeMap::values);
         let hosted = replicas.map(|replica| {
@@ -38,6 +39,7 @@ impl World {
         let Some((folder, start, high_watermark)) = hosted.choose(&mut self.rng).cloned() else {
             return;
         };
+
         // After an unclean election, the damaged replica may be the only one with the records.
         let changes = self.setting_changes.as_ref();
         let is_safe = self.plan.topics.iter().all(|topic| !topic.unclean)
@@ -47,6 +49,7 @@ impl World {
             self.kill(node);
             self.start_later(node);
         }
+
         let disk = self.node(node).disk.clone();
         let journal_len = disk.bytes_of("journal").len();
         let flips_journal = !keeps_running && journal_len > 0 && self.journal_rng.random_bool(0.5);
@@ -74,9 +77,11 @@ impl World {
             let count = segments.iter().filter(is_committed).count();
             segments.truncate(count.saturating_sub(1));
         }
+
         let Some(name) = segments.choose(&mut self.rng) else {
             return;
         };
+
         let path = format!("{folder}/{name}");
         let bytes = disk.bytes_of(&path);
         let mut ranges = Vec::new();
@@ -91,12 +96,14 @@ impl World {
             let Ok(batch) = Batch::parse(content.to_vec().into()) else {
                 break;
             };
+
             // Batches below the log start are never read.
             if batch.base_offset() >= start {
                 ranges.push(position + 16..position + size);
             }
             position += size;
         }
+
         if let Some(range) = ranges.choose(&mut self.rng).cloned() {
             let byte = self.rng.random_range(range);
             note!(self, None, "node {node}: a bit flips in {path} at {byte}");
@@ -157,6 +164,7 @@ impl World {
             })
         };
         let is_old = state.backup.as_ref().is_some_and(is_detectably_old);
+
         if is_old && self.may_be_replaced(node) {
             self.restore_backup(node);
         } else if !is_old && !state.has_failed_sync && !state.has_flipped_bit {
@@ -178,10 +186,12 @@ impl World {
         let Some(backup) = state.backup.take() else {
             return;
         };
+
         state.disk = backup.disk;
         state.seen = backup.seen;
         state.last_image = backup.image;
         state.has_flipped_bit = false;
+
         // A log may have been marked as damaged when the backup was made.
         state.may_have_damage_mark = true;
         note!(
@@ -190,6 +200,7 @@ impl World {
             "node {node}: its disk is restored from a backup"
         );
         self.on_disk_replaced(node);
+
         // Otherwise the others would take the node out of every ISR before it is back.
         if self.rng.random_bool(0.7) {
             for other in self.node_ids() {
@@ -211,6 +222,7 @@ impl World {
             self.kill(node);
             return self.start_later(node);
         }
+
         self.node_mut(node).seen = RaftIndex::ZERO;
         self.kill(node);
         let number = self.node(node).process_count + 1;
@@ -232,6 +244,7 @@ impl World {
             let Some(log) = replica.map(|replica| replica.core.log()) else {
                 continue;
             };
+
             let start = log.start().batch.get();
             let high_watermark = log.high_watermark().get();
             if high_watermark > start {
@@ -241,6 +254,7 @@ impl World {
                 let replica = self
                     .process(node)
                     .and_then(|process| process.replicas.get(&id));
+
                 if let Some(core) = replica.map(|replica| &replica.core)
                     && let Status::Leader { epoch, .. } = core.status()
                     && let Ok(batch) = core.log().base_of_batch_at(offset)

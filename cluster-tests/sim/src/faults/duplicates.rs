@@ -60,6 +60,7 @@ impl World {
         let Some(broker) = self.quorum.latest().broker(node).cloned() else {
             return;
         };
+
         // An earlier duplicate is registered, and has ended.
         if broker.internal.host == "elsewhere" {
             return;
@@ -100,6 +101,7 @@ impl World {
                     .network
                     .can_connect(other, node, Traffic::Control, self.now)
         });
+
         match self.process(node) {
             Some(_) if !is_reachable && self.nodes.len() > 1 => Sighting::Absent,
             Some(process) if process.paused => Sighting::Hangs,
@@ -151,6 +153,7 @@ impl World {
             .map(|monitor| monitor.damaged)
             .collect();
         self.node_mut(node).has_replaced_disk = true;
+
         for id in self.replicas_on(node) {
             if let Some(monitor) = self.partitions.get_mut(&id) {
                 monitor.damaged = true;

@@ -24,6 +24,7 @@ impl World {
         let Some(wrong_clock) = &mut self.wrong_clock else {
             return;
         };
+
         let node = wrong_clock.node;
         let error = draw_clock_error(&mut wrong_clock.rng);
         note!(

@@ -29,6 +29,7 @@ impl World {
             // An operator's call only borrows a slot, whose member must not see the reply.
             return;
         }
+
         let slot = call.slot;
         let process_id = call.process_id;
         let deferred_reply = reply.clone();
@@ -39,12 +40,15 @@ impl World {
         if !self.is_awake(slot, process_id, deferred_event) {
             return;
         }
+
         if call.connection.is_some() {
             return self.kafka_reply(slot, id, *reply);
         }
+
         if let Some(groups) = &mut self.groups {
             groups.slots[slot].unanswered_heartbeats = 0;
         }
+
         match (*reply, &call.body) {
             (Reply::Heartbeat(Ok(answer)), CallBody::Heartbeat(_)) => {
                 self.on_heartbeat_accepted(&call, answer)
@@ -70,17 +74,20 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let Groups {
             rng, slots, plan, ..
         } = &mut **groups;
         let member = &mut slots[slot];
         member.confirmed_at = member.confirmed_at.max(call.sent);
+
         let revoked = member.core.on_answer(call.incarnation, call.sent, answer);
         let assigned = member.core.take_assigned().into_iter();
         let assigned: Vec<TopicPartition> = assigned.map(|(partition, _)| partition).collect();
         let is_slow = !is_converging && rng.random_bool(plan.slow_revocation_rate);
         let max_us = if is_slow { 400_000 } else { 2_000 };
         let mut events = Vec::new();
+
         for partition in revoked {
             let wait = us(rng.random_range(0..max_us));
             let event = GroupEvent::RevocationDone {
@@ -90,6 +97,7 @@ impl World {
             };
             events.push((wait, event));
         }
+
         if !assigned.is_empty() {
             note!(
                 self,
@@ -100,14 +108,17 @@ impl World {
                 member.core.epoch()
             );
         }
+
         self.counts.assigned += assigned.len() as u64;
         let result = single_ownership::check(&groups.slots, slot, &assigned, now);
         if let Err((partition, reason)) = result {
             self.report_violation(Some(partition), reason);
         }
+
         for (wait, event) in events {
             self.schedule(wait, SimEvent::Group(event));
         }
+
         if !assigned.is_empty() {
             self.fetch_offsets(slot);
         }
@@ -124,6 +135,7 @@ impl World {
                 let Some(groups) = &mut self.groups else {
                     return;
                 };
+
                 let member = &mut groups.slots[slot];
                 if heartbeat.member == *member.core.id() {
                     note!(
@@ -145,6 +157,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let position_of = |item: &OffsetToCommit| match item.offset? {
             CommittedPosition::Offset(offset) => {
                 Some((item.partition, (offset, item.leader_epoch)))
@@ -161,11 +174,13 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &mut groups.slots[slot].core;
         let released = member.releasable();
         for partition in &released {
             member.release(partition);
         }
+
         if !released.is_empty() {
             self.send_member_heartbeat(slot, Leave::No);
         }
@@ -191,6 +206,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let group = &groups.ids[call.group];
         let stale_offset = groups
             .offsets
@@ -202,6 +218,7 @@ impl World {
                 member.begin_at(partition, committed);
             }
         }
+
         if let Some((partition, reason)) = stale_offset {
             self.report_violation(Some(partition), reason);
         }

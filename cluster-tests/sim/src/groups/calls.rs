@@ -86,6 +86,7 @@ impl Groups {
         if network == NetworkState::Faulty && self.rng.random_bool(loss_rate) {
             return None;
         }
+
         let (slow_rate, max_slow_us) = match route {
             Route::Forwarded => (self.plan.slow_rate + 0.2, 500_000),
             Route::Direct => (self.plan.slow_rate, 250_000),

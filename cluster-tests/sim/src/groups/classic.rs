@@ -53,6 +53,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &groups.slots[slot];
         let group = groups.ids[member.group].clone();
         let request = match leave {
@@ -68,15 +69,18 @@ impl World {
                 if pending.is_some_and(|(_, until)| until > now) {
                     return;
                 }
+
                 if pending.is_some() {
                     let random_node = groups.rng.random_range(1..=nodes);
                     groups.slots[slot].coordinator = NodeId::new(random_node);
                 }
+
                 let plan = groups.plan_assignment(slot, partitions);
                 let member = &groups.slots[slot];
                 let Some(client) = &member.classic else {
                     return;
                 };
+
                 let caller = ClassicCaller {
                     group,
                     member: member.core.id().clone(),
@@ -86,6 +90,7 @@ impl World {
                 client.next_request(&member.profile, caller, plan)
             }
         };
+
         let timeout = us(groups.rng.random_range(50_000..400_000));
         let call = self.call_coordinator(slot, CallBody::Classic(request));
         let client = self.classic_client(slot);
@@ -111,6 +116,7 @@ impl World {
         if pending.is_none() {
             return;
         }
+
         match result {
             Ok(ClassicAnswer::Joined(joined)) => self.on_classic_joined(slot, joined),
             Ok(ClassicAnswer::Synced { assignment, .. }) => {
@@ -131,9 +137,11 @@ impl World {
         if code == ErrorCode::RebalanceInProgress {
             self.commit_offsets(slot);
         }
+
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &mut groups.slots[slot];
         match (error, code) {
             (GroupError::MemberIdRequired(id), _) => {
@@ -157,6 +165,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &mut groups.slots[slot];
         let is_leader = joined.leader.as_ref() == Some(&joined.member);
         member.enter_generation(joined.member, joined.generation, Vec::new());
@@ -166,6 +175,7 @@ impl World {
             let members = joined.members.into_iter().map(|(id, _)| id);
             client.led_members = (is_leader && !joined.skips_assignment).then(|| members.collect());
         }
+
         let group = (member.group, joined.generation);
         if is_leader && let Err(reason) = groups.generations.on_leader(group, slot) {
             self.report_violation(None, reason);
@@ -176,6 +186,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let (number, partitions) = groups.decode_assignment(assignment).unzip();
         let member = &mut groups.slots[slot];
         let id = member.core.id().clone();
@@ -184,6 +195,7 @@ impl World {
         if let Some(client) = &mut member.classic {
             client.has_assignment = true;
         }
+
         self.counts.assigned += member.core.owned().count() as u64;
         let group = (member.group, generation);
         if let Some(plan) = number

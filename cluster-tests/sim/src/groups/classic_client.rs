@@ -56,9 +56,11 @@ impl ClassicClient {
                 tenant: Tenant::Privileged,
             }));
         }
+
         if self.has_assignment {
             return ClassicRequest::Heartbeat(caller);
         }
+
         let members = (0_u64..).zip(self.led_members.iter().flatten());
         let assignments = members.map(|(part, member)| Assignment {
             member: member.clone(),

@@ -97,6 +97,7 @@ impl World {
         let Some(host) = self.group_host(node) else {
             return;
         };
+
         let context = host.context(clock, &image);
         let mut actions = Vec::new();
         act(&mut host.coordinator, &context, &mut actions);
@@ -131,12 +132,14 @@ impl World {
         let Some(call) = groups.calls.get(&id).cloned() else {
             return;
         };
+
         let request = groups.next_request_id();
         let group = groups.ids[call.group].clone();
         groups.record_arrival(&call);
         if self.is_connection_reset(&call) {
             return self.send_reply(id, Reply::NotCoordinator(None));
         }
+
         let node = call.to;
         match call.body {
             CallBody::Heartbeat(heartbeat) => {
@@ -152,9 +155,11 @@ impl World {
                     let id = format!("classic-{}", request.0);
                     join.new_id = MemberId::new(&id).expect("the name is valid");
                 }
+
                 let Some(host) = self.group_host(node) else {
                     return;
                 };
+
                 host.requests.insert(request, id);
                 self.with_coordinator(node, |coordinator, context, actions| {
                     coordinator.handle_classic_request(context, request, classic_request, actions)
@@ -238,6 +243,7 @@ impl World {
                 let Some(call) = self.take_pending_call(node, request) else {
                     return;
                 };
+
                 match &result {
                     Err(error) => {
                         note!(self, None, "node {node} refuses {call:?}: {error}");
@@ -249,6 +255,7 @@ impl World {
                         note!(self, None, "node {node} answers {call:?}: {}", answer.epoch)
                     }
                 }
+
                 if !self.is_on_connection(call) {
                     self.send_reply(call, Reply::Heartbeat(result));
                 } else if let Some(reply) = self.consumer_response(node, call, result) {
@@ -275,6 +282,7 @@ impl World {
         else {
             return;
         };
+
         if let Some(image) = self.image_of(node)
             && heartbeat.epoch > GroupEpoch::ZERO
         {
@@ -292,6 +300,7 @@ impl World {
         let Some(host) = self.group_host(node) else {
             return;
         };
+
         if !std::mem::replace(&mut host.proposal_scheduled, true)
             && let Some(groups) = &mut self.groups
         {
@@ -307,6 +316,7 @@ impl World {
         let Some(host) = self.group_host(node) else {
             return;
         };
+
         host.proposal_scheduled = false;
         let count = host.changes.len().min(MAX_PROPOSAL_ITEMS);
         let (ids, changes): (Vec<_>, Vec<_>) = host.changes.drain(..count).unzip();
@@ -317,12 +327,14 @@ impl World {
             let purpose = ProposalPurpose::Groups(GroupProposal::Changes(ids));
             self.propose(node, purpose, None, Command::AlterGroups { changes });
         }
+
         if !commits.is_empty() {
             let items = commits.iter().map(|(_, commit)| commit.clone()).collect();
             let purpose = ProposalPurpose::Groups(GroupProposal::Commits(commits));
             let command = Command::CommitOffsets { commits: items };
             self.propose(node, purpose, None, command);
         }
+
         if has_more {
             self.propose_soon(node);
         }
@@ -344,6 +356,7 @@ impl World {
             };
             groups.failed_proposals += u64::from(has_failed);
         }
+
         match proposed {
             GroupProposal::Changes(ids) => {
                 for (number, id) in (0..).zip(ids) {

@@ -62,6 +62,7 @@ impl World {
         };
         let groups = self.groups.as_mut()?;
         groups.next_call += 1;
+
         let id = CallId(groups.next_call);
         let member = &groups.slots[slot];
         let call = Call {
@@ -74,6 +75,7 @@ impl World {
             sent: member.clock.now(now),
             body,
         };
+
         let is_blocked = groups.is_connection_blocked(slot, to, now);
         let is_commit = matches!(call.body, CallBody::Commit(Some(_), _));
         groups.calls.insert(id, call);
@@ -89,6 +91,7 @@ impl World {
                 *wait = client.last_commit_arrival - now;
             }
         }
+
         for wait in delays {
             self.schedule(wait, SimEvent::Group(GroupEvent::CallArrives { call: id }));
         }
@@ -113,6 +116,7 @@ impl World {
         let Some(request) = groups.calls.get(&call) else {
             return;
         };
+
         let route = request
             .connection
             .map_or(Route::Direct, |_| Route::Connection);

@@ -60,6 +60,7 @@ pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
                 .collect();
             format!(", {}{profile}{changes}", change.member)
         });
+
         let details: String = removals.chain(members).collect();
         let version = alter.version;
         let coordinator = alter.coordinator_epoch;
@@ -88,6 +89,7 @@ pub(crate) fn describe_commits(commits: &[OffsetCommit]) -> String {
                 )
             },
         );
+
         let items = commit.offsets.iter();
         let offsets: String = items
             .map(|item| {

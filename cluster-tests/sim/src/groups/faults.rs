@@ -25,12 +25,14 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let gap = groups.plan.max_fault_gap.as_micros() as u64;
         let wait = us(groups.rng.random_range(gap / 4..=gap));
         self.schedule(wait, SimEvent::Group(GroupEvent::Fault));
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let rng = &mut groups.rng;
         let slot = rng.random_range(0..groups.slots.len());
         // Up to twice the session timeout.
@@ -43,6 +45,7 @@ impl World {
         let member = &mut groups.slots[slot];
         let id = member.id().clone();
         let to = member.coordinator;
+
         match kind {
             0 if member.is_running => {
                 note!(self, None, "member {id} is killed");
@@ -70,6 +73,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let group = groups.slots[any_slot].group;
         let wait = us(groups.rng.random_range(0..30_000));
         let tries = groups.rng.random_range(1..8);
@@ -81,16 +85,20 @@ impl World {
             if member.group != group || !member.is_running {
                 continue;
             }
+
             if member.paused_until <= now {
                 self.send_leave(slot, Leave::ForGood);
             }
+
             let Some(groups) = &mut self.groups else {
                 return;
             };
+
             groups.slots[slot].is_running = false;
             let downtime = us(downtime_us + groups.rng.random_range(0..50_000));
             self.schedule(downtime, SimEvent::Group(GroupEvent::StartMember { slot }));
         }
+
         self.schedule(
             wait,
             SimEvent::Group(GroupEvent::DeleteGroup { group, tries }),
@@ -109,6 +117,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let wait = us(groups.rng.random_range(2_000..60_000));
         // A reset of offsets at the same time changes the group, so that it must not be deleted.
         let resets = groups.rng.random_bool(0.5);
@@ -121,6 +130,7 @@ impl World {
                 self.reset_offset(slot, node);
             }
         }
+
         if tries > 1 {
             self.schedule(
                 wait,
@@ -137,12 +147,14 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let until = self.now + us(groups.rng.random_range(200_000..900_000));
         let group = groups.ids.choose(&mut groups.rng);
         let image = self.quorum.latest();
         let Some(node) = group.and_then(|id| image.coordinator(id).coordinator) else {
             return;
         };
+
         note!(self, None, "the coordinator on node {node} is cut off");
         for (from, to) in [(Some(node), None), (None, Some(node))] {
             self.network.add(BlockRule {
@@ -152,6 +164,7 @@ impl World {
                 until,
             });
         }
+
         if self.quorum.election.leader == Some(node) {
             self.schedule_election();
         }
@@ -192,6 +205,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         groups.blocked_connections.clear();
         let mut starts = Vec::new();
         for slot in 0..groups.slots.len() {
@@ -205,6 +219,7 @@ impl World {
                 starts.push((slot, us(groups.rng.random_range(1_000..50_000))));
             }
         }
+
         for (slot, wait) in starts {
             self.schedule(wait, SimEvent::Group(GroupEvent::StartMember { slot }));
         }

@@ -147,6 +147,7 @@ impl Groups {
         if !GroupsPlan::has_groups(seed) {
             return None;
         }
+
         let mut rng = StdRng::seed_from_u64(seed ^ 0x6772_6f75_7073);
         let plan = GroupsPlan::draw(seed, &mut rng);
         let ids = (0..plan.groups.len() + plan.short_lived_groups).map(|number| {

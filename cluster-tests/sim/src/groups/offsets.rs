@@ -29,10 +29,12 @@ impl World {
         let Some(id) = self.groups.as_ref().map(|groups| groups.ids[group].clone()) else {
             return;
         };
+
         let mut result = None;
         self.with_coordinator(node, |coordinator, context, _out| {
             result = Some(coordinator.commit(context, &id, by.as_ref(), &Tenant::Privileged));
         });
+
         let (coordinator_epoch, claim) = match result {
             None => return,
             Some(Err(GroupError::NotCoordinator { coordinator })) => {
@@ -44,6 +46,7 @@ impl World {
             Some(Err(_refused)) => return self.send_reply(call, Reply::Commit),
             Some(Ok(accepted)) => accepted,
         };
+
         let is_unnumbered = by.as_ref().is_some_and(|committer| committer.seq.is_none());
         let commit = OffsetCommit {
             arrival: is_unnumbered.then_some(call.0),
@@ -75,6 +78,7 @@ impl World {
             }
             return;
         };
+
         let is_command_refused = matches!(outcome, Outcome::Refused(_));
         let refused: Vec<_> = refused_items(outcome, number).collect();
         let image = Arc::clone(self.quorum.latest());
@@ -90,6 +94,7 @@ impl World {
                 }
             }
         }
+
         if let Some((partition, reason)) = violation {
             self.report_violation(partition, reason);
         }
@@ -141,6 +146,7 @@ impl World {
         let Some(host) = self.group_host(node).filter(|host| !host.reads.is_empty()) else {
             return;
         };
+
         let ready = host
             .reads
             .extract_if(.., |(index, _)| *index <= applied_index);
@@ -155,6 +161,7 @@ impl World {
             let CallBody::Fetch(min_offsets) = &request.body else {
                 continue;
             };
+
             let offsets = image.offsets(&groups.ids[request.group]);
             let offsets = min_offsets.keys().filter_map(|id| {
                 let committed = offsets.get(id)?;

@@ -89,6 +89,7 @@ impl GroupsPlan {
             is_classic: false,
             kafka: None,
         });
+
         let mut groups: Vec<GroupPlan> = groups.collect();
         if seed / ONE_IN % ONE_IN == 1 {
             groups.push(GroupPlan {
@@ -101,6 +102,7 @@ impl GroupsPlan {
                 kafka: None,
             });
         }
+
         if Self::has_kafka_consumers(seed) {
             let assignor = if rng.random_bool(0.3) {
                 Assignor::Range
@@ -117,6 +119,7 @@ impl GroupsPlan {
                 kafka: Some(KafkaPlan::draw(assignor, rng)),
             };
         }
+
         let pick = |rng: &mut StdRng, choices: [f64; 3]| choices[rng.random_range(0..3)];
         let short_lived_groups = if seed / ONE_IN % ONE_IN == 2 { 4 } else { 0 };
         let timing = GroupTiming {

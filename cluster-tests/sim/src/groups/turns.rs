@@ -25,6 +25,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let mut starts = Vec::new();
         for (slot, member) in groups.slots.iter().enumerate() {
             // Some Kafka consumers should find a running group, which they rebalance or convert.
@@ -32,6 +33,7 @@ impl World {
             let max_delay_us = if has_kafka { 150_000 } else { 60_000 };
             starts.push((slot, us(groups.rng.random_range(0..max_delay_us))));
         }
+
         let first_fault = groups.plan.max_fault_gap;
         for (slot, wait) in starts {
             self.schedule(wait, SimEvent::Group(GroupEvent::StartMember { slot }));
@@ -45,6 +47,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return BTreeSet::new();
         };
+
         let takes_all = groups.rng.random_bool(0.7);
         let topics: BTreeSet<TopicName> = names
             .iter()
@@ -65,11 +68,13 @@ impl World {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
+
         let coordinator = NodeId::new(groups.rng.random_range(1..=nodes));
         let member = &mut groups.slots[slot];
         if member.is_running || member.has_ended || groups.start_mode == StartMode::Manual {
             return;
         }
+
         member.coordinator = coordinator;
         let kind = match &groups.plan.groups[member.group].kafka {
             Some(plan) => plan.draw_protocol(self.now, network, &mut groups.rng),
@@ -87,11 +92,13 @@ impl World {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
+
         let member = &mut groups.slots[slot];
         member.start(topics);
         if let Some(plan) = &groups.plan.groups[member.group].kafka {
             member.use_protocol(kind, plan, &mut groups.rng);
         }
+
         let process_id = member.process_id;
         note!(self, None, "member {} starts: {kind:?}", member.id());
         self.member_turn(slot, process_id);
@@ -118,6 +125,7 @@ impl World {
             self.schedule(wait, SimEvent::Group(event()));
             return false;
         }
+
         // A real client checks for the end of its session before it does anything else.
         member.core.expire(member.clock.now(now));
         true
@@ -130,11 +138,13 @@ impl World {
         }) {
             return;
         }
+
         let now = self.now;
         let is_converging = self.is_converging;
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let Groups {
             rng, slots, plan, ..
         } = &mut **groups;
@@ -142,6 +152,7 @@ impl World {
         if !member.long_polls {
             member.core.on_sign_of_life(member.clock.now(now));
         }
+
         member.poll(rng);
         let must_commit = member.core.has_revoked();
         let interval_us = plan.timing.heartbeat_interval.as_micros() as u64;
@@ -157,6 +168,7 @@ impl World {
             }
             self.fetch_offsets(slot);
         }
+
         if leaves {
             let leave = if is_temporary {
                 Leave::ForNow
@@ -165,17 +177,20 @@ impl World {
             };
             return self.leave(slot, leave);
         }
+
         if resubscribes {
             let topics = self.draw_topics();
             if let Some(groups) = &mut self.groups {
                 groups.slots[slot].profile.topics = topics;
             }
         }
+
         if is_kafka {
             self.kafka_turn(slot, commits);
         } else {
             self.send_member_heartbeat(slot, Leave::No);
         }
+
         self.schedule(
             wait,
             SimEvent::Group(GroupEvent::MemberTurn { slot, process_id }),
@@ -192,15 +207,18 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let Groups {
             rng, slots, ids, ..
         } = &mut **groups;
         let member = &mut slots[slot];
         member.unanswered_heartbeats += 1;
+
         if member.unanswered_heartbeats > MAX_UNANSWERED_HEARTBEATS {
             member.unanswered_heartbeats = 0;
             member.coordinator = NodeId::new(rng.random_range(1..=nodes));
         }
+
         let report = member.core.report(member.clock.now(now));
         let wait = if member.long_polls {
             report.wait
@@ -256,6 +274,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &mut groups.slots[slot];
         let uncommitted = member.core.uncommitted_processed().into_iter();
         let item = |(partition, (offset, leader_epoch))| OffsetToCommit {
@@ -268,6 +287,7 @@ impl World {
         if items.is_empty() {
             return;
         }
+
         let seq = member.core.next_commit_seq();
         let by = Committer {
             member: member.core.id().clone(),
@@ -283,6 +303,7 @@ impl World {
         let Some(groups) = &mut self.groups else {
             return;
         };
+
         let member = &groups.slots[slot];
         let starting = member.core.in_state(PartitionState::Starting);
         let group = &groups.ids[member.group];
@@ -292,6 +313,7 @@ impl World {
         if min_offsets.is_empty() {
             return;
         }
+
         let call = self.call_coordinator(slot, CallBody::Fetch(min_offsets));
         if let Some(groups) = &mut self.groups {
             groups.slots[slot].pending_fetch = call;
@@ -312,6 +334,7 @@ impl World {
         if !self.is_awake(slot, process_id, deferred_event) {
             return;
         }
+
         if let Some(groups) = &mut self.groups {
             groups.slots[slot].process(&partition);
         }

@@ -27,6 +27,7 @@ impl Checker for OneLeaderPerEpoch {
         let Some(epoch) = replica.leading_epoch() else {
             return Ok(());
         };
+
         let leader = (node, replica.instance);
         let first_leader = *self.leaders.entry(epoch).or_insert(leader);
         if first_leader != leader {

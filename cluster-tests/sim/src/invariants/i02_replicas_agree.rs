@@ -28,6 +28,7 @@ impl Checker for ReplicasAgree {
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
+
         let (instance, generation, compared_end) =
             self.compared.get(&node).copied().unwrap_or_default();
         let is_same_log = (instance, generation) == (replica.instance, replica.generation);
@@ -36,11 +37,13 @@ impl Checker for ReplicasAgree {
             self.acked_version = observation.acked_version;
             self.committed.clear();
         }
+
         let first_index = replica.batches.partition_point(|batch| batch.base < next);
         for batch in &replica.batches[first_index..] {
             if batch.end > replica.high_watermark {
                 break;
             }
+
             let base = batch.base;
             next = batch.end;
             let predates_unclean_election = observation
@@ -49,6 +52,7 @@ impl Checker for ReplicasAgree {
             if predates_unclean_election || batch.end <= replica.log_start {
                 continue;
             }
+
             let actual = (batch.end, batch.hash);
             let expected = *self.committed.entry(base).or_insert(actual);
             if expected != actual {
@@ -58,6 +62,7 @@ impl Checker for ReplicasAgree {
                 ));
             }
         }
+
         self.compared
             .insert(node, (replica.instance, replica.generation, next));
         Ok(())

@@ -30,6 +30,7 @@ impl Checker for LeaderCompleteness {
                 self.checked.remove(node);
                 continue;
             };
+
             let version = (
                 replica.instance,
                 replica.generation,
@@ -43,6 +44,7 @@ impl Checker for LeaderCompleteness {
             if checked_count == observation.acked.len() {
                 continue;
             }
+
             // A former leader need not have batches that a later leader acknowledged.
             if observation
                 .unclean
@@ -50,6 +52,7 @@ impl Checker for LeaderCompleteness {
             {
                 continue;
             }
+
             let missing = observation.acked[checked_count..]
                 .iter()
                 .find(|acked| acked.epoch <= epoch && !replica.holds(acked));

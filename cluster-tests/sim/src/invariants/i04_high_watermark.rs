@@ -36,6 +36,7 @@ impl Checker for HighWatermark {
                 ));
             }
         }
+
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };

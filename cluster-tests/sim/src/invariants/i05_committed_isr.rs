@@ -24,12 +24,14 @@ impl Checker for CommittedIsr {
         let Some(replica) = observation.replicas.get(&node) else {
             return Ok(());
         };
+
         let Status::Leader {
             epoch, maximal_isr, ..
         } = &replica.status
         else {
             return Ok(());
         };
+
         let missing_member = registration
             .isr
             .iter()

@@ -18,6 +18,7 @@ impl Checker for MonotonicEpochs {
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
+
         let first = replica.previous_batch_count.saturating_sub(1);
         for pair in replica.batches[first..].windows(2) {
             let [last, batch] = pair else { continue };
@@ -25,6 +26,7 @@ impl Checker for MonotonicEpochs {
                 return Err(format!("node {node}: {batch:?} after {last:?}"));
             }
         }
+
         let end = replica
             .batches
             .last()

@@ -41,6 +41,7 @@ impl Checker for UniqueSequences {
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
+
         if let Status::Leader {
             epoch, epoch_start, ..
         } = replica.status
@@ -61,11 +62,13 @@ impl Checker for UniqueSequences {
                 ..ScannedLog::default()
             };
         }
+
         let new_batches = replica
             .batches
             .get(scanned.batch_count..)
             .unwrap_or_default();
         scanned.batch_count = replica.batches.len();
+
         for batch in new_batches {
             if let Some(producer) = batch.producer
                 && let Some(first_offset) = scanned.base_offsets.insert(producer, batch.base)

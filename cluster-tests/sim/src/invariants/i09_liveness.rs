@@ -31,6 +31,7 @@ pub(crate) fn why_not_converged(world: &World) -> Option<Violation> {
             return Some((None, reason));
         }
     }
+
     let mut partitions = world.partitions.iter();
     partitions.find_map(|(id, monitor)| {
         let reason = why_partition_not_converged(world, *id, monitor)?;
@@ -42,6 +43,7 @@ fn why_node_not_converged(world: &World, node: NodeId) -> Option<String> {
     let Some(process) = world.process(node) else {
         return Some(format!("node {node} is down"));
     };
+
     let image = world.quorum.latest();
     let hosted = process.replicas.keys().copied();
     let listed = process.directory_state.hosted();
@@ -68,10 +70,12 @@ fn why_partition_not_converged(
             "the election by report does not end: {registration:?}"
         ));
     }
+
     let mut electable = registration.isr.iter().chain(&registration.elr);
     if !electable.any(|node| world.is_healthy(*node)) {
         return None;
     }
+
     let replicas = registration.replicas.iter().map(|replica| replica.node);
     let healthy_nodes: BTreeSet<NodeId> = replicas.filter(|node| world.is_healthy(*node)).collect();
     if let PermanentFault::DiskStalled(node) = world.plan.permanent_fault
@@ -85,6 +89,7 @@ fn why_partition_not_converged(
         // The stalled leader has nothing to flush; it will lose its role with the next batch.
         return None;
     }
+
     let min_isr = registration.effective_min_isr(&topic.settings);
     if let PermanentFault::ReplicationCutOff(node) = world.plan.permanent_fault
         && registration.leader == Some(node)
@@ -99,6 +104,7 @@ fn why_partition_not_converged(
     else {
         return Some(format!("there is no healthy leader: {registration:?}"));
     };
+
     let mut isr: BTreeSet<NodeId> = registration.isr.iter().copied().collect();
     if let PermanentFault::DiskStalled(node) = world.plan.permanent_fault {
         // The stalled replica may stay in the ISR if the topic does not wait for disks, or if its
@@ -115,6 +121,7 @@ fn why_partition_not_converged(
             isr.remove(&node);
         }
     }
+
     if isr != healthy_nodes {
         return Some(format!(
             "the ISR is not {healthy_nodes:?}: {registration:?}"
@@ -124,6 +131,7 @@ fn why_partition_not_converged(
     if is_writable && !world.clients.are_producers_idle(id) {
         return Some("a producer still waits for its answer".to_owned());
     }
+
     if let Some(reason) = why_logs_not_converged(monitor, &healthy_nodes, is_writable, leader) {
         return Some(reason);
     }
@@ -148,6 +156,7 @@ fn why_logs_not_converged(
     let Some(leader_replica) = monitor.replicas.get(&leader) else {
         return Some(format!("node {leader} has no replica"));
     };
+
     let is_caught_up = |replica: &ObservedReplica| {
         let from = replica.log_start.max(leader_replica.log_start);
         let first_common_index =
@@ -161,6 +170,7 @@ fn why_logs_not_converged(
             && replica.flushed == replica.log_end
             && (!is_writable || replica.high_watermark == replica.log_end)
     };
+
     for node in healthy_nodes {
         match monitor.replicas.get(node) {
             None => return Some(format!("node {node} has no replica")),
@@ -205,6 +215,7 @@ fn unreported_loss(
         .doubtful
         .iter()
         .filter(|(_, acked)| acked.end > monitor.highest_log_start && !leader_replica.holds(acked));
+
     // Records below the new leader's log start count as deleted by retention.
     let from = |acked: &AckedBatch| acked.base.max(leader_replica.log_start);
     let unreported = lost.find(|(election, acked)| {

@@ -25,6 +25,7 @@ impl Checker for LogMatching {
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
+
         for batch in replica.new_batches() {
             let first_hash = self
                 .hashes

@@ -23,6 +23,7 @@ impl Checker for FlushDurability {
                 replica.flushed, replica.log_end
             ));
         }
+
         match replica.durable_end {
             Some(durable_end) if durable_end < replica.flushed => Err(format!(
                 "node {node}: flushed to {}, but the disk has records only up to {durable_end}",

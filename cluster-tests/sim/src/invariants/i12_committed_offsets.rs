@@ -65,6 +65,7 @@ impl CommittedOffsets {
         if self.unchecked.as_ref() == Some(&commit.group) {
             return Ok(());
         }
+
         let key = (commit.group.clone(), item.partition);
         let is_deleted =
             image.partition(&item.partition).is_none() || image.group(&commit.group).is_none();
@@ -85,10 +86,12 @@ impl CommittedOffsets {
             );
             return Err((Some(item.partition), reason));
         }
+
         // The same entry has evicted the group and created it again.
         if committed.is_none() {
             return Ok(());
         }
+
         let highest = self.acknowledged.entry(key).or_default();
         *highest = (*highest).max(offset);
         Ok(())
@@ -115,10 +118,12 @@ impl CommittedOffsets {
         if let [Command::CommitOffsets { commits }] = &entry.envelope.commands[..] {
             self.forget_double_resets(commits);
         }
+
         // A new group may have replaced an idle one, which the command does not name.
         let groups = entry.before.groups().keys();
         affected_groups.extend(groups.filter(|id| is_deleted(entry, id)));
         affected_groups.retain(|id| self.unchecked.as_ref() != Some(*id));
+
         for id in affected_groups {
             let before = entry.before.offsets(id);
             let after = entry.after.offsets(id);
@@ -164,6 +169,7 @@ impl CommittedOffsets {
                 let reason = format!("{NAME}: {id} decreases from {old_offset} to {new_commit:?}");
                 return Err((Some(*partition), reason));
             }
+
             let key = (id.clone(), *partition);
             self.acknowledged.remove(&key);
             self.reset.insert(key);

@@ -27,10 +27,12 @@ impl EntryChecker for MoveSafety {
             else {
                 continue;
             };
+
             let mut reason = why_ended_too_early(before, after, &topic.settings);
             if is_about_replicas {
                 reason = reason.or_else(|| why_command_is_unsafe(before, after, &topic.settings));
             }
+
             if let Some(reason) = reason {
                 return Err((Some(*id), format!("{reason}: {before:?} became {after:?}")));
             }

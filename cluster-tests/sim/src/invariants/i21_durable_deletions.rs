@@ -33,6 +33,7 @@ impl Checker for DurableDeletions {
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
+
         let log_start = self.log_start;
         let is_in_sync = observation
             .registration

@@ -97,6 +97,7 @@ impl MissedPulses {
         if previous.as_ref() == Some(command) {
             return Ok(());
         }
+
         // A witness's pulse is not older than the last heartbeat, which is within the session.
         let since = now.saturating_sub(SESSION_TIMEOUT * 9 / 8);
         let others = image
@@ -116,6 +117,7 @@ impl MissedPulses {
         if witnesses >= 2 && witnesses * 2 > observers.len() {
             return Ok(());
         }
+
         Err(format!(
             "I30: node {node} is fenced for missed pulses, but only {witnesses} of {observers:?} have missed it"
         ))
@@ -135,6 +137,7 @@ impl MissedPulses {
             self.unfenced_at
                 .insert(*node, Timestamp::from_millis(now.as_millis() as i64));
         }
+
         let Some(node) = vanished_node(command).filter(|node| {
             is_active(entry.before, *node)
                 && !is_active(entry.after, *node)
@@ -142,6 +145,7 @@ impl MissedPulses {
         }) else {
             return Ok(());
         };
+
         self.fencings += 1;
         self.fenced.insert(node, (entry.at.index, now));
         let recent = self
@@ -152,6 +156,7 @@ impl MissedPulses {
         if fenced.len() * 2 < entry.after.brokers().len() {
             return Ok(());
         }
+
         Err(format!(
             "I33: nodes {fenced:?} were fenced for missed pulses within one session"
         ))

@@ -80,6 +80,7 @@ impl World {
         else {
             return;
         };
+
         let survivors = monitor.survivors.take();
         let epoch = registration.leader_epoch;
         let is_new_unclean =

@@ -52,6 +52,7 @@ impl World {
             }
             return;
         };
+
         committed.start = committed.start.max(new_log.start);
         committed
             .folders
@@ -73,6 +74,7 @@ impl World {
                 new_log.numbers(),
                 new_log.current_run().id
             );
+
             if let Err(reason) = result {
                 self.report_violation(Some(id), format!("{}: {reason}", objects::NAME));
             }
@@ -189,6 +191,7 @@ impl World {
             if is_new_leader {
                 result = result.and(leaders::check_records(committed, &view, core.log()));
             }
+
             let forgets_producers = self
                 .transactions
                 .as_ref()
@@ -218,6 +221,7 @@ impl World {
             self.request_deletion(node, id, view.high_watermark);
             ends.push((id, view.high_watermark));
         }
+
         // The request is repeated, because a late command may still replace the leader.
         self.run_until_satisfied(|world| {
             let violation = liveness::undropped_objects(world, &ends)?;

@@ -59,6 +59,7 @@ impl World {
         let Some(hosted) = self.replica_mut(node, id) else {
             return;
         };
+
         let owner = TaskOwner {
             node,
             id,
@@ -82,6 +83,7 @@ impl World {
                 future,
             },
         );
+
         self.schedule_remote(
             Duration::ZERO,
             RemoteEvent::Resume(TaskCallId { task, number: 0 }, None),
@@ -93,6 +95,7 @@ impl World {
         let Some(hosted) = self.replica_mut(node, id) else {
             return;
         };
+
         let replica = hosted.number;
         let epoch = hosted.core.read_view().remote_leader_epoch();
         let run = self.remote_run();
@@ -100,6 +103,7 @@ impl World {
             run.leaders.remove(&(node, id));
             return;
         };
+
         let running = run.leaders.get(&(node, id));
         if running.is_some_and(|tasks| tasks.replica == replica && tasks.epoch == epoch) {
             return;
@@ -116,6 +120,7 @@ impl World {
                 number,
             },
         );
+
         let new_loop = |host| LeaderLoop {
             host,
             epoch,

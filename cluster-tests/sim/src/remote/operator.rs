@@ -33,6 +33,7 @@ impl World {
             level: MIN_LEVEL,
         });
         self.apply_now(Command::AlterStore(StoreChange::NoteMarker { marker: 1 }));
+
         for node in self.node_ids() {
             let access = Some(StoreAccess {
                 location: "simulated".to_owned(),
@@ -118,6 +119,7 @@ impl World {
         };
         note!(self, Some(id), "another cluster writes {path}");
         self.counts.remote.foreign_objects += 1;
+
         let content = encode_object(plan, Vec::new(), &[]).concat();
         self.remote_run()
             .store
@@ -159,6 +161,7 @@ impl World {
         if let Some(monitor) = self.partitions.get_mut(&id) {
             monitor.retention_safety.on_delete_request(offset);
         }
+
         self.spawn(node, id, move |host| async move {
             delete_records(&host, offset).await;
             TaskOutput::None
@@ -213,6 +216,7 @@ impl World {
         else {
             return;
         };
+
         let mut followers: Vec<NodeId> = registration.nodes().collect();
         followers.retain(|node| Some(*node) != registration.leader);
         let survivor = followers
@@ -222,6 +226,7 @@ impl World {
         let Some(survivor) = survivor else {
             return;
         };
+
         let now = self.now;
         if now < self.remote_run().next_replica_loss {
             return;
@@ -233,6 +238,7 @@ impl World {
             // The election then drops a plan whose objects are still on their way.
             self.remote_run().store.slow_until = now + wait;
         }
+
         if !followers.is_empty() {
             self.kill(survivor);
             self.schedule(wait, SimEvent::Start { node: survivor });
@@ -277,6 +283,7 @@ impl World {
         else {
             return false;
         };
+
         if self.rng.random_bool(0.2) {
             return false;
         }
@@ -305,6 +312,7 @@ impl World {
         if matches!(outcome, Outcome::Refused(_)) {
             return false;
         }
+
         self.counts.remote.restores += 1;
         self.add_topic(&topic.name, topic_id, topic.plan.clone());
         true

@@ -179,6 +179,7 @@ impl World {
             let offsets: Vec<Offset> = sample
                 .map(|(_, committed)| committed.batch.base_offset())
                 .collect();
+
             for offset in offsets {
                 let position = FetchPosition {
                     offset,
@@ -188,6 +189,7 @@ impl World {
                 self.fetch_remote(node, id, position);
             }
         }
+
         if self.remote.is_some() {
             self.run_until(self.now + ms(30));
         }
@@ -240,6 +242,7 @@ impl World {
             }
             _ => return None,
         };
+
         let block = match view
             .remote_data(log, position.offset, || load.result.map(Some))
             .ok()??
@@ -274,6 +277,7 @@ impl World {
             monitor.reader.offset = slice.to;
             monitor.reader.last_fetched_epoch = Some(last.leader_epoch());
         }
+
         let read = ConsumerRead {
             node,
             position,
@@ -292,6 +296,7 @@ impl World {
         else {
             return;
         };
+
         // A replaced leader may have deleted records that its successor still has.
         let has_other_start = lookup.leader_epoch < registration.leader_epoch
             && lookup.range.start > lookup.log.start;

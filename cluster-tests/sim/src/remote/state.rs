@@ -76,6 +76,7 @@ impl RemoteRun {
             topic.compacts = false;
             topic.unclean |= has_replica_losses;
         }
+
         plan.segment_bytes = rng.random_range(300..1_000);
         // Logs need time without faults to grow and to be uploaded.
         plan.step_factor = 3;

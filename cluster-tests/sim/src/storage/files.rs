@@ -85,6 +85,7 @@ impl ExpectedFiles {
             if let Some(position) = (0..actual.len()).find(is_wrong) {
                 return Err(format!("J5 {path} has a wrong byte at {position}"));
             }
+
             if !may_lack_bytes && !actual.starts_with(&file.content[..file.flushed_len]) {
                 return Err(format!("J6 {path} has silently lost flushed bytes"));
             }

@@ -181,6 +181,7 @@ impl<'a> StorageProcess<'a> {
         expected.before_truncation = expected.content.clone();
         expected.content.truncate(len);
         expected.flushed_len = expected.flushed_len.min(len);
+
         for flush in &mut self.flushes {
             if flush.number == file.number {
                 flush.len = flush.len.min(len);

@@ -16,6 +16,7 @@ impl World {
         let Some(transactions) = &mut self.transactions else {
             return;
         };
+
         match transactions.oracle.on_entry(
             image,
             transactions
@@ -55,6 +56,7 @@ impl World {
         else {
             return;
         };
+
         let view = hosted.core.read_view();
         let previous_last_stable = match view.leading {
             // A start that only the remote log has also raises the last stable offset, but ends if that log is switched off.
@@ -68,6 +70,7 @@ impl World {
             None if view.serves_as_follower => None,
             None => return,
         };
+
         let violation = match state
             .disk
             .without_bit_rot(|| transactions.oracle.read(&hosted.core))
@@ -114,6 +117,7 @@ impl World {
                     .check_visible_batch(batch, &mut visible_records)?;
             }
         }
+
         let range = range.start..range.end.min(Offset::new(monitor.intact_end));
         transactions
             .oracle

@@ -31,12 +31,14 @@ impl World {
         let transactions = self.transaction_state();
         let client = &mut transactions.clients[number];
         client.attempt = transactions.oracle.attempts.len();
+
         if client.kind == ClientKind::KeepsEpoch {
             // The node that receives the request replaces this with its own ID.
             let coordinator = NodeId::new(1);
             let begin = TransactionChange::Begin { named, coordinator };
             client.calls.push(TransactionCall::Change(begin));
         }
+
         for (write, (to, key)) in writes.into_iter().enumerate() {
             let mut builder = BatchBuilder::new(Compression::None);
             let value = format!("t{}/{write}", client.attempt);
@@ -48,6 +50,7 @@ impl World {
             *sequence += 1;
             client.calls.push(TransactionCall::Produce(to, batch));
         }
+
         let owner = image
             .consumer_members(&pipeline_group())
             .zip(client.member.as_ref());
@@ -65,6 +68,7 @@ impl World {
                 _ => Offset::ZERO,
             };
             input = Some(next.get());
+
             let offset = OffsetToCommit {
                 partition,
                 offset: Some(next.next().into()),
@@ -89,6 +93,7 @@ impl World {
                     named, offsets,
                 )));
         }
+
         client.calls.push(client.end(named, commits));
         client.calls.reverse();
         // A fenced client's transaction has no key.
@@ -110,11 +115,13 @@ impl World {
         if client.step != step {
             return;
         }
+
         if let Some(named) = client.named
             && client.calls.is_empty()
         {
             self.begin_transaction(number, named);
         }
+
         let random_node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
         let image = self.quorum.latest().clone();
         let transactions = self.transaction_state();
@@ -132,6 +139,7 @@ impl World {
         if matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.commits) {
             transactions.oracle.attempts[client.attempt].asked_to_commit = true;
         }
+
         // TX-13 relies on a client sending its ends only to the nodes that it was directed to.
         let is_end = matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.keeps_epoch);
         let node = match responsible_node {
@@ -159,6 +167,7 @@ impl World {
         let Some(connection) = connection else {
             return self.schedule_client_turn(number, 10_000);
         };
+
         client.connections.insert(node, connection);
         let request = Request {
             client: number,
@@ -170,6 +179,7 @@ impl World {
             arrived_at: None,
         };
         transactions.requests.insert(id, request);
+
         let is_late = self.rng.random_bool(0.05);
         let wait = if is_late {
             ms(self.rng.random_range(20..60))
@@ -203,6 +213,7 @@ impl World {
         let wait = us(self.rng.random_range(0..max_wait_us));
         let client = &mut self.transaction_state().clients[number];
         client.step += 1;
+
         let step = client.step;
         self.schedule_transaction_event(
             wait,
@@ -225,15 +236,18 @@ impl World {
             call,
             ..
         } = &transactions.requests[&id];
+
         let number = *sender;
         let client = &mut transactions.clients[*sender];
         if client.step != *step {
             return;
         }
+
         let mut max_wait_us = 500;
         let mut reported_outcome = None;
         let attempt = client.attempt;
         client.tries += 1;
+
         match (call, answer) {
             (_, Answer::Retry) => {
                 client.connections.remove(node);
@@ -275,10 +289,12 @@ impl World {
                 client.abandon_transaction();
             }
         }
+
         if matches!(answer, Answer::Written(_) | Answer::Done(_)) {
             client.calls.pop();
             client.tries = 0;
         }
+
         let result = reported_outcome.map_or(Ok(()), |commits| {
             transactions.oracle.check_reported_outcome(attempt, commits)
         });
@@ -288,6 +304,7 @@ impl World {
             "transactional client {number}, attempt {attempt}: request {} {answer:?}",
             id.0
         );
+
         if let Err(reason) = result {
             self.report_violation(None, reason);
         }

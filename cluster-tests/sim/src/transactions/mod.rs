@@ -94,6 +94,7 @@ impl Transactions {
         if forgets_producers {
             plan.timing.producer_id_expiration = ms(240);
         }
+
         let clients = (0..rng.random_range(1..=3)).map(|number| {
             // A client that keeps its epoch relies on being remembered after its transaction, like an idempotent one.
             let kinds = [

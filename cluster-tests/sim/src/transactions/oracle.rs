@@ -137,12 +137,14 @@ impl Oracle {
             if status == Some(TransactionStatus::Open) {
                 continue;
             }
+
             self.undecided.remove(&number);
             let is_committed = status == Some(TransactionStatus::Committed);
             attempt.outcome = Some(is_committed);
             if !is_committed {
                 continue;
             }
+
             commits += 1;
             if !attempt.asked_to_commit {
                 return Err(format!(
@@ -158,6 +160,7 @@ impl Oracle {
                     "I15 attempt {number} commits a transaction number that its writer has committed before"
                 ));
             }
+
             if let Some(processed) = attempt.input
                 && input.is_some()
             {
@@ -170,6 +173,7 @@ impl Oracle {
                 self.processed += 1;
             }
         }
+
         let committed =
             input.and_then(|id| Some(image.offsets(&pipeline_group()).get(&id)?.offset));
         match committed {
@@ -248,6 +252,7 @@ impl Oracle {
                     record.offset
                 ));
             }
+
             if visible_records.values().any(|other| *other == value) {
                 return Err(format!("I15 a committed reader sees {text} twice"));
             }
@@ -278,6 +283,7 @@ impl Oracle {
                     .iter()
                     .any(|other| other.key == write.key && other.offset > write.offset)
         };
+
         let is_missing = |write: &&&AckedRecord| {
             range.contains(&write.offset)
                 && visible_records.get(&write.offset) != write.value.as_ref()

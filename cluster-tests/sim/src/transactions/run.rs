@@ -29,6 +29,7 @@ impl World {
         let Some(transactions) = &mut self.transactions else {
             return;
         };
+
         transactions.input = self.partitions.keys().next().copied();
         for client in 0..transactions.clients.len() {
             let name = self.transaction_state().clients[client].name.clone();
@@ -37,6 +38,7 @@ impl World {
                 self.apply_now(Command::AlterTransactions {
                     changes: vec![init_change(&name, None)],
                 });
+
                 let open = self
                     .quorum
                     .latest()
@@ -50,6 +52,7 @@ impl World {
             }
             self.schedule_transaction_event(ms(1), TransactionEvent::Turn { client, step: 0 });
         }
+
         for node in self.node_ids() {
             self.schedule_transaction_event(ms(5), TransactionEvent::ReportSettlement { node });
         }
@@ -98,6 +101,7 @@ impl World {
         else {
             return;
         };
+
         let client_index = self.rng.random_range(0..3);
         let transactions = self.transaction_state();
         transactions.members += 1;
@@ -105,6 +109,7 @@ impl World {
             MemberId::new(&format!("m{}", transactions.members)).expect("the name is valid");
         let count = transactions.clients.len();
         transactions.clients[client_index % count].member = Some(member.clone());
+
         let profile = MemberProfile {
             instance: None,
             client_id: String::new(),
@@ -119,6 +124,7 @@ impl World {
             is_worker: false,
             assignment_checksum: None,
         };
+
         let join = MemberChange {
             profile: Some(profile),
             assign: vec![input],

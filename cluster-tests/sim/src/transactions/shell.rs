@@ -82,6 +82,7 @@ impl World {
         let Some(stored) = self.transaction_state().requests.get_mut(&id) else {
             return;
         };
+
         let arrived_at = *stored.arrived_at.get_or_insert(index);
         let Request {
             node,
@@ -98,10 +99,12 @@ impl World {
         else {
             return;
         };
+
         let image = &self.quorum.images[process.image];
         let Some(named) = key_of(&call) else {
             return self.execute_call(node, id, call);
         };
+
         let has_key = image
             .transactions()
             .producer(named.id)
@@ -119,6 +122,7 @@ impl World {
             }
             return;
         }
+
         if !keeps_epoch {
             return self.execute_call(node, id, call);
         }
@@ -130,6 +134,7 @@ impl World {
             connection: &mut transactions.connections[connection.index],
             named,
         };
+
         match resolve(&mut process.kept_epochs, request, call) {
             Ok(call) => self.execute_call(node, id, call),
             Err(KeptEpochError::Fenced | KeptEpochError::NotBegun) => {
@@ -150,6 +155,7 @@ impl World {
                     id.0,
                     batch.header().producer
                 );
+
                 let deadline = self.clock_of(node) + ms(50);
                 let produce = Produce {
                     id,
@@ -225,6 +231,7 @@ impl World {
         {
             return false;
         }
+
         let answer = match result.as_ref().map_err(ProduceError::code) {
             Ok(produced) => Answer::Written(produced.base_offset.unwrap_or_default()),
             Err(code) if code.is_retriable() && code != ErrorCode::UnknownProducerId => {
@@ -242,6 +249,7 @@ impl World {
         else {
             return;
         };
+
         let replica_of = |id: &_| {
             process
                 .replicas

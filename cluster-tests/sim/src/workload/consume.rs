@@ -27,6 +27,7 @@ impl World {
             let wait = us(self.rng.random_range(2_000..20_000));
             self.schedule(wait, SimEvent::ConsumerTurn);
         }
+
         let mut leaders = Vec::new();
         for (id, monitor) in &self.partitions {
             let replicas = monitor
@@ -35,9 +36,11 @@ impl World {
                 .filter(|(_, replica)| replica.leading_epoch().is_some());
             leaders.extend(replicas.map(|(node, _)| (*id, *node)));
         }
+
         let Some((id, node)) = leaders.choose(&mut self.rng).copied() else {
             return false;
         };
+
         self.read_latest_values(id, node);
         self.read_transactions(id, node);
         self.read_from_followers(id);
@@ -73,11 +76,13 @@ impl World {
         ) else {
             return false;
         };
+
         let view = core.read_view();
         let history = core.read_history();
         // The consumer's metadata never regresses, so a former leader refuses it once it knows of a later one.
         let current_epoch = monitor.reader.current_epoch;
         monitor.reader.current_epoch = current_epoch.max(Some(view.leader_epoch));
+
         let position = monitor.reader;
         let offset = position.offset;
         let resume_at = match view.next_read(&position, || &history) {
@@ -104,6 +109,7 @@ impl World {
             // The client tries again.
             Err(_) => None,
         };
+
         if let Some(resume_at) = resume_at {
             let answer = FinalAnswer::Reader {
                 id,
@@ -131,6 +137,7 @@ impl World {
                     monitor.reader.last_fetched_epoch = history.epochs.epoch_at(last);
                     monitor.read_positions.push(monitor.reader);
                 }
+
                 let read = ConsumerRead {
                     node,
                     position,

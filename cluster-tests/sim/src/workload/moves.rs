@@ -83,6 +83,7 @@ impl World {
         self.schedule(wait, SimEvent::MoveOperatorTurn);
         let mut nodes = self.node_ids();
         nodes.shuffle(&mut self.rng);
+
         let command = match self.rng.random_range(0..10) {
             0 => {
                 let marks = [BrokerMark::Stays, BrokerMark::Stays, BrokerMark::Drains];
@@ -116,6 +117,7 @@ impl World {
         else {
             return;
         };
+
         planning.next_at = clock + PLANNER_INTERVAL;
         for broker in image.brokers().keys() {
             planning
@@ -123,6 +125,7 @@ impl World {
                 .loads
                 .add(*broker, load_of(&image, *broker), clock * PLANNER_SPEEDUP);
         }
+
         let plan = planning.planner.plan(&image, clock * PLANNER_SPEEDUP, wall);
         planning.idle_image = plan.changes.is_empty().then_some(index);
         // The planner must count the moves in progress as complete, or it would start needless ones. The sums of the
@@ -132,6 +135,7 @@ impl World {
             .iter()
             .map(|share| share.amounts[0] * f64::from(share.node.get()))
             .sum();
+
         let targets = image
             .partitions()
             .values()
@@ -145,6 +149,7 @@ impl World {
                 "I19 the planner eventually stops: it balances a layout that moves are changing";
             self.report_violation(None, message.to_owned());
         }
+
         if !plan.changes.is_empty() {
             let command = Command::AlterReplicas {
                 changes: plan.changes,
@@ -168,6 +173,7 @@ impl World {
                 ));
             }
         }
+
         if !self.plan.has_moves {
             return None;
         }
@@ -196,11 +202,13 @@ impl World {
         let Some(monitor) = self.partitions.get_mut(&id) else {
             return;
         };
+
         let has_left = before.nodes().any(|node| !after.has_replica(node));
         monitor.may_have_unreported_loss |=
             has_left && (after.unclean_epoch.is_some() || after.election.is_some());
         let added = after.nodes().filter(|node| !before.has_replica(*node));
         monitor.copies.extend(added);
+
         let is_copy = |node| monitor.copies.contains(&node) || before.copies.contains(&node);
         // A replica on a new disk is a copy, even if this entry has completed the move that removes it.
         let image = self.quorum.latest();
@@ -213,18 +221,21 @@ impl World {
             .iter()
             .filter(has_disk)
             .map(|replica| replica.node);
+
         // An election by report compares the logs themselves (OPS-34).
         let is_unclean = after.unclean_epoch != before.unclean_epoch && before.election.is_none();
         let is_violation = is_unclean
             && after.leader.is_some_and(is_copy)
             && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));
+
         if is_unclean
             && let Some(leader) = after.leader
             && before.copies.contains(&leader)
         {
             monitor.elected_copies.insert(leader, after.leader_epoch);
         }
+
         if is_violation {
             self.report_violation(Some(id), format!("I26 no copy leads: {after:?}"));
         }

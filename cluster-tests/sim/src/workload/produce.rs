@@ -43,6 +43,7 @@ impl World {
             Load::Heavy => (&[max_pause_us, max_pause_us], true),
             Load::Light => (&[max_pause_us * 4], false),
         };
+
         let idempotent_producers = idempotent_pauses_us
             .iter()
             .map(|pause_us| (true, *pause_us));
@@ -72,6 +73,7 @@ impl World {
         if producer.has_ended {
             return;
         }
+
         producer.has_ended = true;
         producer.batches.clear();
         let partition = producer.partition;
@@ -106,6 +108,7 @@ impl World {
         if self.clients.have_stopped || producer.has_ended {
             return false;
         }
+
         let max_pause_us = producer.max_pause_us;
         // The sequence numbers of a conditional producer must not depend on a batch that may be refused.
         let max_in_flight = if producer.is_conditional && producer.is_idempotent {
@@ -118,6 +121,7 @@ impl World {
         if may_send {
             self.send_new_batch(client);
         }
+
         let wait = us(self.rng.random_range(500..max_pause_us));
         self.schedule(wait, SimEvent::ProducerTurn { client });
         may_send
@@ -142,6 +146,7 @@ impl World {
         } else {
             [Acks::All, Acks::All, Acks::Leader, Acks::None][self.rng.random_range(0..4)]
         };
+
         let partition = producer.partition;
         let expected_end = self.draw_expected_end(client, acks);
         let has_keys = self
@@ -149,6 +154,7 @@ impl World {
             .get(&partition)
             .is_some_and(|monitor| monitor.compacts);
         let timestamp = self.record_time();
+
         for record in 0..record_count {
             let text = format!("{batch_id}/{record}/{:padding$}", "");
             // Any record may be written while the topic is not compacted.
@@ -162,6 +168,7 @@ impl World {
             let key = key.as_ref().map(|key| &key[..]);
             builder.push(timestamp, key, value, &[]);
         }
+
         let batch = builder.build();
         if let Some(end) = expected_end
             && let Some(monitor) = self.partitions.get_mut(&partition)
@@ -169,6 +176,7 @@ impl World {
             monitor.conditions.add(batch_id, &batch, end.get());
             note!(self, Some(partition), "batch {batch_id} expects {end}");
         }
+
         let producer = &mut self.clients.producers[client];
         producer.batches.push_back(PendingBatch {
             batch_id,
@@ -179,6 +187,7 @@ impl World {
             is_done: false,
             request: None,
         });
+
         self.send_batch(client, batch_id);
         if acks == Acks::All && self.clients.producers[client].is_idempotent {
             // The network or a forwarding node may deliver it twice.
@@ -213,10 +222,12 @@ impl World {
         else {
             return;
         };
+
         self.clients.next_request += 1;
         let id = RequestId(self.clients.next_request);
         pending.request = Some(id);
         pending.attempts += 1;
+
         let request = ProduceRequest {
             client,
             batch_id,
@@ -236,6 +247,7 @@ impl World {
             Some(partition),
             "client {client} sends batch {batch_id} to node {node}"
         );
+
         let wait = self.draw_stream_delay();
         self.schedule(wait, SimEvent::RequestArrives { id });
         self.schedule(REQUEST_TIMEOUT, SimEvent::RequestTimeout { id });
@@ -250,6 +262,7 @@ impl World {
         let Some(request) = self.clients.requests.get(&id).copied() else {
             return;
         };
+
         let producer = &self.clients.producers[request.client];
         let partition = producer.partition;
         let node = request.node;
@@ -257,10 +270,12 @@ impl World {
             .batches
             .iter()
             .find(|pending| pending.batch_id == request.batch_id);
+
         // The client may have given up the batch.
         let Some(batch) = pending.map(|pending| pending.batch.clone()) else {
             return;
         };
+
         // Every other producer is a Kafka client. Its connection tells the node which batch is its oldest (R11).
         let first_sequence = if request.client % 2 == 1 && producer.waits_for(request.batch_id) {
             FirstSequence::Any
@@ -270,6 +285,7 @@ impl World {
         if self.process(node).is_none() {
             return;
         }
+
         if self.replica_mut(node, partition).is_none() {
             let wait = self.draw_delay();
             return self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
@@ -277,6 +293,7 @@ impl World {
         if request.acks != Acks::All && !self.admit_leader_only_write(node, partition, id) {
             return;
         }
+
         let produce = Produce {
             id,
             batch: self.recompress(node, partition, batch),
@@ -313,12 +330,14 @@ impl World {
                 format!("request {} is answered twice", id.0),
             );
         }
+
         let request = *request;
         self.record_reported_end(node, partition, id, &result);
         match &result {
             Ok(produced) => self.on_acknowledged(node, partition, &request, produced),
             Err(error) => self.on_refused(node, partition, &request, error),
         }
+
         if self.is_converging || !self.rng.random_bool(0.03) {
             let wait = self.draw_delay();
             let ok = result.as_ref().err().is_none_or(is_duplicate);
@@ -336,6 +355,7 @@ impl World {
         let Some(base) = produced.base_offset else {
             return;
         };
+
         let acked = AckedBatch {
             base: base.get(),
             end: base.get() + request.records,
@@ -348,11 +368,13 @@ impl World {
             "node {node} acknowledges {acked:?} ({:?})",
             request.acks
         );
+
         let is_acks_all = request.acks == Acks::All;
         if is_acks_all && let Some(monitor) = self.partitions.get_mut(&partition) {
             self.counts.acked += 1;
             monitor.acknowledge(acked.clone());
         }
+
         self.step_events
             .push(StepEvent::ProduceAcknowledged(ProduceAck {
                 node,
@@ -376,9 +398,11 @@ impl World {
             Some(partition),
             "node {node} refuses {client}/{batch_id}: {error}"
         );
+
         if matches!(error, ProduceError::UnexpectedEnd { .. }) {
             return;
         }
+
         // The producer waits until the operator raises the limit again.
         let exceeds_limit = self.setting_changes.is_some()
             && matches!(
@@ -386,6 +410,7 @@ impl World {
                 ProduceError::TooLarge { .. } | ProduceError::InvalidTimestamp { .. }
             );
         let is_final = !error.code().is_retriable() && !is_duplicate(error) && !exceeds_limit;
+
         if is_final && self.clients.producers[client].waits_for(batch_id) {
             let answer = FinalAnswer::Producer {
                 client,
@@ -394,6 +419,7 @@ impl World {
             };
             self.answer_as_leader(node, partition, answer);
         }
+
         // An unclean election or retention may have taken the producer's earlier batches.
         let may_be_forgotten = self.partitions.get(&partition).is_some_and(|monitor| {
             let mut replicas = monitor.replicas.values();
@@ -446,6 +472,7 @@ impl World {
         else {
             return false;
         };
+
         if ok || !producer.is_idempotent {
             pending.is_done = true;
         } else if pending.request == Some(id) {
@@ -453,6 +480,7 @@ impl World {
             let wait = us(self.rng.random_range(500..15_000));
             self.schedule(wait, SimEvent::SendBatch { client, batch_id });
         }
+
         // Remove batches only from the front, because a producer must not get further ahead of its oldest unanswered
         // batch than the broker remembers.
         let batches = &mut self.clients.producers[client].batches;

@@ -49,6 +49,7 @@ impl World {
         {
             self.kill_temporarily(node);
         }
+
         if let Some(topic_id) = topic_id {
             match target {
                 ChangeTarget::Overrides => self.alter_topic(topic_id, values, Vec::new()),
@@ -88,6 +89,7 @@ impl World {
             "tombstone horizon {}",
             registration.tombstone_horizon
         );
+
         if let Some(changes) = &mut self.setting_changes
             && registration.out_of_sync().next().is_some()
             && changes.rng.random_bool(0.7)
@@ -135,6 +137,7 @@ impl World {
         let Some(changes) = &mut self.setting_changes else {
             return;
         };
+
         let topic_id = self.topics.choose(&mut changes.rng).map(|topic| topic.id);
         let timestamp_type = ["CreateTime", "LogAppendTime"][changes.rng.random_range(0..2)];
         let values = [
@@ -176,6 +179,7 @@ impl World {
             None,
             "settings of {topic_id}: {set:?}, default {unset:?}"
         );
+
         let outcome = self.apply_now(Command::AlterTopic(AlterTopic {
             topic_id,
             set,
@@ -247,6 +251,7 @@ impl World {
         if topic_options.segment_bytes < LogOptions::EARLY_BYTES {
             options.segment_bytes = topic_options.segment_bytes;
         }
+
         if let Some(replica) = self.replica_mut(node, id) {
             replica.core.set_log_options(options);
         }

@@ -32,6 +32,7 @@ impl World {
         if let Some(remote) = &mut self.remote {
             config.extend(remote.draw_settings());
         }
+
         let seed = self.rng.random();
         let outcome = self.apply_now(Command::CreateTopic(CreateTopic {
             name: name.clone(),
@@ -65,6 +66,7 @@ impl World {
             };
             self.add_producers(id, load);
         }
+
         self.topics.push(SimTopic {
             name: name.clone(),
             id,
@@ -82,10 +84,12 @@ impl World {
         if self.is_converging {
             return;
         }
+
         self.schedule_operator();
         if self.topics.is_empty() {
             return;
         }
+
         let index = self.rng.random_range(0..self.topics.len());
         match self.rng.random_range(0..10) {
             0..6 => self.toggle_durability(index),

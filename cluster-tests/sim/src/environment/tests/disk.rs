@@ -47,6 +47,7 @@ fn synced_bytes_survive_a_power_loss_and_the_rest_may_be_torn() {
             _ => torn += 1,
         }
     }
+
     assert!(
         complete > 0 && missing > 0 && torn > 0,
         "{complete} {missing} {torn}"
@@ -97,6 +98,7 @@ fn a_log_opened_after_a_failed_sync_is_on_the_disk() {
             .unwrap()
             .0
     };
+
     let mut log = open();
     let mut builder = BatchBuilder::new(Compression::None);
     builder.push(Timestamp::from_millis(0), None, Some(b"v"), &[]);
@@ -105,6 +107,7 @@ fn a_log_opened_after_a_failed_sync_is_on_the_disk() {
     log.append(&batch, now).unwrap();
     disk.fail_syncs(1);
     assert!(log.start_flush().unwrap().run().error.is_some());
+
     // The process is killed before it handles the failure.
     drop(log);
     assert_eq!(open().flushed_end(), Offset::new(1));

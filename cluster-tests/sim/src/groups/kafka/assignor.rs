@@ -105,6 +105,7 @@ impl EncodedSubscriptions {
                 }
             }
         }
+
         for (partition, readers) in free {
             if let Some(reader) = readers.into_iter().min_by_key(|index| shares[*index].len()) {
                 shares[reader].insert(partition);

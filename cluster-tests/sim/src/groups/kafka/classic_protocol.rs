@@ -96,6 +96,7 @@ impl ClassicProtocol {
             instance: profile.instance.clone(),
             generation: membership.epoch,
         };
+
         match (&self.phase, &membership.id) {
             (RebalancePhase::Stable, Some(id)) => return ClassicRequest::Heartbeat(caller(id)),
             (RebalancePhase::Syncing(assignments), Some(id)) => {
@@ -111,6 +112,7 @@ impl ClassicProtocol {
         self.joined_topics.clone_from(&profile.topics);
         let owned = &membership.reading;
         self.subscription = subscriptions.encode(image, &profile.topics, owned, membership.epoch);
+
         let assignor = match profile.assignor {
             Assignor::Range => "range",
             Assignor::Uniform if self.is_cooperative => "cooperative-sticky",

@@ -23,6 +23,7 @@ impl Groups {
         if matches!(call.body, CallBody::Commit(None, _) | CallBody::Delete) {
             return;
         }
+
         let slot = &mut self.slots[call.slot];
         let sender = (
             call.process_id,
@@ -32,6 +33,7 @@ impl Groups {
             slot.newest_sender = sender;
             return;
         }
+
         if matches!(call.body, CallBody::Commit(..) | CallBody::Fetch(_)) {
             return;
         }
@@ -125,6 +127,7 @@ impl World {
             }
         };
         self.record_success(node, id, is_joining.then_some(answer.epoch));
+
         let has_assignment = self.groups.as_mut()?.completion(id)?.on_answer(&answer);
         Some(Reply::Consumer(Ok(HeartbeatResponse {
             epoch: answer.epoch,
@@ -147,6 +150,7 @@ impl World {
             Ok(_) => self.record_success(node, id, None),
             Err(_) => {}
         }
+
         let Ok(ClassicAnswer::Synced {
             protocol,
             assignment,
@@ -176,6 +180,7 @@ impl World {
         let Some(call) = groups.calls.get(&id) else {
             return;
         };
+
         let group = &groups.ids[call.group];
         let slot = &mut groups.slots[call.slot];
         let Some(consumer) = slot.kafka.as_deref_mut() else {

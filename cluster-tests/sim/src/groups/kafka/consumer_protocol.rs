@@ -81,10 +81,12 @@ impl ConsumerProtocol {
             request.rebalance_timeout = Some(timeout);
             request.assignor = Some(profile.assignor);
         }
+
         if is_full || has_new_topics {
             request.topics = Some(profile.topics.clone());
             self.sent_topics = Some(profile.topics.clone());
         }
+
         if is_full || must_report {
             request.owned = Some(membership.reading.clone());
         }

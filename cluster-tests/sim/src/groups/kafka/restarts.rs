@@ -50,6 +50,7 @@ impl World {
         if groups.plan.groups[KAFKA_GROUP].kafka.is_none() {
             return;
         }
+
         // Slow requests from the time of the faults must not arrive any more.
         let slots = &groups.slots;
         groups.calls.retain(|id, call| {
@@ -64,6 +65,7 @@ impl World {
         let Some(conditions) = self.await_stable_group() else {
             return;
         };
+
         self.set_start_mode(StartMode::Manual);
         for _ in 0..RESTARTS {
             if self.restart_one_consumer(conditions).is_none() {
@@ -98,6 +100,7 @@ impl World {
             term: self.quorum.election.term,
             failed_proposals: groups.failed_proposals,
         };
+
         let is_healthy = self.violation.is_none()
             && !process.paused
             && process.image >= index
@@ -154,6 +157,7 @@ impl World {
                 return None;
             }
         }
+
         let kind = if self.consumer_in(slot)?.is_classic() {
             ProtocolKind::Consumer
         } else {
@@ -197,6 +201,7 @@ impl World {
             for partition in unread {
                 unread_since.entry(partition).or_insert(self.now);
             }
+
             let mut waits = unread_since.iter();
             if let Some((partition, _)) = waits.find(|(_, since)| self.now > **since + limit) {
                 break (

@@ -41,9 +41,11 @@ impl World {
             None if reconnects => consumer.connection = None,
             _ => {}
         }
+
         if must_reassign && let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
             protocol.reassign();
         }
+
         consumer.is_backing_off = false;
         consumer.is_heartbeat_due = true;
         consumer.is_commit_due |= commits;
@@ -77,6 +79,7 @@ impl World {
         let Some(consumer) = groups.slots[slot].kafka.as_deref_mut() else {
             return;
         };
+
         if let Some(reconciliation) = &mut consumer.membership.reconciliation
             && reconciliation.until.is_none()
         {
@@ -90,6 +93,7 @@ impl World {
             let wait = us(groups.rng.random_range(0..max_us));
             reconciliation.until = Some(self.now + wait);
             consumer.is_commit_due = true;
+
             let is_revoking = !consumer
                 .membership
                 .reading
@@ -110,6 +114,7 @@ impl World {
         let Some(groups) = self.groups.as_deref() else {
             return;
         };
+
         let revoking = &groups.slots[revoking_slot];
         let id = &groups.ids[revoking.group];
         let mut slots = groups.slots.iter();
@@ -134,6 +139,7 @@ impl World {
         if consumer.pending.is_some() || consumer.is_backing_off {
             return None;
         }
+
         if let ClientProtocol::Classic(protocol) = &mut consumer.protocol {
             protocol.advance(&mut consumer.membership, &slot.profile, image);
         }
@@ -142,6 +148,7 @@ impl World {
             // The checkers do not look at the offsets (I12), so any increasing number will do.
             return commit_request(consumer, Offset::new(self.now.as_millis() as u64));
         }
+
         let membership = &mut consumer.membership;
         Some(match &mut consumer.protocol {
             ClientProtocol::Consumer(protocol) => {
@@ -188,6 +195,7 @@ impl World {
         {
             timeout += ms(member.profile.rebalance_timeout_ms.into());
         }
+
         note!(
             self,
             None,
@@ -223,6 +231,7 @@ impl World {
         let Some(id) = consumer.membership.id.clone() else {
             return;
         };
+
         if consumer.pending.is_some() {
             consumer.connection = None;
         }
@@ -251,6 +260,7 @@ impl World {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
+
         let member = &mut groups.slots[slot];
         let id = &groups.ids[member.group];
         let Some(consumer) = member.kafka.as_deref_mut() else {
@@ -303,6 +313,7 @@ impl World {
         let Some(consumer) = groups.slots[slot].kafka.as_deref_mut() else {
             return;
         };
+
         let membership = &mut consumer.membership;
         let rejoins = match &mut consumer.protocol {
             ClientProtocol::Classic(protocol) => protocol.on_error(membership, error),
@@ -358,12 +369,14 @@ impl World {
         let Some(groups) = self.groups.as_deref_mut() else {
             return;
         };
+
         let image = self.quorum.latest();
         let member = &mut groups.slots[slot];
         let is_server_assigned = image.consumer_members(&groups.ids[member.group]).is_some();
         let Some(consumer) = member.kafka.as_deref_mut() else {
             return;
         };
+
         let membership = &mut consumer.membership;
         let reconciliation = &mut membership.reconciliation;
         let Some(reconciliation) = reconciliation
@@ -377,6 +390,7 @@ impl World {
         membership.reading = reconciliation.target;
         let count = added.len() as u64;
         self.counts.assigned += count;
+
         match &mut consumer.protocol {
             ClientProtocol::Consumer(protocol) => {
                 protocol.on_reconciled();
@@ -395,6 +409,7 @@ impl World {
             }
             ClientProtocol::Classic(_) => {}
         }
+
         note!(
             self,
             None,
@@ -416,6 +431,7 @@ fn commit_request(consumer: &mut Consumer, offset: Offset) -> Option<CallBody> {
     if !std::mem::take(&mut consumer.is_commit_due) {
         return None;
     }
+
     let membership = &consumer.membership;
     let partitions = match &mut consumer.offset_map {
         Some(map) => {

@@ -36,10 +36,12 @@ fn why_group_not_converged(world: &World, groups: &Groups, number: usize) -> Opt
             slot.core, slot.kafka
         ));
     }
+
     let id = &groups.ids[number];
     let Some(stored) = image.group(id) else {
         return Some(format!("there is no group {id}"));
     };
+
     let members: BTreeSet<&MemberId> = match &stored.members {
         GroupMembers::Classic(classic) => classic.members.keys().collect(),
         GroupMembers::Consumer(consumer) => consumer.members.keys().collect(),
@@ -54,6 +56,7 @@ fn why_group_not_converged(world: &World, groups: &Groups, number: usize) -> Opt
         {
             return Some(format!("nobody reads {partition}"));
         }
+
         let mut slots = slots.iter();
         let unassigned = slots.find(|slot| !slot.is_assigned_in(stored.epoch));
         return unassigned.map(|slot| {
@@ -64,6 +67,7 @@ fn why_group_not_converged(world: &World, groups: &Groups, number: usize) -> Opt
             )
         });
     };
+
     for slot in &slots {
         let registered: BTreeSet<TopicPartition> = group
             .members
@@ -94,6 +98,7 @@ fn why_unbalanced(
             members.push(slot.id());
         }
     }
+
     let total: u32 = readers.values().map(|(partitions, _)| partitions).sum();
     if group.owners.len() != total as usize {
         return Some(format!(
@@ -101,6 +106,7 @@ fn why_unbalanced(
             group.owners
         ));
     }
+
     let mut load: BTreeMap<&MemberId, usize> = BTreeMap::new();
     let mut load_by_topic: BTreeMap<(TopicId, &MemberId), usize> = BTreeMap::new();
     for (partition, owner) in &group.owners {
@@ -109,6 +115,7 @@ fn why_unbalanced(
             .entry((partition.topic_id, owner))
             .or_default() += 1;
     }
+
     let uses_range_assignor = slots.iter().all(|slot| slot.assignor() == Assignor::Range);
     for (partition, owner) in &group.owners {
         let topic = partition.topic_id;
@@ -118,6 +125,7 @@ fn why_unbalanced(
         else {
             return Some(format!("{owner} does not read {partition}"));
         };
+
         let share = |member: &MemberId| {
             let share = if uses_range_assignor {
                 load_by_topic.get(&(topic, member))

@@ -30,6 +30,7 @@ impl EntryChecker for CoordinatorEpochs {
         if entry.repeat {
             return Ok(());
         }
+
         for (number, (id, epoch)) in (0..).zip(&items) {
             let current_epoch = entry.before.coordinator(id).epoch;
             let is_refused = match entry.outcome {
@@ -43,6 +44,7 @@ impl EntryChecker for CoordinatorEpochs {
                 );
                 return Err((None, reason));
             }
+
             let is_fenced = items
                 .iter()
                 .all(|(group, epoch)| group != id || *epoch != current_epoch);

@@ -37,6 +37,7 @@ impl Deletions {
         if entry.repeat {
             return Ok(0);
         }
+
         let mut deleted_count = 0;
         let index = entry.at.index.get();
         match &entry.envelope.commands[..] {
@@ -51,6 +52,7 @@ impl Deletions {
                         self.changed_at.insert(change.group.clone(), index);
                         continue;
                     }
+
                     deleted_count += 1;
                     let before = entry.before.group(&change.group);
                     if is_first && before.is_some_and(|group| !group.members.is_empty()) {

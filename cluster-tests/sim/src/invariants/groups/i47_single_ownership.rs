@@ -62,6 +62,7 @@ pub(crate) fn check_consumers(groups: &Groups, image: &MetadataImage) -> Result<
     let Some(members) = image.consumer_members(&groups.ids[KAFKA_GROUP]) else {
         return Ok(());
     };
+
     for slot in groups
         .running_slots(KAFKA_GROUP)
         .filter(|slot| slot.is_running)
@@ -93,6 +94,7 @@ impl EntryChecker for OneOwner {
         if entry.before.groups().ptr_eq(entry.after.groups()) {
             return Ok(());
         }
+
         for (id, stored) in entry.after.groups() {
             let before = entry.before.group(id);
             if before.is_some_and(|before| Arc::ptr_eq(before, stored)) {
@@ -101,6 +103,7 @@ impl EntryChecker for OneOwner {
             let Some(group) = stored.members.consumer() else {
                 continue;
             };
+
             let mut listed_count = 0;
             for (name, member) in &group.members {
                 for partition in member.owned.keys() {
@@ -114,6 +117,7 @@ impl EntryChecker for OneOwner {
                     }
                 }
             }
+
             if listed_count != group.owners.len() {
                 let reason = format!("{id}: owners without a member: {:?}", group.owners);
                 return Err((None, reason));

@@ -44,6 +44,7 @@ pub(crate) fn unread_partitions(world: &World, group: usize) -> BTreeSet<TopicPa
             unread.extend(ids.map(|id| TopicPartition::new(topic.id, id)));
         }
     }
+
     for partition in slots().flat_map(|slot| slot.owned_partitions(world.now)) {
         unread.remove(&partition);
     }
@@ -65,6 +66,7 @@ pub(crate) fn check_image(
     if groups.plan.groups[KAFKA_GROUP].kafka.is_none() || before.groups().ptr_eq(after.groups()) {
         return Ok(());
     }
+
     check_instance_ids(after, id)?;
     let new = after.group(id);
     let classic = new.and_then(|group| Some((group.epoch, group.members.classic()?)));
@@ -72,6 +74,7 @@ pub(crate) fn check_image(
     if let Some((epoch, _)) = generation {
         groups.running.last_generation = epoch;
     }
+
     let Some(old) = before.group(id) else {
         return Ok(());
     };
@@ -96,12 +99,14 @@ pub(crate) fn check_image(
         {
             consumer.membership.session_facts.lose_at(epoch);
         }
+
         let stored = after
             .consumer_members(id)
             .and_then(|group| group.members.get(&member));
         let is_overdue = consumer
             .membership
             .track_revocation(stored.map(|member| &**member), now);
+
         if is_removed {
             let session_facts = &mut consumer.membership.session_facts;
             session_facts.lose_at(old.epoch);
@@ -176,6 +181,7 @@ pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result
         let (Some(committer), Some(arrival)) = (&commit.by, commit.arrival) else {
             continue;
         };
+
         // A consumer that no longer waits for its commit may have released the partitions since.
         let mut consumers = groups.slots.iter().filter_map(|slot| slot.kafka.as_ref());
         let is_valid = committer.epoch >= groups.running.last_generation
@@ -187,6 +193,7 @@ pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result
                 .slots
                 .iter()
                 .any(|slot| slot.is_running && *slot.id() == committer.member);
+
         let unrelated_codes = [
             ErrorCode::NotCoordinator,
             ErrorCode::UnknownTopicOrPartition,

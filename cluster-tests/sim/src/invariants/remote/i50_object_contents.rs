@@ -29,6 +29,7 @@ pub(crate) fn check_change(
     {
         return Err(format!("{old:?} regresses to {new:?}"));
     }
+
     let is_renamed = |number: &u64| old.run_of(*number) != new.run_of(*number);
     if let Some(number) = (new.first..old.next).find(is_renamed) {
         return Err(format!("object {number} was renamed"));
@@ -78,6 +79,7 @@ fn check_plan(
             "{totals:?} is planned, but the committed batch there has epoch {last_epoch:?}"
         ));
     }
+
     let mut batches = committed.overlapping(log.end().max(committed.complete_from())..end);
     match batches.find(|planned| planned.outcome == BatchOutcome::Open) {
         Some(open) => Err(format!(
@@ -97,6 +99,7 @@ pub(crate) fn check_object(
     let Some(range) = committed.objects.get(path) else {
         return Ok(());
     };
+
     let in_object = |reason| format!("{path} with {range:?}: {reason}");
     let content = store
         .object(path)

@@ -42,6 +42,7 @@ pub(crate) fn pending_upload(world: &World) -> Option<Violation> {
             if is_uploaded {
                 return None;
             }
+
             Some((
                 Some(id),
                 format!("{NAME}: {remote:?} does not reach {view:?}"),
@@ -66,6 +67,7 @@ pub(crate) fn unexpired_objects(world: &World) -> Option<Violation> {
         if !is_due {
             return None;
         }
+
         Some((
             Some(id),
             format!("{NAME}: {remote:?} exceeds {retention:?}"),
@@ -90,6 +92,7 @@ pub(crate) fn undropped_objects(
             if is_dropped {
                 return None;
             }
+
             let reason = format!(
                 "{NAME}: the records below {end} are deleted, but the image has {remote:?}"
             );

@@ -25,16 +25,19 @@ impl Checker for EpochFencing {
                 ack.node, ack.acked.epoch
             ));
         }
+
         let Some((node, replica)) = observation.stepped_replica() else {
             return Ok(());
         };
         let Status::Follower { epoch, .. } = replica.status else {
             return Ok(());
         };
+
         // A log that is observed for the first time has batches of earlier roles.
         if replica.previous_batch_count == 0 {
             return Ok(());
         }
+
         match replica
             .new_batches()
             .iter()

@@ -19,6 +19,7 @@ impl Checker for Subscriptions {
         let Some(replica) = observation.replicas.get(&accepted.node) else {
             return Ok(());
         };
+
         match replica.leading_epoch() {
             Some(epoch) if epoch != accepted.requested_epoch => Err(format!(
                 "node {} leads at epoch {epoch} and accepts a subscription of epoch {}",

@@ -21,6 +21,7 @@ impl EntryChecker for IsrBrokerEpochs {
         if entry.repeat {
             return Ok(());
         }
+
         let changes = match &entry.envelope.commands[..] {
             [Command::AlterPartition(change)] => slice::from_ref(change),
             [Command::AlterPartitions { changes }] => changes,

@@ -18,12 +18,14 @@ impl Checker for LossNotification {
         let StepEvent::RecordsConsumed(read) = &observation.event else {
             return Ok(());
         };
+
         let node = read.node;
         let next = read.position.offset.get();
         let last_epoch = read.position.last_fetched_epoch;
         let replica = &observation.replicas[&node];
         let batches = &replica.batches;
         let previous_batch = batches.get(batches.partition_point(|batch| batch.end < next));
+
         // If the log starts here, the previous record is deleted, although its batch may still exist.
         if let Some(batch) =
             previous_batch.filter(|batch| batch.base < next && next > replica.client_log_start)
@@ -33,6 +35,7 @@ impl Checker for LossNotification {
                 "node {node} lets a consumer continue at {next} after a record of epoch {last_epoch:?}, but has {batch:?}"
             ));
         }
+
         let seen_epoch = read.position.seen_epoch.max(last_epoch);
         let missed_loss = read.losses.iter().find(|loss| {
             let is_in_range =

@@ -23,6 +23,7 @@ impl EntryChecker for ValidRegistration {
             if before.is_some_and(|before| Arc::ptr_eq(before, after)) {
                 continue;
             }
+
             let min_isr = entry
                 .after
                 .topic(id.topic_id)

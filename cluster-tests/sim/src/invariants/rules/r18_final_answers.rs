@@ -63,6 +63,7 @@ pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result
                     .cloned()
             };
             let is_member = member_in(world.quorum.latest()).is_some();
+
             // A member that had to give up a partition may have been removed because it was too late.
             let had_to_revoke = |image: &Arc<MetadataImage>| {
                 member_in(image).is_some_and(|member| member.revoking().next().is_some())
@@ -73,6 +74,7 @@ pub(crate) fn check(world: &World, node: NodeId, answer: &FinalAnswer) -> Result
             if !must_stay || !in_session.any(|slot| slot.core.id() == member) {
                 return Ok(());
             }
+
             let reason =
                 format!("{NAME}: node {node} tells member {member} of {group} that it is unknown");
             Err((None, reason))
