@@ -250,8 +250,10 @@ impl World {
             1 => Some(Traffic::Control),
             _ => Some(Traffic::Replication),
         };
-        let (blocks_outgoing, blocks_incoming) =
-            [(true, true), (true, true), (true, false), (false, true)][self.rng.random_range(0..4)];
+        // Half of the time, both directions are blocked.
+        let direction: usize = self.rng.random_range(0..4);
+        let blocks_outgoing = direction != 3;
+        let blocks_incoming = direction != 2;
         note!(
             self,
             None,

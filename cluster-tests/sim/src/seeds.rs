@@ -175,7 +175,7 @@ fn run_without_cluster(result: Result<Result<(), String>, String>, trace: Trace)
 fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let owned = panic.downcast_ref::<String>().cloned();
-        let text = owned.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned()));
+        let text = owned.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         format!("panic: {}", text.unwrap_or_default())
     })
 }

@@ -17,19 +17,19 @@ use quorate_sim::{
 };
 use quorate_types::Bug;
 
-/// The most seeds that an injected bug may take. Most are found within 1,000, but any change to the code under
-/// test changes what each seed does, so rare bugs need a wide margin.
-const WITHIN: usize = 10_000;
-/// The most seeds that an injected bug in the recovery of the quorum may take.
-const RECOVERIES_WITHIN: usize = 1_000;
-/// The most seeds that an injected bug in conditional appends may take.
-const CONDITIONS_WITHIN: usize = 100;
-/// The most seeds that an injected bug in remote logs may take.
-const REMOTE_WITHIN: usize = 1_000;
+/// The number of seeds within which an injected bug must be found. Most are found within 1,000, but any change to the
+/// code under test changes what each seed does, so rare bugs need a wide margin.
+const MAX_SEEDS: usize = 10_000;
+/// The limit for bugs in the recovery of the quorum.
+const MAX_RECOVERY_SEEDS: usize = 1_000;
+/// The limit for bugs in conditional appends.
+const MAX_CONDITIONAL_SEEDS: usize = 100;
+/// The limit for bugs in remote logs.
+const MAX_REMOTE_SEEDS: usize = 1_000;
 
 /// Runs seeds until one finds the bug, and prints it.
-fn is_caught(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
-    match first_failure(Some(bug), seeds.take(WITHIN)) {
+fn assert_is_found(bug: Bug, seeds: impl Iterator<Item = u64> + Send) {
+    match first_failure(Some(bug), seeds.take(MAX_SEEDS)) {
         Ok(totals) => panic!("{bug:?} is not found: {totals}"),
         Err(failure) => println!("{bug:?}: seed {}: {}", failure.seed, failure.violation),
     }
@@ -42,7 +42,7 @@ macro_rules! mutants {
             #[test]
             $(#[$attribute])*
             fn $test() {
-                is_caught(Bug::$bug, $seeds);
+                assert_is_found(Bug::$bug, $seeds);
             }
         )*)*
 
@@ -57,7 +57,7 @@ macro_rules! mutants {
 
 #[test]
 fn a_wrong_clock_that_expires_remote_objects() {
-    is_caught(
+    assert_is_found(
         Bug::ClocksOfLiveBrokers,
         with_wrong_clock(seeds_with_remote_logs()),
     );
@@ -65,48 +65,48 @@ fn a_wrong_clock_that_expires_remote_objects() {
 
 #[test]
 fn a_wrong_clock_that_makes_delayed_records_due() {
-    is_caught(Bug::ClocksOfLiveBrokers, with_wrong_clock(queue_seeds()));
+    assert_is_found(Bug::ClocksOfLiveBrokers, with_wrong_clock(queue_seeds()));
 }
 
 mutants! {
     seeds_with_fixed_policies() => {
-        a_follower_that_cuts_to_its_high_watermark: TruncateToHw,
-        an_acknowledgement_at_the_append: AckEarly,
-        a_repeat_that_is_answered_before_its_original_is_committed: DuplicateEarly,
-        success_when_the_leadership_goes: SuccessAfterLoss,
+        a_follower_that_truncates_to_its_high_watermark: TruncateToHw,
+        an_acknowledgment_before_the_commit: AckEarly,
+        a_duplicate_that_is_acknowledged_before_its_original_is_committed: DuplicateEarly,
+        an_acknowledgment_on_losing_leadership: SuccessAfterLoss,
         requests_and_batches_of_any_epoch: AnyEpoch,
         subscriptions_of_any_epoch: AnySubscription,
         a_leader_that_resumes_its_old_epoch: ResumeOldEpoch,
         acks_of_another_subscription: UnboundAcks,
-        a_follower_that_joins_by_its_logs_end: JoinByLeo,
-        a_follower_that_joins_by_what_its_old_life_acked: JoinByOldLife,
+        a_follower_that_joins_the_isr_by_its_log_end: JoinByLeo,
+        a_follower_that_joins_the_isr_by_acks_of_its_previous_process: JoinByOldLife,
         a_follower_that_joins_with_deleted_records: ForgetDeletions,
         a_stalled_disk_that_stays_in_sync: StalledStays,
-        a_leader_that_nobody_follows_and_that_stays: StayCutOff,
+        a_leader_without_followers_that_does_not_resign: StayCutOff,
         a_high_watermark_over_the_committed_isr: HwOverCommitted,
         an_isr_proposal_that_is_forgotten: ForgetProposal,
-        a_former_leader_that_judges_its_clients: JudgeByOldImage,
+        a_former_leader_that_gives_final_answers: JudgeByOldImage,
         a_reader_of_uncommitted_records: ReadUncommitted,
         a_reader_that_is_not_told_of_a_loss: HideLosses,
         a_reader_whose_records_are_no_longer_in_the_log: MissDivergence,
         durability_that_is_called_established_early: EstablishEarly,
-        a_flush_of_before_a_truncation: StaleFlush,
-        a_follower_that_stays_full_when_there_is_room: FullForGood,
+        a_flush_that_counts_after_a_truncation: StaleFlush,
+        a_follower_that_stays_full_when_space_is_freed: FullForGood,
         producers_that_outlive_a_truncation: KeepProducers,
         a_truncation_one_batch_short: ShortCut,
         a_stale_controllers_command: AnyTerm,
         a_member_of_an_old_registration: AnyBrokerEpoch,
-        an_older_copy_of_a_disk_that_is_taken_for_it: AnyCopy,
+        a_restored_backup_that_is_not_detected: AnyCopy,
         an_isr_that_fencing_empties: DropLastMember,
         durability_that_stays_established_without_syncs: KeepEstablished,
         a_controller_that_counts_the_heartbeats_of_a_blocked_broker: IgnoreStalls,
     }
-    seeds_with_conditional_appends().take(CONDITIONS_WITHIN) => {
+    seeds_with_conditional_appends().take(MAX_CONDITIONAL_SEEDS) => {
         a_conditional_batch_that_is_appended_at_any_offset: AnyEndOffset,
         a_refusal_that_names_an_uncommitted_end: RefuseUncommittedEnd,
         a_condition_that_is_checked_before_duplicates: EndOffsetBeforeDuplicate,
     }
-    seeds_with_remote_logs().take(REMOTE_WITHIN) => {
+    seeds_with_remote_logs().take(MAX_REMOTE_SEEDS) => {
         a_remote_plan_above_the_high_watermark: PlanUncommitted,
         a_remote_object_whose_writer_chooses_its_range: OwnUploadRange,
         a_remote_object_that_is_done_before_it_is_stored: DoneBeforeStored,
@@ -123,7 +123,7 @@ mutants! {
         a_remote_producer_that_a_copy_does_not_get: CopyWithoutProducers,
         a_remote_deletion_without_a_listing: DeleteWithoutListing,
     }
-    seeds_with_remote_transactions().take(REMOTE_WITHIN) => {
+    seeds_with_remote_transactions().take(MAX_REMOTE_SEEDS) => {
         a_remote_plan_with_open_transactions: PlanOpenTransactions,
         a_remote_object_without_the_aborts_after_it: OnlyAbortsInRange,
         a_remote_read_that_relies_on_local_markers: OnlyLocalMarkers,
@@ -170,11 +170,11 @@ mutants! {
         a_lease_that_is_renewed_without_the_controller: LeaseWithoutController,
         an_answer_to_a_broker_whose_fencing_is_undecided: AnswerWhileFencing,
         a_new_controller_that_forgets_what_it_has_heard: ForgetSilence,
-        silence_that_fences_half_of_the_brokers: FenceWithoutBound,
+        missed_pulses_that_fence_half_of_the_brokers: FenceWithoutBound,
     }
     seeds_with_shutdowns().take(1_000) => {
-        a_stop_that_does_not_wait: StopAtOnce,
-        two_stops_that_are_judged_by_one_image: IgnoreProposedStops,
+        a_shutdown_that_does_not_wait: StopAtOnce,
+        two_shutdowns_that_are_decided_on_one_image: IgnoreProposedStops,
     }
     seeds_with_compaction() => {
         tombstones_that_go_before_the_horizon: DropTombstones,
@@ -183,7 +183,7 @@ mutants! {
         a_compacted_segment_that_is_not_on_disk: UnsyncedSegments,
     }
     seeds_with_compaction_and_losses() => {
-        a_compacted_log_that_is_kept_after_a_cut: KeepCompacted,
+        a_compacted_log_that_is_kept_after_a_truncation: KeepCompacted,
     }
     seeds_with_setting_changes() => {
         a_compaction_that_catches_up_past_the_horizon: CompactPastHorizon,
@@ -211,7 +211,7 @@ mutants! {
         a_move_whose_copy_notes_the_highest_clean_end: NoteHighestCleanEnd,
         a_move_after_which_a_log_starts_over_silently: StartOverSilently,
     }
-    seeds_with_recoveries().take(RECOVERIES_WITHIN) => {
+    seeds_with_recoveries().take(MAX_RECOVERY_SEEDS) => {
         a_recovery_that_keeps_the_log_index: KeepLogIndex,
         a_recovery_that_keeps_leader_epochs: KeepLeaderEpochs,
         a_recovery_that_keeps_partition_epochs: KeepPartitionEpochs,
@@ -220,10 +220,10 @@ mutants! {
         a_recovery_that_elects_from_the_stored_isr: ElectStoredIsr,
         a_recovery_that_elects_the_longest_log: ElectLongestLog,
     }
-    seeds_with_recoveries_of_groups().take(RECOVERIES_WITHIN) => {
+    seeds_with_recoveries_of_groups().take(MAX_RECOVERY_SEEDS) => {
         a_recovery_that_keeps_group_epochs: KeepGroupEpochs,
     }
-    seeds_with_recoveries_of_transactions().take(RECOVERIES_WITHIN) => {
+    seeds_with_recoveries_of_transactions().take(MAX_RECOVERY_SEEDS) => {
         a_recovery_that_keeps_the_numbers_of_producers: KeepProducerNumbers,
         a_recovery_that_makes_transaction_keys_jump: JumpTransactionKeys,
     }
@@ -241,19 +241,19 @@ mutants! {
         an_end_of_an_earlier_transaction_that_decides_the_open_one: EndAnyEpoch,
         an_aborted_record_that_replaces_a_committed_one: AbortedRecordIsLast,
         a_compacted_batch_that_still_needs_its_marker: KeepFlag,
-        a_number_of_a_writer_that_commits_twice: AnyNumber,
+        a_writers_transaction_number_that_commits_twice: AnyNumber,
     }
     seeds_with_groups() => {
-        a_former_coordinators_proposal_that_is_taken: AnyCoordinatorEpoch,
-        a_commit_of_before_the_partition_was_the_members: AnyMemberEpoch,
+        a_former_coordinators_proposal_that_is_accepted: AnyCoordinatorEpoch,
+        a_commit_from_before_the_member_owned_the_partition: AnyMemberEpoch,
         an_older_offset_commit_that_is_applied_late: AnyCommitOrder,
         a_generation_of_a_classic_group_whose_number_is_used_twice: ReuseGeneration,
         a_deletion_of_a_group_that_has_changed_since: AnyGroupVersion,
-        a_partition_that_is_given_on_before_it_is_given_up: AssignBeforeRelease,
+        a_partition_that_is_reassigned_before_it_is_released: AssignBeforeRelease,
         a_coordinator_that_answers_while_it_is_cut_off: AnswerCutOff,
-        an_older_heartbeat_that_counts_as_giving_up: AcceptOldEpochRelease,
+        an_outdated_heartbeat_that_releases_partitions: AcceptOldEpochRelease,
         a_new_coordinator_that_gives_members_no_session: NoSessionAtTakeover,
-        a_member_that_is_ended_before_its_session: ExpireOverdueAtOnce,
+        a_member_that_is_removed_within_its_session: ExpireOverdueAtOnce,
         a_member_that_reads_after_its_session: OutliveSession,
         a_revoked_partition_that_heartbeats_leave_out: HideRevoked,
     }
@@ -261,7 +261,7 @@ mutants! {
         a_commit_of_an_old_generation_of_a_classic_group: AnyGeneration,
     }
     seeds_with_late_removals() => {
-        an_answer_to_a_member_whose_end_is_proposed: AnswerRemovedMember,
+        an_answer_to_a_member_whose_removal_is_proposed: AnswerRemovedMember,
     }
     seeds_with_kafka_consumers() => {
         #[ignore = "nightly: only one seed in several thousand finds it"]

@@ -5,8 +5,8 @@
 //! The last batch below a refusal's end counts as acknowledged from then on, so I3 and I8 check that no clean failover removes
 //! it. R18 covers former leaders that refuse a batch which their successor has acknowledged.
 //!
-//! Not verified: batches of which compaction has removed records, in runs with transactions or after an unclean election.
-//! Nor retries of batches that retention has deleted, because the leader may not know their producer (R11).
+//! Not verified: batches from which compaction has removed records, in runs with transactions or after an unclean
+//! election; and retries of batches that retention has deleted, because the leader may not know their producer (R11).
 
 use std::collections::BTreeMap;
 

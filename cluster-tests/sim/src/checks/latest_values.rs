@@ -14,7 +14,7 @@ use crate::world::World;
 
 const NAME: &str = "I23 consumers end up with the latest values";
 
-/// The most bytes that a consumer reads at a time.
+/// The maximum number of bytes in one read.
 const MAX_READ_BYTES: usize = 500;
 
 /// Whether a leader knows how far its log is committed (R10). Until then, former leaders may have compacted more: records

@@ -168,8 +168,7 @@ impl PartitionMonitor {
         });
     }
 
-    /// If the node leads since the unclean election, the doubtful batches that it holds count as
-    /// acknowledged again.
+    /// If the node is the leader from the unclean election, moves the doubtful batches that it has back to `acked`.
     pub(crate) fn confirm_doubtful(&mut self, node: NodeId) {
         let (Some(unclean), Some(replica)) = (&mut self.unclean, self.replicas.get(&node)) else {
             return;

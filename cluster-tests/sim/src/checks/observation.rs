@@ -59,7 +59,7 @@ pub struct ObservedReplica {
     pub high_watermark: u64,
     /// The number of truncations since the process started.
     pub generation: u64,
-    /// The clean end of its sources, if it has records (OPS-10).
+    /// The clean end of the logs from which this one has copied, if it has records (OPS-10).
     source_clean_end: Option<Offset>,
     repairs: u64,
     on_disk: DurablePrefix,
@@ -295,7 +295,7 @@ fn batch_at(bytes: &[u8], position: usize, log_start: u64) -> Option<BatchHeader
     is_intact.then_some(header)
 }
 
-/// A batch that was acknowledged with `acks=is_acks_all`.
+/// A batch that was acknowledged with `acks=all`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AckedBatch {
     pub base: u64,
@@ -367,7 +367,7 @@ pub struct Observation<'a> {
     pub replicas: &'a BTreeMap<NodeId, ObservedReplica>,
     /// The partition's registration in the latest image.
     pub registration: Option<&'a Registration>,
-    /// Batches acknowledged with `acks=is_acks_all` that no later leader may lack.
+    /// Batches acknowledged with `acks=all` that no later leader may lack.
     pub acked: &'a [AckedBatch],
     /// Changes whenever batches are taken out of `acked`.
     pub acked_version: u64,

@@ -557,9 +557,11 @@ impl Dir for SimDisk {
         let pending = std::mem::take(&mut state.pending);
         // This model identifies folders by name, so the rename that has freed this name must become durable first.
         let frees_name = |change: &NameChange| matches!(change, NameChange::RenameFolder(from, _) if from == path);
-        let parent = path
-            .rsplit_once('/')
-            .filter(|_| pending.iter().any(frees_name));
+        let parent = if pending.iter().any(frees_name) {
+            path.rsplit_once('/')
+        } else {
+            None
+        };
         for change in pending {
             if change.is_in(path) || parent.is_some_and(|(folder, _)| change.is_in(folder)) {
                 change.apply(&mut state.durable);

@@ -2,6 +2,7 @@
 //! purpose, as a client or retention would.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use quorate_log::{Dir, LogStart};
 use quorate_record::{Batch, BatchHeader};
@@ -15,6 +16,23 @@ use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::trace::note;
 use crate::world::World;
+
+/// The byte ranges of a segment in which a bit may flip: each batch from the log start on, without its first 16 bytes,
+/// which include its length. Batches below the log start are never read.
+fn flippable_ranges(segment: &[u8], log_start: Offset) -> Vec<Range<usize>> {
+    let mut ranges = Vec::new();
+    let mut position = 0;
+    while let Ok(size) = BatchHeader::size_of(&segment[position..])
+        && let Some(bytes) = segment.get(position..position + size)
+        && let Ok(batch) = Batch::parse(bytes.to_vec().into())
+    {
+        if batch.base_offset() >= log_start {
+            ranges.push(position + 16..position + size);
+        }
+        position += size;
+    }
+    ranges
+}
 
 impl World {
     /// Flips a bit in a log, if other replicas have the data. While the process runs, the bit is in a closed segment.
@@ -83,26 +101,7 @@ impl World {
         };
 
         let path = format!("{folder}/{name}");
-        let bytes = disk.bytes_of(&path);
-        let mut ranges = Vec::new();
-        let mut position = 0;
-        while let Some(size) = bytes
-            .get(position..)
-            .and_then(|rest| BatchHeader::size_of(rest).ok())
-        {
-            let Some(content) = bytes.get(position..position + size) else {
-                break;
-            };
-            let Ok(batch) = Batch::parse(content.to_vec().into()) else {
-                break;
-            };
-
-            // Batches below the log start are never read.
-            if batch.base_offset() >= start {
-                ranges.push(position + 16..position + size);
-            }
-            position += size;
-        }
+        let ranges = flippable_ranges(&disk.bytes_of(&path), start);
 
         if let Some(range) = ranges.choose(&mut self.rng).cloned() {
             let byte = self.rng.random_range(range);

@@ -57,7 +57,7 @@ impl World {
         let member = &groups.slots[slot];
         let group = groups.ids[member.group].clone();
         let request = match leave {
-            // A static member says nothing when it stops.
+            // A static member sends no request when it stops.
             Leave::ForNow => return,
             Leave::ForGood => ClassicRequest::Leave {
                 group,

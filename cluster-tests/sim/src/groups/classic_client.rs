@@ -38,7 +38,7 @@ impl ClassicClient {
             return ClassicRequest::Join(Box::new(Join {
                 group: caller.group,
                 member: self.has_id.then(|| caller.member.clone()),
-                // The node that receives the request sets it.
+                // The node that receives the request replaces this ID.
                 new_id: caller.member,
                 requires_known_member_id: caller.instance.is_none(),
                 can_skip_assignment: true,

@@ -195,13 +195,16 @@ impl MemberSlot {
         simulated_time: Duration,
     ) -> impl Iterator<Item = TopicPartition> {
         let is_in_session = self.in_session(simulated_time);
-        let consumers = self.kafka.iter().filter(|_| self.is_running);
-        let reading = consumers.flat_map(|consumer| &consumer.membership.reading);
-        self.core
-            .owned()
-            .filter(move |_| is_in_session)
-            .chain(reading)
-            .copied()
+        let consumer = if self.is_running {
+            self.kafka.as_ref()
+        } else {
+            None
+        };
+        let reading = consumer
+            .into_iter()
+            .flat_map(|consumer| &consumer.membership.reading);
+        let owned = is_in_session.then(|| self.core.owned());
+        owned.into_iter().flatten().chain(reading).copied()
     }
 
     /// The partitions that no other member may own at a simulated time (I47).

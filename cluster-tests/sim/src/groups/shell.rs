@@ -9,7 +9,7 @@ use quorate_metadata::{AlterGroup, MetadataImage, OffsetCommit};
 
 use super::CallId;
 
-/// The requests behind a proposal, which get its outcome.
+/// The requests that are waiting for the outcome of a proposal.
 #[derive(Debug, Clone)]
 pub(crate) enum GroupProposal {
     Changes(Vec<ProposalId>),

@@ -1,9 +1,8 @@
 //! I8: every replica that can be elected, which is every member of the committed ISR or ELR, has every acknowledged
 //! batch. If the registration says `fsync_established`, the batch must be on its disk.
 //!
-//! Not verified: members whose process is down (they are checked when it is back); members that have not
-//! registered since they may have lost records, as the registration reports that (R9); batches that an
-//! unclean election lost.
+//! Not verified: members whose process is down, which are checked when it is back; members that may have lost records
+//! and have not reported that by registering yet (R9); and batches that an unclean election lost.
 
 use std::collections::BTreeMap;
 

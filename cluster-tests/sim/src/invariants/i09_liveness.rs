@@ -1,13 +1,16 @@
-//! I9: within a bound of simulated time after faults stop, each partition with a running member of its
-//! ISR or ELR has a leader, accepts writes if enough replicas run, and all running replicas are in sync
-//! and equal. This also holds while one node stays down, cut off, with a disk that never syncs or with a
-//! blocked replica loop; that node is then left out. Losses of unclean elections are reported (R7), and
-//! replicas of deleted topics are set aside (R14).
+//! I9: the cluster converges within a bounded simulated time after the faults stop.
 //!
-//! Not verified: partitions that have lost all members of ISR and ELR, how long writes were refused, and
-//! two nodes that stay broken. Nor that losses are reported in full if a replica was also damaged, wiped
-//! or without its unsynced records. Nor that compacted logs have the same batches after an unclean election; I23 compares
-//! their last values then.
+//! Each partition with a running member in its ISR or ELR then has a leader, and accepts writes if enough replicas are
+//! running. All running replicas are in sync and equal. The losses of unclean elections are reported (R7), and the
+//! replicas of deleted topics are set aside (R14). This also holds while one node has a permanent fault, in which case
+//! that node is ignored.
+//!
+//! Not verified:
+//!
+//! - partitions that have lost all members of their ISR and ELR, and two nodes with permanent faults;
+//! - how long writes were refused;
+//! - that losses are fully reported if a replica was also damaged or wiped, or has lost its unsynced records;
+//! - that compacted logs have the same batches after an unclean election. I23 compares their latest values instead.
 
 use std::collections::BTreeSet;
 

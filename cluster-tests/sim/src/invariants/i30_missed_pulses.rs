@@ -98,7 +98,7 @@ impl MissedPulses {
             return Ok(());
         }
 
-        // A witness's pulse is not older than the last heartbeat, which is within the session.
+        // An observer's report is no older than its last heartbeat, which is within the session.
         let since = now.saturating_sub(SESSION_TIMEOUT * 9 / 8);
         let others = image
             .brokers()

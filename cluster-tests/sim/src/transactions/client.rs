@@ -10,7 +10,9 @@ use rand::Rng;
 use rand::seq::IteratorRandom;
 
 use super::oracle::{AckedRecord, Attempt, pipeline_group};
-use super::{Answer, ClientKind, Request, TransactionCall, TransactionEvent, init_change};
+use super::{
+    Answer, ClientKind, Decision, Request, TransactionCall, TransactionEvent, init_change,
+};
 use crate::environment::clock::{BEFORE_START, ms, us};
 use crate::trace::note;
 use crate::world::World;
@@ -22,7 +24,11 @@ impl World {
     /// Plans a transaction: some writes, the commit of the pipeline's next input offset, and the end.
     fn begin_transaction(&mut self, number: usize, named: TransactionKey) {
         let image = self.quorum.latest().clone();
-        let commits = self.rng.random_bool(0.7);
+        let decision = if self.rng.random_bool(0.7) {
+            Decision::Commit
+        } else {
+            Decision::Abort
+        };
         let writes = (0..self.rng.random_range(1..=3)).filter_map(|_| {
             let to = self.partitions.keys().choose(&mut self.rng)?;
             Some((*to, self.rng.random_range(100..104_u8)))
@@ -94,7 +100,7 @@ impl World {
                 )));
         }
 
-        client.calls.push(client.end(named, commits));
+        client.calls.push(client.end(named, decision));
         client.calls.reverse();
         // A fenced client's transaction has no key.
         let producer = image

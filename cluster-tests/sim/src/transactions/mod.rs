@@ -133,6 +133,13 @@ enum ClientKind {
     Writer,
 }
 
+/// How a client ends a transaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Decision {
+    Commit,
+    Abort,
+}
+
 #[derive(Debug, Clone)]
 enum TransactionCall {
     Produce(TopicPartition, Batch),
@@ -206,11 +213,11 @@ impl Client {
         }
     }
 
-    fn end(&self, key: TransactionKey, commits: bool) -> TransactionCall {
+    fn end(&self, key: TransactionKey, decision: Decision) -> TransactionCall {
         TransactionCall::Change(TransactionChange::End(EndTransaction {
             keeps_epoch: self.kind == ClientKind::KeepsEpoch,
             number: (self.kind == ClientKind::Writer).then_some(self.number),
-            ..EndTransaction::new(key, commits)
+            ..EndTransaction::new(key, decision == Decision::Commit)
         }))
     }
 
@@ -226,7 +233,7 @@ impl Client {
         );
         self.calls = vec![match (self.kind, self.named) {
             (ClientKind::EpochPerTransaction, Some(key)) if !is_init && !is_end => {
-                self.end(key, false)
+                self.end(key, Decision::Abort)
             }
             (ClientKind::EpochPerTransaction | ClientKind::KeepsEpoch, from) if !is_init => {
                 TransactionCall::Change(init_change(&self.name, from))

@@ -8,7 +8,7 @@ use quorate_record::Batch;
 use quorate_replication::RequestId;
 use quorate_types::{Acks, LeaderEpoch, NodeId, Offset, TopicPartition};
 
-/// The runs of these seeds have conditional appends.
+/// The seeds whose runs have conditional appends.
 pub(crate) const CONDITIONAL_SEEDS: Range<u64> = 4_000_000_000..5_000_000_000;
 
 /// A batch that its producer still keeps: unanswered, or behind an unanswered one.

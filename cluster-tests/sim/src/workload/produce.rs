@@ -27,6 +27,19 @@ const REQUEST_TIMEOUT: Duration = ms(70);
 /// How long a leader may wait for the in-sync replicas.
 const REPLICATION_TIMEOUT: Duration = ms(50);
 
+#[derive(Clone, Copy)]
+struct ProducerKind {
+    is_idempotent: bool,
+    max_pause_us: u64,
+}
+
+/// How one attempt to send a batch has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AttemptOutcome {
+    Succeeded,
+    Failed,
+}
+
 impl World {
     /// Adds the producers of a new partition.
     pub(crate) fn add_producers(&mut self, partition: TopicPartition, load: Load) {
@@ -35,29 +48,33 @@ impl World {
             .transactions
             .as_ref()
             .is_some_and(|transactions| transactions.forgets_producers);
-        let (idempotent_pauses_us, has_plain_producer): (&[u64], bool) = match load {
+        let plain = ProducerKind {
+            is_idempotent: false,
+            max_pause_us,
+        };
+        let idempotent = |max_pause_us| ProducerKind {
+            is_idempotent: true,
+            max_pause_us,
+        };
+        let fast = idempotent(max_pause_us);
+        let kinds = match load {
             // An idempotent producer would retry for longer than the leader remembers it.
-            _ if expires_producers => (&[], true),
+            _ if expires_producers => vec![plain],
             // The batches of a slow producer are often only in the remote log.
-            Load::Heavy if self.remote.is_some() => (&[max_pause_us, max_pause_us, 400_000], true),
-            Load::Heavy => (&[max_pause_us, max_pause_us], true),
-            Load::Light => (&[max_pause_us * 4], false),
+            Load::Heavy if self.remote.is_some() => vec![fast, fast, idempotent(400_000), plain],
+            Load::Heavy => vec![fast, fast, plain],
+            Load::Light => vec![idempotent(max_pause_us * 4)],
         };
 
-        let idempotent_producers = idempotent_pauses_us
-            .iter()
-            .map(|pause_us| (true, *pause_us));
-        let plain_producer = has_plain_producer.then_some((false, max_pause_us));
-
-        for (is_idempotent, max_pause_us) in idempotent_producers.chain(plain_producer) {
+        for kind in kinds {
             let client = self.clients.producers.len();
             let is_conditional = self.draw_is_conditional();
             self.clients.producers.push(Producer {
                 partition,
-                is_idempotent,
+                is_idempotent: kind.is_idempotent,
                 is_conditional,
                 known_end: 0,
-                max_pause_us,
+                max_pause_us: kind.max_pause_us,
                 epoch: 0,
                 next_sequence: 0,
                 batches: VecDeque::new(),
@@ -446,7 +463,12 @@ impl World {
 
         let has_given_up = self.learn_end(&request);
         if !has_given_up {
-            self.end_attempt(&request, id, ok);
+            let outcome = if ok {
+                AttemptOutcome::Succeeded
+            } else {
+                AttemptOutcome::Failed
+            };
+            self.end_attempt(&request, id, outcome);
         } else if self.clients.have_stopped {
             // The refused batch has kept the producer from sending its last one.
             self.send_new_batch(request.client);
@@ -458,10 +480,16 @@ impl World {
         let Some(request) = self.clients.requests.get(&id).copied() else {
             return false;
         };
-        self.end_attempt(&request, id, false)
+        self.end_attempt(&request, id, AttemptOutcome::Failed)
     }
 
-    fn end_attempt(&mut self, request: &ProduceRequest, id: RequestId, ok: bool) -> bool {
+    /// Completes a batch or schedules its retry. Returns whether the producer still had the batch.
+    fn end_attempt(
+        &mut self,
+        request: &ProduceRequest,
+        id: RequestId,
+        outcome: AttemptOutcome,
+    ) -> bool {
         let client = request.client;
         let batch_id = request.batch_id;
         let producer = &mut self.clients.producers[client];
@@ -473,7 +501,7 @@ impl World {
             return false;
         };
 
-        if ok || !producer.is_idempotent {
+        if outcome == AttemptOutcome::Succeeded || !producer.is_idempotent {
             pending.is_done = true;
         } else if pending.request == Some(id) {
             pending.request = None;

@@ -121,7 +121,7 @@ impl ClassicProtocol {
         ClassicRequest::Join(Box::new(Join {
             group,
             member: membership.id.clone(),
-            // The node that receives the request sets it.
+            // The node that receives the request replaces this ID.
             new_id: MemberId::new("unnamed").expect("the name is valid"),
             requires_known_member_id: true,
             can_skip_assignment: true,

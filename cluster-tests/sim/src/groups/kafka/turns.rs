@@ -249,7 +249,7 @@ impl World {
                 instance: member.profile.instance.clone(),
             })
         } else {
-            // A static member says nothing when it stops.
+            // A static member sends no request when it stops.
             return;
         };
         self.send_on_connection(slot, body);

@@ -22,7 +22,7 @@ pub(crate) struct Deletions {
 }
 
 impl Deletions {
-    /// Records a proposal by a coordinator that has applied the metadata log up to `seen`.
+    /// Records a proposal by a coordinator that has applied the metadata log up to `applied_index`.
     pub(crate) fn propose(&mut self, change: &AlterGroup, applied_index: u64) {
         if change.delete {
             self.proposed.push((change.clone(), applied_index));

@@ -1,4 +1,4 @@
-//! R3: a leader acknowledges a batch with `acks=is_acks_all` only once its high watermark has passed the batch. This includes
+//! R3: a leader acknowledges a batch with `acks=all` only once its high watermark has passed the batch. This includes
 //! duplicates, and requests that are pending when it loses its leadership.
 //!
 //! Not verified: that the high watermark is right (see I3 and I8).
