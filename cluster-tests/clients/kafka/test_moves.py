@@ -208,7 +208,7 @@ def test_a_new_node_gets_its_share_and_gives_it_back(cluster):
         balanced = placement()
         assert sum(4 in replicas for replicas in balanced) <= 54
         events = map(json.loads, cluster.run("cluster", "events", "--all", "--output", "json").splitlines())
-        assert sum(event["kind"] == "move-begun" for event in events) <= 55
+        assert sum(event["kind"] == "move-started" for event in events) <= 55
 
         memory = resident_mib(cluster, 4)
         record_figure("bytes copied to the new node", moved_bytes(cluster, 4) / MIB, "MiB")
@@ -500,7 +500,7 @@ def test_a_move_that_does_not_fit_is_refused_and_a_forced_one_waits_for_space(sm
     expect(refusal(cluster, *move), "free", "--force")
 
     cluster.run(*move, "--force")
-    wait_for(cluster, "a copy that waits", lambda: "almost full" in (moves(cluster)[0]["waits"] or ""))
+    wait_for(cluster, "a copy that waits", lambda: "almost full" in (moves(cluster)[0]["wait_reason"] or ""))
     time.sleep(2)
     assert moves(cluster)
     assert shutil.disk_usage(small_disk).free > 64 * MIB

@@ -79,7 +79,7 @@ impl World {
                 Some(*id),
                 "registration: {:?} copies {:?} leader {:?} epoch {} isr {:?} elr {:?} partition epoch {}{}",
                 node_numbers(&registration.nodes().collect::<Vec<_>>()),
-                node_numbers(&registration.copies),
+                node_numbers(&registration.incomplete),
                 registration.leader.map(NodeId::get),
                 registration.leader_epoch,
                 node_numbers(&registration.isr),

@@ -11,7 +11,7 @@ pub(crate) fn refused_items(
 ) -> impl Iterator<Item = (usize, ErrorCode)> + '_ {
     let (command_refusal, item_refusals) = match outcome {
         Outcome::Refused(refusal) => (Some((0, refusal.code)), &[][..]),
-        Outcome::Judged { refused } => (None, &refused[..]),
+        Outcome::ItemResults { refused } => (None, &refused[..]),
         _ => (None, &[][..]),
     };
     let items = item_refusals

@@ -183,7 +183,7 @@ fn corruption(disk: &SimDisk) -> Vec<Finding> {
     found.retain(|finding| {
         let of_a_segment = finding.file.extension().is_some_and(|kind| kind == "log");
         let other = ["the records cannot be read", ".index has"];
-        let of_another = other.iter().any(|said| finding.what.contains(said));
+        let of_another = other.iter().any(|said| finding.description.contains(said));
         of_a_segment && !of_another && finding.severity == Severity::Corruption
     });
     found

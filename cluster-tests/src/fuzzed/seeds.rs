@@ -381,7 +381,7 @@ fn queue_entries(partition: TopicPartition) -> [Vec<Command>; 2] {
             changed: vec![(Offset::new(3)..Offset::new(5), record)],
         },
         counts: QueueCounts {
-            held: 1,
+            held_back: 1,
             given_up: 2,
             suspects: 1,
         },
@@ -473,7 +473,7 @@ fn metadata_entries() -> Vec<Vec<Command>> {
             partitions: vec![partition],
         }],
         vec![stop],
-        vec![Command::CountUptime],
+        vec![Command::AdvanceUptime],
         vec![Command::DeleteTopic { topic_id: TOPIC }],
     ]);
     entries
@@ -506,7 +506,7 @@ fn of_metadata() -> Vec<Vec<u8>> {
             index: RaftIndex::new(number),
         };
         let applied = image.apply(&envelope, at);
-        if let Some(Outcome::Judged { refused }) = applied.outcomes.last() {
+        if let Some(Outcome::ItemResults { refused }) = applied.outcomes.last() {
             assert!(refused.is_empty(), "a sample is not valid: {refused:?}");
         }
         all.extend(applied.outcomes.last().map(|outcome| outcome.encode()));

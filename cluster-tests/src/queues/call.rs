@@ -99,7 +99,7 @@ impl WorkCall {
         loop {
             match self.next_in_time().await? {
                 Response::Deliveries(response) => self.deliveries.extend(response.deliveries),
-                Response::Answer(answer) => return Ok(answer.error),
+                Response::Confirmation(answer) => return Ok(answer.error),
                 response => panic!("{response:?} instead of an answer"),
             }
         }

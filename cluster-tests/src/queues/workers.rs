@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_proto::v1::work_request::{Message as Request, Outcome, Release};
-use quorate_proto::v1::work_response::{Answer, Delivery, Message as Response};
+use quorate_proto::v1::work_response::{Confirmation, Delivery, Message as Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -211,7 +211,7 @@ impl Worker {
             tokio::select! {
                 response = call.next() => match response {
                     Ok(Response::Deliveries(response)) => undecided = self.receive(&mut jobs, response.deliveries),
-                    Ok(Response::Answer(answer)) => self.note_answer(&mut jobs, answer),
+                    Ok(Response::Confirmation(answer)) => self.note_answer(&mut jobs, answer),
                     Ok(response) => panic!("{response:?} is unexpected"),
                     Err(status) => return status,
                 },
@@ -258,7 +258,7 @@ impl Worker {
         new_jobs.collect()
     }
 
-    fn note_answer(&self, jobs: &mut Jobs, answer: Answer) {
+    fn note_answer(&self, jobs: &mut Jobs, answer: Confirmation) {
         if let Some(error) = &answer.error {
             let reasons = ["INVALID_RECORD_STATE", "NOT_LEADER_OR_FOLLOWER"];
             assert!(reasons.contains(&error.reason.as_str()), "{error:?}");

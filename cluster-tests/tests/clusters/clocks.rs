@@ -187,7 +187,10 @@ async fn clock_findings(cluster: &Cluster, expected: &[&str]) {
     eventually("the findings about clocks", || async {
         let status = cluster.client.describe_state(false).await;
         let findings = status.map_err(|error| error.to_string())?.findings;
-        let mut titles: Vec<_> = findings.into_iter().map(|finding| finding.what).collect();
+        let mut titles: Vec<_> = findings
+            .into_iter()
+            .map(|finding| finding.summary)
+            .collect();
         titles.retain(|what| what == TIME_IS_UNKNOWN || what.starts_with("The clock of"));
         (titles == expected)
             .then_some(())

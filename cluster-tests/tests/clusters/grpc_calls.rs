@@ -157,7 +157,7 @@ fn calls_to_coordinator() -> Vec<Call> {
     };
     let leave = v1::HeartbeatRequest {
         profile: None,
-        leave: v1::Leave::ForGood.into(),
+        leave: v1::Leave::Permanent.into(),
         ..join.clone()
     };
     let delete = v1::DeleteGroupRequest {

@@ -121,7 +121,7 @@ fn a_planner_run_for_a_thousand_brokers() {
 
     for draining in [0, 10] {
         for node in (1..=draining).map(NodeId::new) {
-            let mark = BrokerMark::Drains;
+            let mark = BrokerMark::Draining;
             apply(&mut image, Command::MarkBroker { node, mark });
         }
 

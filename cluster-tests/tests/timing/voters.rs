@@ -52,7 +52,7 @@ async fn a_cluster_outgrows_its_first_node_under_load() {
     let began = Instant::now();
     let request = v1::MarkBrokerRequest {
         node_id: first.get(),
-        mark: v1::BrokerMark::Leaves.into(),
+        mark: v1::BrokerMark::Leaving.into(),
         dry_run: false,
     };
     cluster.client.mark_broker(&request).await.unwrap();

@@ -47,7 +47,7 @@ def process(channel, requests):
                 requests.put(SubscribeRequest(commit={"writes": [write], "offsets": [offset]}))
             requests.put(SubscribeRequest(credit={"bytes": response.records.bytes}))
         elif response.HasField("revoked"):
-            requests.put(SubscribeRequest(give_up={"partitions": response.revoked.partitions}))
+            requests.put(SubscribeRequest(release={"partitions": response.revoked.partitions}))
         elif response.HasField("interrupted"):
             if not response.interrupted.HasField("next"):
                 sys.exit(f"fatal: {response.interrupted.message}")

@@ -34,8 +34,8 @@ def work(nodes, group, topics, process):
                 for delivery in response.deliveries.deliveries:
                     outcome = process(delivery)
                     requests.put(WorkRequest(**{outcome: {"ids": [delivery.id]}}))
-                if response.answer.HasField("error"):  # The record may be delivered again.
-                    print(response.answer.error.message, file=sys.stderr)
+                if response.confirmation.HasField("error"):  # The record may be delivered again.
+                    print(response.confirmation.error.message, file=sys.stderr)
         except grpc.RpcError as error:
             print(error.details(), file=sys.stderr)
             if error.code().name not in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"):

@@ -90,7 +90,7 @@ pub struct Login {
     /// Whether the caller's certificate makes it a super user. For a password, the user's current `is_super` applies.
     pub has_super_certificate: bool,
     /// When the token, certificate or console session expires.
-    pub ends: Option<Timestamp>,
+    pub expires_at: Option<Timestamp>,
     /// For a console session, the [`User::keys_version`](crate::User::keys_version) in its cookie.
     pub cookie_version: Option<RaftIndex>,
     /// The caller's address.
@@ -99,24 +99,24 @@ pub struct Login {
     pub is_encrypted: bool,
     /// Whether the address is private or in the node's own network. By default, a cluster without security serves only
     /// such addresses (SEC-5).
-    pub is_nearby: bool,
+    pub is_local_network: bool,
     /// The client id. The client chooses it, and it is not authenticated.
     pub client_id: Arc<str>,
 }
 
 impl Login {
     /// An unauthenticated caller.
-    pub fn anonymous(host: IpAddr, is_encrypted: bool, is_nearby: bool) -> Self {
+    pub fn anonymous(host: IpAddr, is_encrypted: bool, is_local_network: bool) -> Self {
         Self {
             principal: Principal::anonymous(),
             certificate_names: Arc::default(),
             method: LoginMethod::None,
             has_super_certificate: false,
-            ends: None,
+            expires_at: None,
             cookie_version: None,
             host,
             is_encrypted,
-            is_nearby,
+            is_local_network,
             client_id: Arc::default(),
         }
     }
@@ -135,14 +135,14 @@ impl Login {
         &self,
         principal: Principal,
         method: LoginMethod,
-        ends: Option<Timestamp>,
+        expires_at: Option<Timestamp>,
     ) -> Self {
         Self {
             principal,
             certificate_names: Arc::default(),
             method,
             has_super_certificate: false,
-            ends,
+            expires_at,
             cookie_version: None,
             ..self.clone()
         }

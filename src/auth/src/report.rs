@@ -36,7 +36,7 @@ pub struct SeenRefusal {
     /// The caller's address.
     pub host: String,
     /// The reason, with the remedy.
-    pub why: String,
+    pub reason: String,
     /// Whether the node served the request anyway, because the mode is `trial`.
     pub is_trial: bool,
     /// How often it happened.

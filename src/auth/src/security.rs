@@ -235,11 +235,15 @@ impl Security {
                 "the certificate is revoked"
             }
             _ if self.has_outdated_cookie(login) => "the user has logged out or has a new password",
-            _ if login.ends.is_some_and(|end| end <= now()) => "it has expired",
+            _ if login.expires_at.is_some_and(|end| end <= now()) => "it has expired",
             _ if is_on && !login.is_encrypted && !policy.is_tls_optional => {
                 return Err(Denial::Unencrypted);
             }
-            _ if !is_on && !policy.is_public && !login.is_nearby && !self.is_super(login) => {
+            _ if !is_on
+                && !policy.is_public
+                && !login.is_local_network
+                && !self.is_super(login) =>
+            {
                 return Err(Denial::TooFar);
             }
             _ => return Ok(()),

@@ -263,7 +263,7 @@ impl<'a> Layout<'a> {
         let epoch = partition.registration.partition_epoch;
         self.changes.push(ReplicaChange {
             reason,
-            partition_epoch: (reason != MoveReason::Asked).then_some(epoch),
+            partition_epoch: (reason != MoveReason::Requested).then_some(epoch),
             ..ReplicaChange::asked(partition.id, Some(nodes.collect()))
         });
 

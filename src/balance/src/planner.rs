@@ -149,7 +149,7 @@ impl Planner {
         let emptied = image
             .brokers()
             .values()
-            .filter(|broker| broker.mark == BrokerMark::Leaves && !has_replica(broker.node));
+            .filter(|broker| broker.mark == BrokerMark::Leaving && !has_replica(broker.node));
         Plan {
             changes: layout.changes,
             emptied_brokers: emptied.map(|broker| (broker.node, broker.epoch)).collect(),

@@ -90,8 +90,8 @@ impl Layout<'_> {
         let mut replaced_nodes = registration
             .removing
             .iter()
-            .filter(|node| moving.before.contains(node));
-        moving.before.contains(&node)
+            .filter(|node| moving.original.contains(node));
+        moving.original.contains(&node)
             && is_healthy(&node)
             && !registration.adding.is_empty()
             && replaced_nodes.all(is_healthy)
@@ -100,7 +100,7 @@ impl Layout<'_> {
     fn cancel(&mut self, partition_index: usize) {
         let original =
             self.indexes_of(self.partitions[partition_index].registration.nodes_before());
-        self.set_target(partition_index, original, MoveReason::Cancelled);
+        self.set_target(partition_index, original, MoveReason::Canceled);
     }
 
     /// Replaces each broker that must leave a partition, if there is a replacement for it. Returns whether any replacement

@@ -59,7 +59,7 @@ pub fn with_factor(
                 ))
             })?);
         }
-        layout.set_target(partition_index, target, MoveReason::Asked);
+        layout.set_target(partition_index, target, MoveReason::Requested);
     }
     Ok(layout.changes)
 }
@@ -99,7 +99,7 @@ pub fn check_room(
             }
         }
 
-        layout.set_target(partition_index, target, MoveReason::Asked);
+        layout.set_target(partition_index, target, MoveReason::Requested);
         None
     };
     changes.iter().map(check).collect()

@@ -98,7 +98,7 @@ impl Cluster {
         };
         match self.image.apply(&envelope, at).outcomes.remove(0) {
             Outcome::Refused(refusal) => panic!("{refusal:?}"),
-            Outcome::Judged { refused } => assert_eq!(refused, []),
+            Outcome::ItemResults { refused } => assert_eq!(refused, []),
             _ => {}
         }
     }
@@ -192,7 +192,7 @@ impl Cluster {
             .nodes()
             .filter(|node| now.isr.contains(node) || joins(node));
         let leader = now.leader.unwrap();
-        self.copies += now.copies.iter().filter(|node| joins(node)).count();
+        self.copies += now.incomplete.iter().filter(|node| joins(node)).count();
         self.run(Command::AlterPartition(AlterPartition {
             partition: id,
             leader,
@@ -386,7 +386,7 @@ fn nothing_is_copied_in_an_outage_until_a_person_removes_a_broker() {
         "{why}"
     );
     assert_eq!(cluster.copies, 0);
-    cluster.mark(1, BrokerMark::Leaves);
+    cluster.mark(1, BrokerMark::Leaving);
     assert_eq!(cluster.pass(1).emptied_brokers[0].0.get(), 1);
     assert_eq!((cluster.replicas_on(4), cluster.replicas_on(5)), (3, 3));
 
@@ -402,7 +402,7 @@ fn a_drain_moves_what_it_can_and_names_the_rest() {
     let mut cluster = Cluster::new(&[""; 3]);
     cluster.create_on_three(1);
     cluster.create(2, 200, |_| vec![3, 1]);
-    cluster.mark(3, BrokerMark::Drains);
+    cluster.mark(3, BrokerMark::Draining);
     cluster.pass(3);
     assert_eq!(cluster.replicas_on(3), 1);
     let too_few = Obstacle::TooFewBrokers {
@@ -414,7 +414,7 @@ fn a_drain_moves_what_it_can_and_names_the_rest() {
     let mut large = Cluster::new(&[""; 2]);
     (large.bytes, large.used) = (60 * GB, [(2, 50 * GB)].into());
     large.create(1, 1, |_| vec![1]);
-    large.mark(1, BrokerMark::Drains);
+    large.mark(1, BrokerMark::Draining);
     large.pass(3);
     assert_eq!(large.obstacles(1), [(P0, Obstacle::NoEligibleBroker)]);
 }
@@ -429,14 +429,14 @@ fn a_broker_refills_at_once_after_a_drain_or_a_replacement() {
         assert!(share >= 27, "{share}");
 
         if is_drained {
-            cluster.mark(4, BrokerMark::Drains);
+            cluster.mark(4, BrokerMark::Draining);
         } else {
             cluster.set_up(4, false);
         }
         cluster.pass(20);
         assert_eq!(cluster.replicas_on(4), 0);
 
-        cluster.mark(4, BrokerMark::Stays);
+        cluster.mark(4, BrokerMark::Unmarked);
         cluster.set_up(4, true);
         let plan = cluster.pass(5);
         assert_eq!(cluster.replicas_on(4), share);
@@ -471,7 +471,7 @@ fn a_plan_without_changes_says_why() {
     };
     assert_eq!(full.pass(2).findings, std::slice::from_ref(&full_disk));
 
-    full.mark(3, BrokerMark::Drains);
+    full.mark(3, BrokerMark::Draining);
     let stranded = Finding::CannotLeave {
         node: NodeId::new(3),
         replicas: 1,
@@ -494,7 +494,7 @@ fn copies_without_a_leader_hold_up_no_repair() {
         .collect();
     cluster.run(Command::AlterReplicas { changes });
     cluster.set_up(3, false);
-    cluster.mark(3, BrokerMark::Leaves);
+    cluster.mark(3, BrokerMark::Leaving);
     assert_eq!(cluster.plan().changes[0].partition, P0);
 }
 
@@ -504,11 +504,11 @@ fn a_persons_move_is_changed_only_if_its_target_is_dead() {
     cluster.create_on_three(1);
     let changes = vec![ReplicaChange::asked(P0, Some(nodes(&[1, 2, 4])))];
     cluster.run(Command::AlterReplicas { changes });
-    cluster.mark(3, BrokerMark::Drains);
-    cluster.mark(2, BrokerMark::Drains);
+    cluster.mark(3, BrokerMark::Draining);
+    cluster.mark(2, BrokerMark::Draining);
     assert_eq!(cluster.plan().changes, []);
     assert_eq!(cluster.obstacles(2), [(P0, Obstacle::ManualMove)]);
-    cluster.mark(2, BrokerMark::Stays);
+    cluster.mark(2, BrokerMark::Unmarked);
     cluster.set_up(4, false);
     cluster.pass(16);
     assert!(
@@ -527,14 +527,14 @@ fn a_move_stays_a_persons_when_it_is_mended_and_becomes_one_when_asked_for() {
     cluster.create_on_three(1);
     let is_asked = |it: &Cluster| it.image.partition(&P0).unwrap().has_asked_move();
     cluster.set_up(3, false);
-    cluster.mark(3, BrokerMark::Drains);
+    cluster.mark(3, BrokerMark::Draining);
     let target = cluster.plan().changes.remove(0).target;
     assert!(!is_asked(&cluster));
     let changes = vec![ReplicaChange::asked(P0, target)];
     cluster.run(Command::AlterReplicas { changes });
     assert!(is_asked(&cluster));
     cluster.set_up(2, false);
-    cluster.mark(2, BrokerMark::Drains);
+    cluster.mark(2, BrokerMark::Draining);
     assert_eq!(cluster.plan().changes.len(), 1);
     assert!(is_asked(&cluster));
 }
@@ -606,7 +606,7 @@ fn a_run_for_a_thousand_brokers_makes_a_bounded_number_of_changes() {
     cluster.report();
     cluster.report();
     for (drained, changes) in [(0, 256), (10, 1_000)] {
-        (1..=drained).for_each(|id| cluster.mark(id, BrokerMark::Drains));
+        (1..=drained).for_each(|id| cluster.mark(id, BrokerMark::Draining));
         let plan = cluster
             .planner
             .plan(&cluster.image, cluster.now, cluster.wall());

@@ -48,7 +48,7 @@ pub fn vote_candidates(image: &MetadataImage, voters: &BTreeSet<NodeId>) -> Vec<
 
 fn is_leaving(image: &MetadataImage, node: NodeId) -> bool {
     let broker = image.broker(node);
-    broker.is_some_and(|broker| broker.mark == BrokerMark::Leaves)
+    broker.is_some_and(|broker| broker.mark == BrokerMark::Leaving)
 }
 
 /// Chooses the observer that takes over the vote of `old`. Other voters may be down only if they are leaving or in

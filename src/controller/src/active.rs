@@ -308,7 +308,7 @@ impl Controller {
             // proposal, so that it continues to reject them (M33).
             Action::Propose {
                 node,
-                command: Command::CountUptime,
+                command: Command::AdvanceUptime,
             } if self.quorum.accidental_cluster().is_some() => {
                 let _ = results.send(TaskResult::Proposed(node));
             }

@@ -178,7 +178,7 @@ async fn propose(quorum: &QuorumHandle, term: Term, plan: &Plan) {
     let emptied = plan.emptied_brokers.iter().copied();
     let non_voters = emptied.filter(|(node, _)| !voters.contains(node));
     let mut commands: Vec<_> = non_voters
-        .map(|(node, epoch)| Command::ForgetBroker { node, epoch })
+        .map(|(node, epoch)| Command::UnregisterBroker { node, epoch })
         .collect();
     if !plan.changes.is_empty() {
         let changes = plan.changes.clone();

@@ -129,7 +129,7 @@ impl Gateway {
         let brokers = image
             .brokers()
             .values()
-            .filter(|broker| broker.mark != BrokerMark::Leaves);
+            .filter(|broker| broker.mark != BrokerMark::Leaving);
         let count = u32::try_from(brokers.count()).unwrap_or(u32::MAX);
         self.config().replication_factor.min(count).max(1)
     }

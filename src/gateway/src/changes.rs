@@ -214,7 +214,7 @@ impl Caller {
                 .collect();
 
             let command = Command::AlterSecurity { changes: batch };
-            if let Outcome::Judged { refused } = self
+            if let Outcome::ItemResults { refused } = self
                 .propose_with_requester(command, DECISION_TIMEOUT)
                 .await?
             {

@@ -205,7 +205,7 @@ impl<'a> Groups<'a> {
         let image = self.caller.metadata();
         let members = image.consumer_members(&heartbeat.group);
         let member = members.and_then(|members| members.members.get(&heartbeat.member));
-        let is_joining = heartbeat.epoch == GroupEpoch::ZERO && heartbeat.leave == Leave::No;
+        let is_joining = heartbeat.epoch == GroupEpoch::ZERO && heartbeat.leave == Leave::None;
         for topic in &profile.topics {
             let resource = Resource::topic(topic.as_str());
             if profile.protocol.is_grpc() {

@@ -227,7 +227,7 @@ impl<'a> Replicas<'a> {
                     .map(|index| changes[*index].clone())
                     .collect(),
             };
-            if let Outcome::Judged { refused } = self
+            if let Outcome::ItemResults { refused } = self
                 .caller
                 .propose(
                     Operation::Alter,
@@ -381,7 +381,7 @@ impl<'a> Replicas<'a> {
                 .propose(
                     Operation::Alter,
                     Resource::CLUSTER,
-                    Command::ElectCopy { partition, node },
+                    Command::ElectUncleanLeader { partition, node },
                     DECISION_TIMEOUT,
                 )
                 .await

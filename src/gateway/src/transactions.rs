@@ -124,7 +124,7 @@ impl<'a> Transactions<'a> {
         change: TransactionChange,
     ) -> Result<TransactionKey, RequestError> {
         match self.change_transaction(change).await? {
-            TransactionResult::Done(key) | TransactionResult::Repeated(key) => Ok(key),
+            TransactionResult::Done(key) | TransactionResult::Duplicate(key) => Ok(key),
             TransactionResult::OffsetsRefused(code) | TransactionResult::Refused(code) => {
                 let why = format!(
                     "the transaction was aborted because the group rejected its offsets with {code}; rejoin the group"
@@ -207,7 +207,7 @@ impl<'a> Transactions<'a> {
             name,
             timeout_ms,
             client,
-            from: None,
+            previous_key: None,
             live_index: None,
             node: None,
             tenant: self.caller.tenant(),
@@ -233,7 +233,7 @@ impl<'a> Transactions<'a> {
     ) -> Result<TransactionKey, RequestError> {
         let id = self.authorize(Operation::Write, name).await?;
         let init = InitTransactions {
-            from,
+            previous_key: from,
             live_index: from.is_none().then_some(live_index),
             ..self.init_command(id, timeout_ms)?
         };

@@ -128,7 +128,7 @@ impl Completion {
     /// request of a member that has sent no full one, which makes clients send everything (G2).
     pub fn on_request(&mut self, request: PartialHeartbeat) -> Result<(), GroupError> {
         self.leave = request.leave;
-        if request.leave != Leave::No {
+        if request.leave != Leave::None {
             return Ok(());
         }
 
@@ -199,7 +199,7 @@ impl Completion {
             wait: Duration::ZERO,
             tenant: sender.tenant,
         };
-        if self.leave != Leave::No {
+        if self.leave != Leave::None {
             heartbeat.epoch = self.answer_epoch;
             return heartbeat;
         }

@@ -45,12 +45,12 @@ pub enum ProposalResult {
 pub enum Leave {
     /// The member stays.
     #[default]
-    No,
+    None,
     /// The member leaves the group permanently.
-    ForGood,
+    Permanent,
     /// A static member stops and will return under its instance ID. It keeps its partitions until its session times out
-    /// (KIP-345). For a dynamic member, this is the same as [`Leave::ForGood`].
-    ForNow,
+    /// (KIP-345). For a dynamic member, this is the same as [`Leave::Permanent`].
+    Temporary,
 }
 
 /// A member's heartbeat (KIP-848).

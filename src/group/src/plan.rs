@@ -69,7 +69,7 @@ pub fn next_change(
         _ => &empty,
     };
 
-    let gone: Vec<MemberId> = current
+    let removed_members: Vec<MemberId> = current
         .members
         .keys()
         .filter(|id| pending.removed.contains(*id))
@@ -85,7 +85,7 @@ pub fn next_change(
     let mut budget = CHANGE_BYTES;
     let mut members = next_members(current, pending, &mut budget);
     members.retain(|_, member| member.profile.is_worker == is_queue);
-    inherit(current, &gone, &mut members);
+    inherit(current, &removed_members, &mut members);
     let topics = topics_of(image, &members);
     let assignor = preferred_assignor(members.values().map(|member| member.profile));
     let target = if is_queue {
@@ -123,8 +123,8 @@ pub fn next_change(
         .filter_map(|change| fit(change, &mut budget));
     let members: Vec<MemberChange> = changes.filter(has_effect).collect();
     let version = group.map(|group| group.version());
-    (!gone.is_empty() || !members.is_empty()).then(|| AlterGroup {
-        gone,
+    (!removed_members.is_empty() || !members.is_empty()).then(|| AlterGroup {
+        removed_members,
         members,
         is_queue,
         ..AlterGroup::of(id.clone(), image.coordinator(id).epoch, version)
@@ -138,7 +138,7 @@ pub(crate) fn without_growth(mut change: AlterGroup) -> Option<AlterGroup> {
         member.assign.clear();
     }
     change.members.retain(has_effect);
-    (!change.gone.is_empty() || !change.members.is_empty()).then_some(change)
+    (!change.removed_members.is_empty() || !change.members.is_empty()).then_some(change)
 }
 
 /// Truncates a change to the remaining `budget` of bytes. Released partitions are always kept, because the same change may

@@ -231,7 +231,7 @@ impl GroupSessions {
     /// Adds the contents of a heartbeat to the pending changes: a changed profile, whether the member is away, the
     /// partitions in use, and the released partitions.
     pub(crate) fn add_reported_changes(&mut self, member: &Member, mut heartbeat: Heartbeat) {
-        let is_away = heartbeat.leave == Leave::ForNow;
+        let is_away = heartbeat.leave == Leave::Temporary;
         let only_extends_session =
             heartbeat.profile.is_none() && !is_away && !member.profile.protocol.is_grpc();
         if only_extends_session {

@@ -230,7 +230,7 @@ impl World {
     }
 
     fn report_outcome(&mut self, node: NodeId, id: ProposalId, outcome: Outcome) {
-        let Outcome::Judged { refused } = outcome else {
+        let Outcome::ItemResults { refused } = outcome else {
             panic!("{outcome:?}")
         };
         let result = match refused.first() {
@@ -272,7 +272,7 @@ impl World {
                 .map(|client| client.in_use.clone())
                 .unwrap_or_default(),
             profile: Some(profile()),
-            leave: Leave::No,
+            leave: Leave::None,
             wait: Duration::ZERO,
             tenant: Tenant::Privileged,
         }

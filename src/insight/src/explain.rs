@@ -227,7 +227,7 @@ fn unclean_election_advice(
     partition: PartitionId,
 ) -> Option<String> {
     let node = registration
-        .copies
+        .incomplete
         .iter()
         .find(|node| image.is_active(**node))?;
     Some(format!(

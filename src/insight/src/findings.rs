@@ -71,11 +71,11 @@ pub struct Finding {
     /// The transaction to abort in order to solve the problem.
     pub transaction: Option<TransactionKey>,
     /// The problem, as a short sentence without a final period.
-    pub what: String,
+    pub summary: String,
     /// When the problem started, if known.
     pub since: Option<Timestamp>,
     /// The cause and the consequences, in complete sentences.
-    pub why: String,
+    pub details: String,
     /// What to do, in complete sentences.
     pub advice: String,
 }
@@ -99,8 +99,8 @@ impl Evidence<'_> {
         &mut self,
         severity: Severity,
         subject: Subject,
-        what: String,
-        why: String,
+        summary: String,
+        details: String,
         advice: &str,
     ) -> &mut Finding {
         let index = self.findings.len();
@@ -109,9 +109,9 @@ impl Evidence<'_> {
             subject,
             other_nodes: Vec::new(),
             transaction: None,
-            what,
+            summary,
             since: None,
-            why,
+            details,
             advice: advice.to_owned(),
         });
         &mut self.findings[index]
@@ -379,7 +379,7 @@ impl Evidence<'_> {
             let advice = "The partition's events list the lost offsets.";
             let headline = match &loss.subject {
                 Subject::Topic(topic) => format!("Records of {topic} were lost"),
-                _ => loss.what,
+                _ => loss.summary,
             };
             let finding = self.add(
                 Severity::Critical,
@@ -514,7 +514,7 @@ impl Insight {
             let age = duration(Duration::from_secs(behind as u64));
             let growth = with_commas(growth.ceil() as u64);
 
-            let (what, state, advice) = if image.group(&group)?.is_queue {
+            let (summary, state, advice) = if image.group(&group)?.is_queue {
                 (
                     format!("Queue {group} is falling behind"),
                     format!("The queue is {lag} behind, and records have been waiting for a worker for {age}."),
@@ -529,9 +529,9 @@ impl Insight {
             };
             Some(Finding {
                 severity: Severity::Warning,
-                what,
+                summary,
                 since: None,
-                why: format!("{state} The lag is growing by {growth} per second."),
+                details: format!("{state} The lag is growing by {growth} per second."),
                 advice: advice.to_owned(),
                 subject: Subject::Group(group),
                 other_nodes: Vec::new(),

@@ -77,9 +77,9 @@ pub struct Incident {
     /// What it is about.
     pub subject: Subject,
     /// What happened, as a short sentence without a final period.
-    pub what: String,
+    pub summary: String,
     /// The cause in complete sentences, if known.
-    pub why: String,
+    pub details: String,
     /// The number of its events.
     pub events: u32,
     /// The number of leader elections.
@@ -127,9 +127,9 @@ fn headline(event: &ClusterEvent) -> Option<String> {
         EventKind::SecurityChanged(_) => "Security settings were changed".to_owned(),
         EventKind::FeatureLevelRaised(level) => format!("The feature level was raised to {level}"),
         EventKind::BrokerMarked(mark) => match mark {
-            BrokerMark::Stays => format!("Node {name} accepts replicas again"),
-            BrokerMark::Drains => format!("Node {name} started draining"),
-            BrokerMark::Leaves => format!("Node {name} is leaving the cluster"),
+            BrokerMark::Unmarked => format!("Node {name} accepts replicas again"),
+            BrokerMark::Draining => format!("Node {name} started draining"),
+            BrokerMark::Leaving => format!("Node {name} is leaving the cluster"),
         },
         EventKind::BrokerRemoved => format!("Node {name} was removed"),
         EventKind::ClusterAltered(_) => "Cluster settings were changed".to_owned(),
@@ -180,13 +180,13 @@ fn classify(event: &ClusterEvent) -> (IncidentKind, Subject) {
                 MoveReason::Drain(node) | MoveReason::Replace(node) | MoveReason::Disk(node) => {
                     Subject::Node(node)
                 }
-                MoveReason::Asked => subject,
-                MoveReason::Racks | MoveReason::Balance | MoveReason::Cancelled => Subject::Cluster,
+                MoveReason::Requested => subject,
+                MoveReason::Racks | MoveReason::Balance | MoveReason::Canceled => Subject::Cluster,
             };
             (IncidentKind::Move(reason), subject)
         }
-        (EventKind::MoveBegun(..) | EventKind::MoveCancelled(_), None) => {
-            (IncidentKind::Move(MoveReason::Asked), subject)
+        (EventKind::MoveStarted(..) | EventKind::MoveCanceled(_), None) => {
+            (IncidentKind::Move(MoveReason::Requested), subject)
         }
         (_, Some(BrokerChange::Left(node))) => (IncidentKind::Left, Subject::Node(node)),
         (_, Some(BrokerChange::Returned(node))) => (IncidentKind::Returned, Subject::Node(node)),
@@ -216,8 +216,8 @@ impl Incident {
             last: event.index,
             began: event.time,
             ended: event.time,
-            what: fallback_headline(kind, &subject),
-            why: String::new(),
+            summary: fallback_headline(kind, &subject),
+            details: String::new(),
             kind,
             subject,
             events: 0,
@@ -238,16 +238,16 @@ impl Incident {
                 self.elections += 1;
             }
             EventKind::PartitionOffline(..) => self.offline += 1,
-            EventKind::MoveBegun(..) => self.moves_started += 1,
-            EventKind::MoveEnded(_) => self.moves_finished += 1,
+            EventKind::MoveStarted(..) => self.moves_started += 1,
+            EventKind::MoveCompleted(_) => self.moves_finished += 1,
             _ => {}
         }
 
         // A graceful shutdown ends with the node being fenced, which must not replace the headline "was stopped".
-        let has_cause = self.kind == IncidentKind::Left && !self.why.is_empty();
+        let has_cause = self.kind == IncidentKind::Left && !self.details.is_empty();
         if !has_cause && let Some(what) = headline(event) {
-            self.what = what;
-            self.why = match &event.kind {
+            self.summary = what;
+            self.details = match &event.kind {
                 EventKind::TopicCreated(partitions) => {
                     sentence(&counted(u64::from(*partitions), "partition", "partitions"))
                 }
@@ -264,10 +264,10 @@ impl Incident {
 
             // The cause of a restart is its headline with more detail, as in "Node 1 restarted after a clean shutdown".
             if matches!(event.kind, EventKind::BrokerRegistered(_))
-                && self.why.starts_with(&self.what)
+                && self.details.starts_with(&self.summary)
             {
-                self.what = self.why.trim_end_matches('.').to_owned();
-                self.why.clear();
+                self.summary = self.details.trim_end_matches('.').to_owned();
+                self.details.clear();
             }
         }
     }
@@ -293,7 +293,7 @@ impl Incident {
     /// Whether something stopped working.
     pub fn is_bad(&self) -> bool {
         match self.kind {
-            IncidentKind::Left => !self.what.ends_with("was stopped") || self.offline > 0,
+            IncidentKind::Left => !self.summary.ends_with("was stopped") || self.offline > 0,
             IncidentKind::Loss | IncidentKind::NotInStore | IncidentKind::Outage => true,
             _ => self.offline > 0,
         }
@@ -301,7 +301,7 @@ impl Incident {
 
     /// The cause and the consequences in complete sentences; empty if they are unknown.
     pub fn details(&self) -> String {
-        let mut sentences = vec![self.why.clone()];
+        let mut sentences = vec![self.details.clone()];
         if self.moves_started > 0 || self.moves_finished > 0 {
             let moves = counted(self.moves_started.into(), "move", "moves");
             sentences.push(format!(
@@ -411,8 +411,8 @@ impl Incidents {
             ended: time,
             kind,
             subject: Subject::Cluster,
-            what: what.to_owned(),
-            why: sentence(&why),
+            summary: what.to_owned(),
+            details: sentence(&why),
             events: 1,
             elections: 0,
             offline: 0,
@@ -484,8 +484,8 @@ mod tests {
         });
 
         let incident = incidents.newest_first().next().unwrap();
-        assert_eq!(incident.what, "Topic broker-logs was deleted");
-        assert_eq!(incident.why, "Requested by broker-admin.");
+        assert_eq!(incident.summary, "Topic broker-logs was deleted");
+        assert_eq!(incident.details, "Requested by broker-admin.");
     }
 
     #[test]
@@ -504,7 +504,10 @@ mod tests {
         });
 
         let incident = incidents.newest_first().next().unwrap();
-        assert_eq!(incident.what, "Node 1 restarted without a clean shutdown");
+        assert_eq!(
+            incident.summary,
+            "Node 1 restarted without a clean shutdown"
+        );
         assert_eq!(incident.details(), "");
     }
 
@@ -522,7 +525,7 @@ mod tests {
         incidents.add(&of_node(20, 130, node, EventKind::BrokerFenced));
         let told: Vec<_> = incidents
             .newest_first()
-            .map(|incident| (incident.what.as_str(), incident.events))
+            .map(|incident| (incident.summary.as_str(), incident.events))
             .collect();
         assert_eq!(
             told,
@@ -574,7 +577,7 @@ mod tests {
 
             let newest_first = incidents.newest_first();
             let actual: Vec<_> = newest_first
-                .map(|incident| incident.what.as_str())
+                .map(|incident| incident.summary.as_str())
                 .collect();
             assert_eq!(actual, headlines);
             let containing = incidents
@@ -592,7 +595,7 @@ mod tests {
         incidents.add(&of_node(2, 3, node, EventKind::BrokerFenced));
         let incident = incidents.newest_first().next().unwrap();
         assert_eq!(
-            (incident.what.as_str(), incident.events),
+            (incident.summary.as_str(), incident.events),
             ("Node 2 was stopped", 2)
         );
         assert!(!incident.is_bad());
@@ -617,7 +620,7 @@ mod tests {
             .map(|incident| {
                 (
                     incident.is_bad(),
-                    format!("{}. {}", incident.what, incident.details()),
+                    format!("{}. {}", incident.summary, incident.details()),
                 )
             })
             .collect();
@@ -676,6 +679,6 @@ mod tests {
         }
         assert_eq!(incidents.newest_first().count(), MAX_INCIDENTS);
         let newest = incidents.newest_first().next().unwrap();
-        assert_eq!(newest.what, "The feature level was raised to 1999");
+        assert_eq!(newest.summary, "The feature level was raised to 1999");
     }
 }

@@ -102,7 +102,7 @@ pub struct Drain {
 impl Drain {
     /// Describes the drain in a few words.
     pub fn summary(&self) -> String {
-        let verb = if self.mark == BrokerMark::Leaves {
+        let verb = if self.mark == BrokerMark::Leaving {
             "leaving"
         } else {
             "draining"
@@ -311,7 +311,7 @@ impl Insight {
         let is_vote_moving = voters.len().is_multiple_of(2);
         // Only the active controller knows which of the voters that are down count as dead.
         if is_voter
-            && mark == BrokerMark::Leaves
+            && mark == BrokerMark::Leaving
             && !is_vote_moving
             && let Err(obstacle) = vote_successor(image, &voters, &BTreeSet::new(), node)
         {

@@ -173,14 +173,14 @@ mod tests {
             .map(|(group, partition)| OffsetCommit {
                 group: group.clone(),
                 coordinator_epoch: image.coordinator(group).epoch,
-                by: None,
+                committer: None,
                 offsets: vec![OffsetToCommit {
                     partition,
                     offset: Some(Offset::ZERO.into()),
                     leader_epoch: None,
                     metadata: String::new(),
                 }],
-                arrival: None,
+                arrival_order: None,
                 claim: None,
             });
         let commits = each.collect();

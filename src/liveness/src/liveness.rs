@@ -230,7 +230,7 @@ impl Liveness {
         owners.extend(
             brokers
                 .values()
-                .filter(|broker| !(broker.is_gone() && broker.mark == BrokerMark::Leaves))
+                .filter(|broker| !(broker.is_gone() && broker.mark == BrokerMark::Leaving))
                 .map(|broker| (broker.node, broker.is_gone())),
         );
 
@@ -562,7 +562,7 @@ impl Liveness {
             self.uptime_step_began = now;
             out.push(Action::Propose {
                 node: None,
-                command: Command::CountUptime,
+                command: Command::AdvanceUptime,
             });
         }
     }

@@ -234,7 +234,7 @@ fn a_broker_whose_partitions_do_not_move_is_fenced_within_a_session_and_comes_ba
 fn a_broker_that_does_not_receive_the_metadata_log_is_fenced_until_it_does() {
     let mut controller = Controller::active();
     controller.stuck_at = Some(controller.image.applied().index);
-    apply(&mut controller.image, Command::CountUptime);
+    apply(&mut controller.image, Command::AdvanceUptime);
     let image = Arc::new(controller.image.clone());
     controller.liveness.take_image(image, controller.now);
     let mut fences = Vec::new();
@@ -539,7 +539,7 @@ fn uptime_counts_in_steps_and_a_standstill_counts_as_one() {
             matches!(
                 action,
                 Action::Propose {
-                    command: Command::CountUptime,
+                    command: Command::AdvanceUptime,
                     ..
                 }
             )
@@ -623,7 +623,7 @@ fn the_cluster_goes_by_the_middle_clock_once_most_are_known() {
 
     // That ends when an operator gives them up, as in a recovery.
     for (node, _) in others {
-        let mark = quorate_metadata::BrokerMark::Leaves;
+        let mark = quorate_metadata::BrokerMark::Leaving;
         controller.carry_out(&[Action::Propose {
             node: Some(node),
             command: Command::MarkBroker { node, mark },

@@ -76,13 +76,13 @@ pub struct DamagedReplica {
     /// The partition of the replica.
     pub partition: TopicPartition,
     /// The end of the log before the damage, if known.
-    pub had: Option<Offset>,
+    pub previous_end: Option<Offset>,
     /// Whether the log's directory is missing, so that all records are lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub gone: bool,
+    pub is_missing: bool,
     /// A description of the damage, for display only. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub found: String,
+    pub description: String,
 }
 
 /// A request to register a broker (M14, R9).
@@ -102,7 +102,7 @@ pub struct RegisterBroker {
     /// The highest metadata log index that the directory has recorded (M2). A value lower than the one reported earlier
     /// reveals an older copy of the directory, such as a restored backup. `None` skips that check, because the operator
     /// has declared this copy to be the newest.
-    pub seen: Option<RaftIndex>,
+    pub seen_index: Option<RaftIndex>,
     /// Whether the directory was rejected as an older copy and has been given a new ID. It has records, but may lack
     /// the most recent ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -147,7 +147,7 @@ impl RegisterBroker {
             incarnation,
             boot: BootId::from_bytes([1; 16]),
             clean_epoch: None,
-            seen: None,
+            seen_index: None,
             was_older_copy: false,
             damaged: Vec::new(),
             recovered_logs: 0,
@@ -313,13 +313,13 @@ pub enum Command {
     },
     /// Records the highest metadata log index that a broker has durably noted in its data directory. The cluster uses it to
     /// detect a directory that was restored from a backup (M2, R9).
-    NoteSeen {
+    ReportSeenIndex {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
         epoch: BrokerEpoch,
         /// The highest index of the metadata log that the directory has seen.
-        seen: RaftIndex,
+        seen_index: RaftIndex,
     },
     /// Removes a broker from the ISRs and elects new leaders for its partitions, because it is considered failed (R8).
     FenceBroker {
@@ -365,10 +365,10 @@ pub enum Command {
         broker_epoch: BrokerEpoch,
         /// A description of the damage, for display only.
         #[serde(default, skip_serializing_if = "String::is_empty")]
-        found: String,
+        description: String,
         /// The log end offset before the replica truncates the damaged part.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        had: Option<Offset>,
+        previous_end: Option<Offset>,
     },
     /// Reports the offsets that were lost in an unclean election (R7).
     ReportDataLoss(ReportDataLoss),
@@ -440,11 +440,11 @@ pub enum Command {
         /// The new state, or the repair.
         report: DiskReport,
         /// The details, for display only.
-        why: String,
+        details: String,
     },
     /// Adds one [`crate::ClusterUptime::STEP`] to the cluster's uptime. Proposed by the active
     /// controller.
-    CountUptime,
+    AdvanceUptime,
     /// Changes users, ACLs, quotas or the security mode. A refused change does not affect the others.
     AlterSecurity {
         /// The changes, in order.
@@ -453,7 +453,7 @@ pub enum Command {
     /// Names the client that requested the following commands of the envelope.
     RequestedBy {
         /// The client's name and address, for display only.
-        who: String,
+        client: String,
     },
     /// Initializes transactional producers and changes their transactions. A refused change does not affect the others.
     AlterTransactions {
@@ -462,11 +462,11 @@ pub enum Command {
     },
     /// Reports that the transactions decided up to a log index are settled on a broker: every partition that it leads has
     /// committed their markers (TX-11). Refused if the leader epoch of any partition has changed since that index.
-    NoteSettled {
+    ReportSettledIndex {
         /// The broker.
         node: NodeId,
         /// The index in the metadata log.
-        settled: RaftIndex,
+        settled_index: RaftIndex,
     },
     /// Starts, redirects or cancels replica moves (OPS-5). A refused change does not affect the others.
     AlterReplicas {
@@ -486,7 +486,7 @@ pub enum Command {
         leader_epoch: LeaderEpoch,
     },
     /// Elects a replica uncleanly at an operator's request, even if it started empty and has never caught up (OPS-8).
-    ElectCopy {
+    ElectUncleanLeader {
         /// A partition without a leader.
         partition: TopicPartition,
         /// The new leader.
@@ -510,7 +510,7 @@ pub enum Command {
     },
     /// Removes a broker that is marked for removal and has no replicas (OPS-43). The proposer must check that the broker
     /// is not a voter of the metadata quorum.
-    ForgetBroker {
+    UnregisterBroker {
         /// The broker.
         node: NodeId,
         /// The broker's epoch.
@@ -576,7 +576,7 @@ pub enum Outcome {
         epoch: ProducerEpoch,
     },
     /// The outcome of a command whose items are validated separately. All items that are not listed were applied.
-    Judged {
+    ItemResults {
         /// The items that were refused.
         refused: Vec<RefusedItem>,
     },

@@ -112,19 +112,19 @@ event_kinds! { subject;
     FalseAlarm = "false-alarm", "{subject} is responding again; for the next ten minutes, it may be \
          unresponsive for twice as long before it is fenced";
     /// A broker has begun a controlled shutdown, and its roles are moved to other brokers.
-    #[serde(rename = "stopping")]
+    #[serde(rename = "shutting-down")]
     BrokerShuttingDown = "broker-shutting-down", "{subject} is shutting down";
     /// A partition has a new leader, or the same one at a new leader epoch.
-    #[serde(rename = "led")]
+    #[serde(rename = "elected")]
     LeaderElected(leader: NodeId, epoch: LeaderEpoch, isr: Box<[NodeId]>) = "leader-elected",
         "{subject}: node {leader} leads at epoch {epoch}, in sync: {}", node_list(isr);
     /// A partition has a new leader that may lack acknowledged records (R7).
-    #[serde(rename = "unclean-led")]
+    #[serde(rename = "unclean-elected")]
     UncleanLeaderElected(leader: NodeId, epoch: LeaderEpoch) = "unclean-leader-elected",
         "{subject}: node {leader} leads at epoch {epoch} after an unclean election, so acknowledged records \
          may be lost";
     /// The unclean election at `epoch` has lost some or all records in the range `from..to`.
-    #[serde(rename = "lost")]
+
     DataLost(epoch: LeaderEpoch, from: Offset, to: Offset) = "data-lost",
         "{subject}: the unclean election at epoch {epoch} lost records at offsets {from} to {}",
         to.get().saturating_sub(1);
@@ -171,12 +171,12 @@ event_kinds! { subject;
     #[serde(rename = "repaired")]
     DiskRepaired = "disk-repaired", "damaged records on the disk of {subject} were repaired";
     /// A move of a partition's replicas has started, or has a new target.
-    MoveBegun(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-begun",
+    MoveStarted(before: Box<[NodeId]>, target: Box<[NodeId]>) = "move-started",
         "{subject} is moving from {} to {}", node_list(before), node_list(target);
     /// A move was canceled, so the partition returns to its original replicas.
-    MoveCancelled(before: Box<[NodeId]>) = "move-cancelled", "{subject} is moving back to {}", node_list(before);
+    MoveCanceled(before: Box<[NodeId]>) = "move-canceled", "{subject} is moving back to {}", node_list(before);
     /// A move has completed, so the partition has exactly the replicas of its target.
-    MoveEnded(replicas: Box<[NodeId]>) = "move-ended", "{subject} finished moving to {}", node_list(replicas);
+    MoveCompleted(replicas: Box<[NodeId]>) = "move-completed", "{subject} finished moving to {}", node_list(replicas);
     /// A broker was marked to be drained or removed, or the mark was cleared.
     BrokerMarked(mark: BrokerMark) = "broker-marked", "{subject} {}", mark_change(*mark);
     /// A broker is no longer part of the cluster.
@@ -189,9 +189,9 @@ event_kinds! { subject;
 
 fn mark_change(mark: BrokerMark) -> &'static str {
     match mark {
-        BrokerMark::Stays => "accepts replicas again",
-        BrokerMark::Drains => "is draining",
-        BrokerMark::Leaves => "is leaving the cluster",
+        BrokerMark::Unmarked => "accepts replicas again",
+        BrokerMark::Draining => "is draining",
+        BrokerMark::Leaving => "is leaving the cluster",
     }
 }
 

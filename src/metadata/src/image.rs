@@ -63,7 +63,7 @@ pub struct MetadataImage {
     /// The leader epoch at which a new partition starts. Each recovery raises it (OPS-33).
     pub(crate) first_epoch: LeaderEpoch,
     pub(crate) feature_level: u32,
-    pub(crate) upgrade_began: Option<Timestamp>,
+    pub(crate) upgrade_started_at: Option<Timestamp>,
     pub(crate) brokers: OrdMap<NodeId, Broker>,
     pub(crate) topics: OrdMap<TopicId, Topic>,
     pub(crate) topic_ids: OrdMap<TopicName, TopicId>,
@@ -110,7 +110,7 @@ impl MetadataImage {
             former_clusters: Arc::default(),
             first_epoch: LeaderEpoch::ZERO,
             feature_level: FIRST_LEVEL,
-            upgrade_began: None,
+            upgrade_started_at: None,
             brokers: OrdMap::new(),
             topics: OrdMap::new(),
             topic_ids: OrdMap::new(),
@@ -161,8 +161,8 @@ impl MetadataImage {
 
     /// The time since which some broker has supported a higher feature level than the cluster's, or `None` if none does
     /// (OPS-24). The time is from a proposer's clock, so use it only to inform operators.
-    pub fn upgrade_began(&self) -> Option<Timestamp> {
-        self.upgrade_began
+    pub fn upgrade_started_at(&self) -> Option<Timestamp> {
+        self.upgrade_started_at
     }
 
     /// The users, ACLs, quotas and security mode. Successive images share the `Arc` until one of them changes.

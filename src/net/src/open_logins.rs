@@ -72,7 +72,9 @@ impl OpenLogins {
         let id = table.next_id;
         table.next_id += 1;
         table.logins.insert(id, watched);
-        table.expirations.extend(login.ends.map(|end| (end, id)));
+        table
+            .expirations
+            .extend(login.expires_at.map(|end| (end, id)));
 
         LoginWatch {
             logins: self.clone(),
@@ -168,7 +170,7 @@ impl Drop for LoginWatch {
     fn drop(&mut self) {
         let mut table = self.logins.table.lock();
         table.logins.remove(&self.id);
-        if let Some(end) = self.login.ends {
+        if let Some(end) = self.login.expires_at {
             table.expirations.remove(&(end, self.id));
         }
     }
@@ -195,7 +197,7 @@ mod tests {
 
     fn login_until(millis: i64) -> Arc<Login> {
         Arc::new(Login {
-            ends: Some(Timestamp::from_millis(millis)),
+            expires_at: Some(Timestamp::from_millis(millis)),
             ..Login::anonymous(HOST, true, true)
         })
     }

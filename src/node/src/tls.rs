@@ -237,7 +237,7 @@ impl TlsManager {
             .extend(recent.map(|(host, failure)| SeenRefusal {
                 principal: String::new(),
                 host: host.to_string(),
-                why: failure.why,
+                reason: failure.why,
                 is_trial: false,
                 count: failure.count,
                 last_seen_at: failure.last,

@@ -337,7 +337,7 @@ fn print_directory(global: &Global, directory: &Path, temporary: bool, logs: boo
         "kept"
     };
     if global.output == OutputFormat::Json {
-        return output::json_line(&json!({ "data": directory, "data_is": retention }));
+        return output::json_line(&json!({ "data": directory, "data_retention": retention }));
     }
 
     let log_note = if logs {

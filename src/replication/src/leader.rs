@@ -532,7 +532,7 @@ impl ReplicaLeader {
         // A copy skips the records that are in the object store (TS-17).
         let remote_end = self.view.remote_end();
         let can_skip = subscribe.fetch_offset < remote_end
-            && registration.copies.contains(&from)
+            && registration.incomplete.contains(&from)
             && !may_be_in_isr;
         let history =
             match find_divergence(subscribe, log.epochs(), log.start().batch, log.log_end()) {

@@ -72,7 +72,7 @@ impl Settlement {
         let all_committed = self.waiting.iter().all(|(id, end)| {
             replica_of(id).is_some_and(|replica| replica.log().high_watermark() >= *end)
         });
-        all_committed.then_some(Command::NoteSettled {
+        all_committed.then_some(Command::ReportSettledIndex {
             node: self.me,
             settled: self.applied,
         })

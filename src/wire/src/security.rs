@@ -242,7 +242,7 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
     let refusals = report.refusals.into_iter().map(|refusal| v1::SeenRefusal {
         principal: refusal.principal,
         host: refusal.host,
-        why: refusal.why,
+        reason: refusal.reason,
         trial: refusal.is_trial,
         count: refusal.count,
         last_ms: refusal.last_seen_at.millis(),
@@ -252,11 +252,11 @@ pub fn security_report_to_proto(node: NodeId, report: SecurityReport) -> v1::Nod
         node_id: node.get(),
         certificate: report.certificate.map(|certificate| v1::NodeCertificate {
             name: certificate.name,
-            ends_ms: certificate.expires_at.millis(),
+            expires_ms: certificate.expires_at.millis(),
             fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,
-        unreached: report
+        unreachable_nodes: report
             .unreached
             .into_iter()
             .map(|(other, why)| (other.get(), why))
@@ -278,13 +278,13 @@ pub fn security_report_from_proto(report: v1::NodeSecurity) -> SecurityReport {
     let refusals = report.refusals.into_iter().map(|refusal| SeenRefusal {
         principal: refusal.principal,
         host: refusal.host,
-        why: refusal.why,
+        reason: refusal.reason,
         is_trial: refusal.trial,
         count: refusal.count,
         last_seen_at: Timestamp::from_millis(refusal.last_ms),
     });
     let mut unreached: Vec<_> = report
-        .unreached
+        .unreachable_nodes
         .into_iter()
         .map(|(other, why)| (NodeId::new(other), why))
         .collect();
@@ -293,7 +293,7 @@ pub fn security_report_from_proto(report: v1::NodeSecurity) -> SecurityReport {
     SecurityReport {
         certificate: report.certificate.map(|certificate| CertificateReport {
             name: certificate.name,
-            expires_at: Timestamp::from_millis(certificate.ends_ms),
+            expires_at: Timestamp::from_millis(certificate.expires_ms),
             fingerprint: certificate.fingerprint,
         }),
         problems: report.problems,

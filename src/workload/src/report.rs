@@ -36,7 +36,7 @@ pub struct Report {
     pub behind_ms: Option<f64>,
     /// How long the load generator waited for space in the producer's buffer or for its in-flight
     /// limit, summed over all producers.
-    pub waited_for_room_ms: f64,
+    pub buffer_wait_ms: f64,
     /// Whether the load was stopped early.
     pub stopped_early: bool,
     /// CPU time of this process in the measured part.
@@ -89,7 +89,7 @@ pub struct FailoverReport {
     /// records that are duplicated, invented or out of order.
     pub violations: u64,
     /// The first few violations in full.
-    pub violations_seen: Vec<String>,
+    pub first_violations: Vec<String>,
     /// The number of acknowledged records that were checked.
     pub checked: u64,
 }
@@ -206,7 +206,7 @@ mod tests {
             "records_per_second",
             "seconds",
             "stopped_early",
-            "waited_for_room_ms",
+            "buffer_wait_ms",
             "warm_up_records",
         ];
         let mut report = Report::default();
@@ -220,7 +220,7 @@ mod tests {
             "kills_missing",
             "leader_changes",
             "violations",
-            "violations_seen",
+            "first_violations",
         ];
         more.extend(of_failover.map(str::to_owned));
         more.sort();

@@ -100,7 +100,7 @@ impl World {
             let latest = self.quorum.latest();
             let is_known = latest
                 .partition(&id)
-                .is_none_or(|it| it.copies.contains(&node) || !it.has_replica(node));
+                .is_none_or(|it| it.incomplete.contains(&node) || !it.has_replica(node));
             if !is_known {
                 let what = format!(
                     "I26 no copy leads: node {node} has started over, and is not listed as a copy"

@@ -129,11 +129,11 @@ impl World {
 
     fn open_replicas(&mut self, node: NodeId, mut process: Process) -> Result<Process, LogError> {
         let mut lost = process.directory_state.hosted();
-        let damaged_replica = |partition, had, gone, found: &str| DamagedReplica {
+        let damaged_replica = |partition, previous_end, is_missing, found: &str| DamagedReplica {
             partition,
-            had,
-            gone,
-            found: found.to_owned(),
+            previous_end,
+            is_missing,
+            description: found.to_owned(),
         };
         for found in process.directory_state.partitions()? {
             let (id, path) = (found.id, found.path);

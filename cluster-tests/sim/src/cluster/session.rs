@@ -35,7 +35,7 @@ impl World {
         Some(RegisterBroker {
             boot: process.directory_state.boot_id(),
             clean_epoch: process.directory_state.clean_shutdown_epoch(),
-            seen: process.directory_state.seen_index_at_open(),
+            seen_index: process.directory_state.seen_index_at_open(),
             was_older_copy: process.directory_state.was_older_copy(),
             damaged: process.damaged.clone(),
             ..RegisterBroker::new(node, state.directory, process.incarnation, endpoint)

@@ -159,7 +159,7 @@ impl World {
         let broker = self.quorum.latest().broker(node);
         let is_detectably_old = |backup: &Backup| {
             broker.is_some_and(|broker| {
-                broker.directory == backup.directory && broker.seen > backup.seen
+                broker.directory == backup.directory && broker.seen_index > backup.seen
             })
         };
         let is_old = state.backup.as_ref().is_some_and(is_detectably_old);

@@ -78,8 +78,8 @@ impl World {
 
         let registration = RegisterBroker {
             boot: BootId::from_bytes([0xdd; 16]),
-            seen: Some(if directory == broker.directory {
-                broker.seen
+            seen_index: Some(if directory == broker.directory {
+                broker.seen_index
             } else {
                 RaftIndex::ZERO
             }),

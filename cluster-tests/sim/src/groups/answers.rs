@@ -182,7 +182,7 @@ impl World {
         }
 
         if !released.is_empty() {
-            self.send_member_heartbeat(slot, Leave::No);
+            self.send_member_heartbeat(slot, Leave::None);
         }
     }
 

@@ -58,13 +58,13 @@ impl World {
         let group = groups.ids[member.group].clone();
         let request = match leave {
             // A static member sends no request when it stops.
-            Leave::ForNow => return,
-            Leave::ForGood => ClassicRequest::Leave {
+            Leave::Temporary => return,
+            Leave::Permanent => ClassicRequest::Leave {
                 group,
                 member: Some(member.core.id().clone()),
                 instance: member.profile.instance.clone(),
             },
-            Leave::No => {
+            Leave::None => {
                 let pending = member.classic.as_ref().and_then(|client| client.pending);
                 if pending.is_some_and(|(_, until)| until > now) {
                     return;
@@ -129,7 +129,7 @@ impl World {
             Err(GroupError::CutOff) => self.switch_node(slot, None),
             Err(error) => self.on_classic_refused(slot, error),
         }
-        self.classic_turn(slot, Leave::No);
+        self.classic_turn(slot, Leave::None);
     }
 
     fn on_classic_refused(&mut self, slot: usize, error: GroupError) {

@@ -16,7 +16,7 @@ pub(crate) fn partition_names<'a>(ids: impl IntoIterator<Item = &'a TopicPartiti
 /// Describes the request of a Kafka consumer.
 pub(crate) fn describe_request(body: &CallBody) -> String {
     match body {
-        CallBody::Consumer(_, request) if request.leave == Leave::No => {
+        CallBody::Consumer(_, request) if request.leave == Leave::None => {
             let is_full = request.rebalance_timeout.is_some();
             let kind = if is_full { "full" } else { "partial" };
             let owned = request.owned.as_ref().map(partition_names);
@@ -38,7 +38,10 @@ pub(crate) fn describe_request(body: &CallBody) -> String {
 
 pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
     let descriptions = changes.iter().map(|alter| {
-        let removals = alter.gone.iter().map(|id| format!(", {id} is removed"));
+        let removals = alter
+            .removed_members
+            .iter()
+            .map(|id| format!(", {id} is removed"));
         let (kind, members) = match &alter.classic {
             Some(ClassicChange::Conversion(members)) => (", conversion", members),
             Some(ClassicChange::Generation(_)) => (", generation", &alter.members),
@@ -78,14 +81,14 @@ pub(crate) fn describe_changes(changes: &[AlterGroup]) -> String {
 
 pub(crate) fn describe_commits(commits: &[OffsetCommit]) -> String {
     let descriptions = commits.iter().map(|commit| {
-        let by = commit.by.as_ref().map_or_else(
+        let by = commit.committer.as_ref().map_or_else(
             || "an operator".to_owned(),
             |by| {
                 format!(
                     "{} at {} #{:?}",
                     by.member,
                     by.epoch,
-                    by.seq.map(|seq| seq.get())
+                    by.sequence.map(|seq| seq.get())
                 )
             },
         );

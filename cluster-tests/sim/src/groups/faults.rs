@@ -87,7 +87,7 @@ impl World {
             }
 
             if member.paused_until <= now {
-                self.send_leave(slot, Leave::ForGood);
+                self.send_leave(slot, Leave::Permanent);
             }
 
             let Some(groups) = &mut self.groups else {

@@ -47,12 +47,14 @@ impl World {
             Some(Ok(accepted)) => accepted,
         };
 
-        let is_unnumbered = by.as_ref().is_some_and(|committer| committer.seq.is_none());
+        let is_unnumbered = by
+            .as_ref()
+            .is_some_and(|committer| committer.sequence.is_none());
         let commit = OffsetCommit {
-            arrival: is_unnumbered.then_some(call.0),
+            arrival_order: is_unnumbered.then_some(call.0),
             group: id,
             coordinator_epoch,
-            by,
+            committer: by,
             offsets,
             claim,
         };

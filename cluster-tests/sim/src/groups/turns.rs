@@ -171,9 +171,9 @@ impl World {
 
         if leaves {
             let leave = if is_temporary {
-                Leave::ForNow
+                Leave::Temporary
             } else {
-                Leave::ForGood
+                Leave::Permanent
             };
             return self.leave(slot, leave);
         }
@@ -188,7 +188,7 @@ impl World {
         if is_kafka {
             self.kafka_turn(slot, commits);
         } else {
-            self.send_member_heartbeat(slot, Leave::No);
+            self.send_member_heartbeat(slot, Leave::None);
         }
 
         self.schedule(
@@ -293,7 +293,7 @@ impl World {
             member: member.core.id().clone(),
             epoch: member.core.epoch(),
             // Kafka's clients do not number their commits.
-            seq: member.classic.is_none().then_some(seq),
+            sequence: member.classic.is_none().then_some(seq),
         };
         self.call_coordinator(slot, CallBody::Commit(Some(by), items));
     }

@@ -80,7 +80,7 @@ impl CommittedOffsets {
         let committed = offsets
             .get(&item.partition)
             .map(|stored| committed_offset(stored.offset));
-        if commit.by.is_some() && committed < Some(offset) {
+        if commit.committer.is_some() && committed < Some(offset) {
             let reason = format!(
                 "{NAME}: {offset} is acknowledged, but the committed offset is {committed:?}"
             );
@@ -136,7 +136,7 @@ impl CommittedOffsets {
     /// acknowledged.
     fn forget_double_resets(&mut self, commits: &[OffsetCommit]) {
         let mut keys = BTreeSet::new();
-        for commit in commits.iter().filter(|commit| commit.by.is_none()) {
+        for commit in commits.iter().filter(|commit| commit.committer.is_none()) {
             for item in &commit.offsets {
                 let key = (commit.group.clone(), item.partition);
                 if !keys.insert(key.clone()) {
@@ -202,7 +202,7 @@ impl CommittedOffsets {
 /// Whether the entry has deleted a group. It may have created another one of that name.
 fn is_deleted(entry: &AppliedEntry<'_>, id: &GroupId) -> bool {
     let group = entry.after.group(id);
-    group.is_none_or(|group| group.born == entry.at.index)
+    group.is_none_or(|group| group.created_index == entry.at.index)
 }
 
 fn is_reset(entry: &AppliedEntry<'_>, id: &GroupId, partition: &TopicPartition) -> bool {
@@ -211,7 +211,7 @@ fn is_reset(entry: &AppliedEntry<'_>, id: &GroupId, partition: &TopicPartition) 
     };
     let resets = commits
         .iter()
-        .filter(|commit| commit.group == *id && commit.by.is_none());
+        .filter(|commit| commit.group == *id && commit.committer.is_none());
     resets
         .flat_map(|commit| &commit.offsets)
         .any(|item| item.partition == *partition)

@@ -165,7 +165,7 @@ impl QueueMetadata {
             name: TransactionalId::new(&number.to_string()).expect("a valid name"),
             timeout_ms: 1_000,
             client: String::new(),
-            from: None,
+            previous_key: None,
             live_index: None,
             node: None,
             tenant: Tenant::Privileged,
@@ -201,6 +201,6 @@ impl QueueMetadata {
         let updates = vec![update];
         let outcome = self.apply(Command::UpdateQueues { updates });
         self.publish(self.latest().leader, self.latest().has_key_order);
-        matches!(outcome, Outcome::Judged { refused } if refused.is_empty())
+        matches!(outcome, Outcome::ItemResults { refused } if refused.is_empty())
     }
 }

@@ -32,7 +32,7 @@ impl World {
             cluster_id: ClusterId::from_bytes([1; 16]),
             level: MIN_LEVEL,
         });
-        self.apply_now(Command::AlterStore(StoreChange::NoteMarker { marker: 1 }));
+        self.apply_now(Command::AlterStore(StoreChange::SetMarker { marker: 1 }));
 
         for node in self.node_ids() {
             let access = Some(StoreAccess {

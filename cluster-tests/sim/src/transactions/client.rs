@@ -81,15 +81,15 @@ impl World {
                 leader_epoch: None,
                 metadata: String::new(),
             };
-            let by = Some(Committer {
+            let committer = Some(Committer {
                 member,
                 epoch,
-                seq: None,
+                sequence: None,
             });
             let offsets = TransactionOffsets {
-                via: None,
+                receiving_node: None,
                 group: pipeline_group(),
-                by,
+                committer,
                 offsets: vec![offset],
                 claim: None,
             };
@@ -106,7 +106,7 @@ impl World {
         let producer = image
             .transactions()
             .producer(named.id)
-            .filter(|producer| producer.named == named);
+            .filter(|producer| producer.client_key == named);
         let writer =
             (client.kind == ClientKind::Writer).then(|| (client.name.clone(), client.number));
         transactions.oracle.begin(Attempt::new(
@@ -142,7 +142,7 @@ impl World {
             }
             TransactionCall::Change(_) => image.transaction_coordinator(&client.name),
         };
-        if matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.commits) {
+        if matches!(&call, TransactionCall::Change(TransactionChange::End(end)) if end.is_commit) {
             transactions.oracle.attempts[client.attempt].asked_to_commit = true;
         }
 
@@ -281,9 +281,9 @@ impl World {
                 if let TransactionChange::End(end) = change {
                     // A writer's answer may be the outcome of an earlier attempt with the same number.
                     if client.kind != ClientKind::Writer {
-                        reported_outcome = Some(end.commits);
+                        reported_outcome = Some(end.is_commit);
                     }
-                    client.number += u64::from(end.commits);
+                    client.number += u64::from(end.is_commit);
                 }
                 if client.named.replace(next) != Some(next) {
                     client.sequences.clear();

@@ -71,7 +71,7 @@ fn init_change(name: &TransactionalId, from: Option<TransactionKey>) -> Transact
         name: name.clone(),
         timeout_ms: TIMEOUT_MS,
         client: String::new(),
-        from,
+        previous_key: from,
         live_index: None,
         node: None,
         tenant: Tenant::Privileged,

@@ -107,7 +107,7 @@ impl Oracle {
 
         self.writer_numbers.retain(|(name, number)| {
             let producer = transactions.by_name(name);
-            producer.is_some_and(|producer| *number <= producer.written)
+            producer.is_some_and(|producer| *number <= producer.last_committed_number)
         });
         let committed =
             input.and_then(|id| Some(image.offsets(&pipeline_group()).get(&id)?.offset));

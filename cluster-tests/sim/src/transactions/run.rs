@@ -136,7 +136,7 @@ impl World {
             .flat_map(|group| group.members.keys());
         let version = image.group(&pipeline_group()).map(|group| group.version());
         let change = AlterGroup {
-            gone: old_members.cloned().collect(),
+            removed_members: old_members.cloned().collect(),
             members: vec![join],
             ..AlterGroup::of(
                 pipeline_group(),

@@ -22,7 +22,7 @@ const MAX_IMAGE_WAITS: u32 = 30;
 fn key_of(call: &TransactionCall) -> Option<TransactionKey> {
     match call {
         TransactionCall::Produce(_, batch) => batch.header().transaction(),
-        TransactionCall::Change(TransactionChange::Begin { named, .. }) => Some(*named),
+        TransactionCall::Change(TransactionChange::Begin { client_key, .. }) => Some(*client_key),
         TransactionCall::Change(TransactionChange::Stage(key, _)) => Some(*key),
         TransactionCall::Change(TransactionChange::End(end)) => Some(end.key),
         TransactionCall::Change(_) => None,
@@ -47,11 +47,11 @@ fn resolve(
             *coordinator = request.node;
         }
         TransactionCall::Change(TransactionChange::Stage(key, offsets)) => {
-            offsets.via = Some(request.node);
+            offsets.receiving_node = Some(request.node);
             *key = epochs.resolve_offsets(request, &offsets.group)?;
         }
         TransactionCall::Change(TransactionChange::End(end)) => {
-            *end = epochs.resolve_end(request, end.commits)?;
+            *end = epochs.resolve_end(request, end.is_commit)?;
         }
         TransactionCall::Change(_) => {}
     }
@@ -195,7 +195,7 @@ impl World {
             return;
         };
         let answer = match results[0] {
-            TransactionResult::Done(key) | TransactionResult::Repeated(key) => Answer::Done(key),
+            TransactionResult::Done(key) | TransactionResult::Duplicate(key) => Answer::Done(key),
             TransactionResult::Refused(ErrorCode::NotCoordinator) => Answer::Retry,
             TransactionResult::OffsetsRefused(_) | TransactionResult::Refused(_) => Answer::Refused,
         };

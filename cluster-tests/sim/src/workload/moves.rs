@@ -86,7 +86,11 @@ impl World {
 
         let command = match self.rng.random_range(0..10) {
             0 => {
-                let marks = [BrokerMark::Stays, BrokerMark::Stays, BrokerMark::Drains];
+                let marks = [
+                    BrokerMark::Unmarked,
+                    BrokerMark::Unmarked,
+                    BrokerMark::Draining,
+                ];
                 let mark = marks[self.rng.random_range(0..3)];
                 Command::MarkBroker {
                     node: nodes[0],
@@ -209,7 +213,7 @@ impl World {
         let added = after.nodes().filter(|node| !before.has_replica(*node));
         monitor.copies.extend(added);
 
-        let is_copy = |node| monitor.copies.contains(&node) || before.copies.contains(&node);
+        let is_copy = |node| monitor.copies.contains(&node) || before.incomplete.contains(&node);
         // A replica on a new disk is a copy, even if this entry has completed the move that removes it.
         let image = self.quorum.latest();
         let has_disk = |replica: &&ReplicaAssignment| {
@@ -226,12 +230,12 @@ impl World {
         let is_unclean = after.unclean_epoch != before.unclean_epoch && before.election.is_none();
         let is_violation = is_unclean
             && after.leader.is_some_and(is_copy)
-            && others.any(|node| !is_copy(node) && !after.copies.contains(&node));
+            && others.any(|node| !is_copy(node) && !after.incomplete.contains(&node));
         monitor.copies.retain(|node| !after.isr.contains(node));
 
         if is_unclean
             && let Some(leader) = after.leader
-            && before.copies.contains(&leader)
+            && before.incomplete.contains(&leader)
         {
             monitor.elected_copies.insert(leader, after.leader_epoch);
         }

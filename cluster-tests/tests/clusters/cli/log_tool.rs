@@ -65,7 +65,7 @@ fn damage(data: &Path, file: &Path, damaged: &[u8]) {
             finding["file"] == file.to_str().unwrap()
                 && finding["position"].is_u64()
                 && finding["severity"] != "note"
-                && finding["what"].is_string()
+                && finding["description"].is_string()
         }),
         "{} is not named: {said:#}",
         file.display()

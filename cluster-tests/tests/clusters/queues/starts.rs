@@ -37,7 +37,7 @@ async fn join_and_leave(cluster: &Cluster, queue: &Queue, subscriptions: &[&str]
         request.member_epoch = response.get_ref().member_epoch;
     }
 
-    request.leave = v1::Leave::ForGood.into();
+    request.leave = v1::Leave::Permanent.into();
     eventually("the leave", || send(&request)).await;
 }
 

@@ -67,7 +67,7 @@ fn keys_from_kafkas_api_end_cookies_but_not_connections() {
     assert_eq!(Security::default().read_cookie(&nobody(), &cookie), None);
     assert!(
         security
-            .admit(Mode::On, &session, || session.ends.unwrap())
+            .admit(Mode::On, &session, || session.expires_at.unwrap())
             .is_err()
     );
 
@@ -132,7 +132,7 @@ fn an_open_cluster_serves_strangers_only_if_it_is_public_and_a_secure_one_only_o
         Err(Denial::TooFar)
     );
     let remote_root = Login {
-        is_nearby: false,
+        is_local_network: false,
         ..root
     };
     assert_eq!(security.admit(Mode::Off, &remote_root, || NOW), Ok(()));

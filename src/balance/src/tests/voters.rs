@@ -35,7 +35,7 @@ fn a_dead_voter_gives_its_vote_to_an_observer_in_a_rack_without_a_voter() {
     let replacement = cluster.replacement(&[1, 2, 3], REPLACE_AFTER / 2);
     assert_eq!(replacement, Some((3, 5)));
 
-    cluster.mark(5, BrokerMark::Drains);
+    cluster.mark(5, BrokerMark::Draining);
     cluster.set_up(6, false);
     let replacement = cluster.replacement(&[1, 2, 3], Duration::ZERO);
     assert_eq!(replacement, Some((3, 4)), "any rack is better than none");
@@ -53,7 +53,7 @@ fn an_outage_and_balance_off_keep_dead_voters_but_not_leaving_ones() {
     cluster.set_balance("off");
     assert_eq!(cluster.replacement(&[1, 2, 3], REPLACE_AFTER), None);
 
-    cluster.mark(3, BrokerMark::Leaves);
+    cluster.mark(3, BrokerMark::Leaving);
     let replacement = cluster.replacement(&[1, 2, 3], Duration::ZERO);
     assert_eq!(replacement, Some((3, 4)));
 }
@@ -65,7 +65,7 @@ fn a_leaving_voter_waits_for_an_observer_and_for_the_other_voters() {
     let successor = |cluster: &Cluster| {
         vote_successor(&cluster.image, &voters, &BTreeSet::new(), NodeId::new(1))
     };
-    cluster.mark(1, BrokerMark::Leaves);
+    cluster.mark(1, BrokerMark::Leaving);
     cluster.set_up(2, false);
     cluster.set_up(4, false);
     assert_eq!(successor(&cluster), Err(VoteObstacle::NoObserver));
@@ -134,7 +134,11 @@ impl History {
                 self.cluster.set_up(id, false);
             }
             1 => {
-                let marks = [BrokerMark::Stays, BrokerMark::Drains, BrokerMark::Leaves];
+                let marks = [
+                    BrokerMark::Unmarked,
+                    BrokerMark::Draining,
+                    BrokerMark::Leaving,
+                ];
                 let mark = marks[self.draw(marks.len())];
                 self.cluster.mark(id, mark);
             }
@@ -154,7 +158,7 @@ impl History {
         let broker = |node: &NodeId| image.broker(*node).unwrap();
         let is_due = |node: &NodeId| {
             let since = self.down_since.get(node);
-            broker(node).mark == BrokerMark::Leaves
+            broker(node).mark == BrokerMark::Leaving
                 || since.is_some_and(|since| *now >= *since + REPLACE_AFTER)
         };
         let is_awaited = |node: &NodeId| self.down_since.contains_key(node) && !is_due(node);

@@ -326,7 +326,7 @@ fn registration(config: &BrokerConfig, directory: &DataDirectory) -> RegisterBro
     RegisterBroker {
         boot: directory.boot_id(),
         clean_epoch: directory.clean_shutdown_epoch(),
-        seen: directory.seen_index_at_open(),
+        seen_index: directory.seen_index_at_open(),
         was_older_copy: directory.was_older_copy(),
         recovered_logs: directory.recovered_logs(),
         internal: config.internal.clone(),

@@ -115,8 +115,8 @@ impl Expiries {
 
         let mut reports = Vec::new();
         for (partition, groups) in overtaken(&image, deletions) {
-            let until = deletions[&partition].offsets.end;
-            let records_end = self.records_end(&partition, until).await;
+            let log_start = deletions[&partition].offsets.end;
+            let records_end = self.records_end(&partition, log_start).await;
             for (group, committed) in groups {
                 let Some(range) = committed.uncounted(&deletions[&partition].offsets) else {
                     continue;
@@ -124,7 +124,7 @@ impl Expiries {
                 reports.push(ExpiryReport {
                     group,
                     partition,
-                    until,
+                    log_start,
                     count: committed.unprocessed_in(&range, records_end),
                 });
             }

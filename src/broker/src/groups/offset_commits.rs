@@ -125,7 +125,7 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
             part,
             epoch,
             claim,
-            arrival,
+            arrival_order,
         } = commit;
         parts.push(ProposedPart {
             group: part.group.clone(),
@@ -140,9 +140,9 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
         OffsetCommit {
             group: part.group,
             coordinator_epoch: epoch,
-            by: part.committer,
+            committer: part.committer,
             offsets: part.offsets,
-            arrival,
+            arrival_order,
             claim,
         }
     });
@@ -153,7 +153,7 @@ pub(crate) async fn propose(quorum: QuorumHandle, accepted: Vec<AcceptedPart>) -
 
     let outcomes = quorum.propose(vec![command], PROPOSE_TIMEOUT).await;
     let outcome = outcomes.map(|outcomes| match outcomes.into_iter().next() {
-        Some(Outcome::Judged { refused }) => refused,
+        Some(Outcome::ItemResults { refused }) => refused,
         // The whole command was refused, and so was every offset in it.
         Some(Outcome::Refused(refusal)) => refuse_all(&parts, refusal.code),
         _ => refuse_all(&parts, ErrorCode::UnknownServerError),

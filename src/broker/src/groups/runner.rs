@@ -280,7 +280,7 @@ impl RunnerState {
                         let has_client_seq = part
                             .committer
                             .as_ref()
-                            .is_some_and(|committer| committer.seq.is_some());
+                            .is_some_and(|committer| committer.sequence.is_some());
                         self.last_arrival += 1;
                         let arrival = (!has_client_seq).then_some(self.last_arrival);
                         let accepted = AcceptedPart {
@@ -398,7 +398,7 @@ async fn propose_changes(
         .map(|outcomes| outcomes.into_iter().next());
 
     let refusals = match outcome {
-        Ok(Some(Outcome::Judged { refused })) => Some(refused),
+        Ok(Some(Outcome::ItemResults { refused })) => Some(refused),
         // The whole command was refused, and so was every change in it.
         Ok(Some(Outcome::Refused(refusal))) => {
             let code = refusal.code;
@@ -442,7 +442,7 @@ fn log_change(change: &AlterGroup) {
     let has_profile = |member: &&MemberChange| member.profile.is_some();
     let joiners = change.members.iter().filter(has_profile);
     let joining = names(joiners.map(|change| &change.member).collect());
-    let leaving = names(change.gone.iter().collect());
+    let leaving = names(change.removed_members.iter().collect());
     if !joining.is_empty() {
         tracing::info!(%group, members = joining, "members joined the group, changed their subscription or stopped temporarily");
     }
@@ -457,8 +457,8 @@ fn change_size(change: &AlterGroup) -> Size {
     let members = change.members.iter().map(MemberChange::size);
 
     Size {
-        items: change.gone.len() + change.members.len().max(1),
-        bytes: MEMBER_BYTES * (1 + change.gone.len())
+        items: change.removed_members.len() + change.members.len().max(1),
+        bytes: MEMBER_BYTES * (1 + change.removed_members.len())
             + change.group.as_str().len()
             + members.sum::<usize>()
             + change.classic.as_ref().map_or(0, ClassicChange::size),

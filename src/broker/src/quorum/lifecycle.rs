@@ -176,7 +176,7 @@ impl Lifecycle {
             sleep(NOTE_SEEN_INTERVAL).await;
             let seen = self.quorum.image().applied().index;
             self.note_seen(seen).await;
-            let command = Command::NoteSeen { node, epoch, seen };
+            let command = Command::ReportSeenIndex { node, epoch, seen };
             if let Err(error) = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
                 debug!(%error, "could not report how far this directory has seen the metadata log: later");
             }
@@ -518,11 +518,11 @@ mod tests {
             epoch: BrokerEpoch::new(epoch),
             state: BrokerState::Fenced,
             starting: true,
-            seen: RaftIndex::ZERO,
+            seen_index: RaftIndex::ZERO,
             client: endpoint.clone(),
             internal: endpoint.clone(),
             rack: None,
-            mark: quorate_metadata::BrokerMark::Stays,
+            mark: quorate_metadata::BrokerMark::Unmarked,
             min_level: 1,
             max_level: 1,
             listeners: mine.listeners.clone(),

@@ -48,7 +48,7 @@ fn results_of(
 ) -> Vec<(TopicPartition, ProposalId, ProposalResult)> {
     let refusals = match outcomes.as_deref() {
         // The batch was applied, except for the changes that are listed in `refused`.
-        Ok([Outcome::Judged { refused }]) => refused.clone(),
+        Ok([Outcome::ItemResults { refused }]) => refused.clone(),
         _ => Vec::new(),
     };
 
@@ -181,7 +181,7 @@ mod tests {
             code,
         }];
         let (applied, refusal) = (ProposalResult::Applied, ProposalResult::Refused(code));
-        let judged = results(Ok(vec![Outcome::Judged { refused }]));
+        let judged = results(Ok(vec![Outcome::ItemResults { refused }]));
         assert_eq!(judged, [applied, refusal, applied]);
         let unknown = Err(ProposeError::Unknown("no answer".to_owned()));
         assert_eq!(results(unknown), [ProposalResult::Unknown; 3]);

@@ -51,7 +51,7 @@ fn size_of(change: &TransactionChange) -> Size {
         | TransactionChange::Abort(_) => None,
     };
     let offsets_size = offsets.map_or(Size::default(), |commit| {
-        commit_size(&commit.group, commit.by.as_ref(), &commit.offsets)
+        commit_size(&commit.group, commit.committer.as_ref(), &commit.offsets)
     });
     let queue_bytes = match change {
         TransactionChange::End(end) => end.queue.as_ref().map_or(0, |update| update.size()),
@@ -66,7 +66,7 @@ fn size_of(change: &TransactionChange) -> Size {
 /// The metric label for a change that ends a transaction when it succeeds.
 fn outcome_of(change: &TransactionChange) -> Option<&'static str> {
     match change {
-        TransactionChange::End(end) if end.commits => Some("committed"),
+        TransactionChange::End(end) if end.is_commit => Some("committed"),
         TransactionChange::End(_) => Some("aborted"),
         TransactionChange::Abort(_) => Some("aborted_by_cluster"),
         TransactionChange::Init(_)
@@ -169,7 +169,7 @@ impl TransactionChanges {
         for ((reply_tx, intended_outcome, _memory), result) in callers.into_iter().zip(results) {
             let outcome = match result {
                 TransactionResult::Done(_) => intended_outcome,
-                TransactionResult::Repeated(_) | TransactionResult::OffsetsRefused(_) => {
+                TransactionResult::Duplicate(_) | TransactionResult::OffsetsRefused(_) => {
                     Some("aborted_by_cluster")
                 }
                 TransactionResult::Refused(_) => None,

@@ -61,7 +61,7 @@ impl RemoteChanges {
         let (changes, reply_txs): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let command = Command::AlterRemoteLogs { changes };
         let outcomes = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await;
-        let Ok([Outcome::Judged { refused }]) = outcomes.as_deref() else {
+        let Ok([Outcome::ItemResults { refused }]) = outcomes.as_deref() else {
             return;
         };
 

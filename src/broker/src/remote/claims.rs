@@ -152,12 +152,12 @@ async fn propose(quorum: &QuorumHandle, version: u64, change: OwnershipChange) -
     }
 
     match change {
-        OwnershipChange::NoteRival(Rival::SameId) => {
+        OwnershipChange::ReportRival(Rival::SameId) => {
             error!(
                 "another cluster with this ID uses the object store, so this one stops changing it"
             );
         }
-        OwnershipChange::NoteRival(Rival::Successor(successor)) => {
+        OwnershipChange::ReportRival(Rival::Successor(successor)) => {
             error!(%successor, "another cluster has taken over this one's objects, so this one stops changing the object store");
         }
         OwnershipChange::Propose {

@@ -51,7 +51,7 @@ impl Client {
             let has_advanced =
                 page.groups.first().map(|group| &group.group) > request.after.as_ref();
             groups.extend(page.groups);
-            if !page.more || !has_advanced {
+            if !page.has_more || !has_advanced {
                 return Ok(groups);
             }
         }
@@ -79,12 +79,12 @@ impl Client {
             .call_until_decided(&request, ATTEMPT_TIMEOUT, &mut budget, call)
             .await?;
 
-        while description.more {
+        while description.has_more {
             request.after_member = description
                 .members
                 .last()
                 .map(|last| last.member_id.clone());
-            request.after_partition = description.offsets.last().map(|last| v1::PartitionPlace {
+            request.after_partition = description.offsets.last().map(|last| v1::PartitionKey {
                 topic_id: last.topic_id.clone(),
                 partition: last.partition,
             });
@@ -93,7 +93,8 @@ impl Client {
                 .await?;
 
             // An empty page would repeat forever.
-            description.more = page.more && !(page.members.is_empty() && page.offsets.is_empty());
+            description.has_more =
+                page.has_more && !(page.members.is_empty() && page.offsets.is_empty());
             description.members.extend(page.members);
             description.offsets.extend(page.offsets);
         }

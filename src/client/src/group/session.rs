@@ -125,7 +125,7 @@ impl Membership {
             profile: Some(self.profile.lock().clone()),
             owned: by_topic(&report.owned),
             in_use: by_topic(&report.in_use),
-            leave: v1::Leave::No.into(),
+            leave: v1::Leave::None.into(),
             max_wait_ms: millis(report.wait),
         };
         Heartbeat {
@@ -142,9 +142,9 @@ impl Membership {
     pub(super) fn leave_request(&self, id: &MemberId, epoch: GroupEpoch) -> v1::HeartbeatRequest {
         let is_static = self.options.instance_id.is_some();
         let leave = if is_static {
-            v1::Leave::ForNow
+            v1::Leave::Temporary
         } else {
-            v1::Leave::ForGood
+            v1::Leave::Permanent
         };
 
         v1::HeartbeatRequest {

@@ -75,7 +75,7 @@ impl Client {
             let has_advanced =
                 page.groups.first().map(|group| &group.group) > request.after.as_ref();
             groups.extend(page.groups);
-            if !page.more || !has_advanced {
+            if !page.has_more || !has_advanced {
                 return Ok(groups);
             }
         }

@@ -132,7 +132,7 @@ pub(super) async fn committed_offsets(
             .call_until_decided(&request, OFFSETS_TIMEOUT, budget, call)
             .await?;
         // An empty page would repeat forever.
-        let has_more = page.more && !page.offsets.is_empty();
+        let has_more = page.has_more && !page.offsets.is_empty();
         offsets.extend(page.offsets);
 
         if !has_more {
@@ -145,7 +145,7 @@ pub(super) async fn committed_offsets(
             ));
         }
 
-        request.after = offsets.last().map(|last| v1::PartitionPlace {
+        request.after = offsets.last().map(|last| v1::PartitionKey {
             topic_id: last.topic_id.clone(),
             partition: last.partition,
         });

@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_proto::v1;
 use quorate_proto::v1::work_request::{Drain, Message};
-use quorate_proto::v1::work_response::{self, Answer, Deliveries};
+use quorate_proto::v1::work_response::{self, Confirmation, Deliveries};
 use quorate_types::ErrorCode;
 use quorate_wire::ErrorInfo;
 use tokio::sync::{Notify, mpsc};
@@ -149,7 +149,7 @@ impl WorkerState {
             Some(work_response::Message::Deliveries(deliveries)) => {
                 call.on_deliveries(deliveries)?;
             }
-            Some(work_response::Message::Answer(answer)) => call.on_answer(answer),
+            Some(work_response::Message::Confirmation(answer)) => call.on_answer(answer),
             Some(work_response::Message::Drained(_)) => call.is_drained = true,
             // A newer node may send kinds of responses that this client does not know.
             None => {}
@@ -273,7 +273,7 @@ impl WorkCall {
         Ok(())
     }
 
-    fn on_answer(&mut self, answer: Answer) {
+    fn on_answer(&mut self, answer: Confirmation) {
         let call = self.number;
         let error = answer.error.map(error_info).map(ClientError::Refused);
         for id in answer.ids {

@@ -27,7 +27,7 @@ pub(crate) fn page(console: &Console, url: &PageUrl) -> Page {
     let incidents: Vec<Incident> = {
         let incidents = console.insight().incidents().lock();
         let matching = incidents.newest_first().filter(|incident| {
-            let text = format!("{} {}", incident.what, incident.why);
+            let text = format!("{} {}", incident.summary, incident.details);
             text.to_lowercase().contains(&needle)
         });
         matching.take(MAX_ROWS).cloned().collect()
@@ -65,8 +65,8 @@ fn entry(console: &Console, url: &PageUrl, incident: &Incident, is_open: bool) -
             p {
                 @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match subject_link(&incident.subject) {
-                    Some(subject) => a href=(subject) { (truncate_name(&incident.what, &incident.subject)) },
-                    None => (incident.what),
+                    Some(subject) => a href=(subject) { (truncate_name(&incident.summary, &incident.subject)) },
+                    None => (incident.summary),
                 }
             }
             p {

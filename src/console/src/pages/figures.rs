@@ -67,7 +67,7 @@ fn marks(console: &Console, from: i64, to: i64) -> Vec<Mark> {
         .take(MAX_MARKS)
         .map(|incident| Mark {
             at: incident.began,
-            what: incident.what.clone(),
+            what: incident.summary.clone(),
             position: (incident.began.millis() - from) as f32 / (to - from).max(1) as f32,
         });
     marks.collect()

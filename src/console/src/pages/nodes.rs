@@ -68,9 +68,9 @@ fn broker_state(console: &Console, image: &MetadataImage, broker: &Broker) -> Ma
 
     match observed_state {
         BrokerState::Active => match broker.mark {
-            BrokerMark::Stays => state(Severity::Good, "up"),
-            BrokerMark::Drains => state(Severity::Warning, "draining"),
-            BrokerMark::Leaves => state(Severity::Warning, "leaving"),
+            BrokerMark::Unmarked => state(Severity::Good, "up"),
+            BrokerMark::Draining => state(Severity::Warning, "draining"),
+            BrokerMark::Leaving => state(Severity::Warning, "leaving"),
         },
         BrokerState::ShuttingDown => state(Severity::Warning, "shutting down"),
         BrokerState::Fenced if broker.starting => state(Severity::Warning, "starting"),

@@ -73,7 +73,7 @@ fn verdict(
         Some(worst)
             if worst.subject == Subject::Cluster && worst.severity == Severity::Critical =>
         {
-            worst.what.clone()
+            worst.summary.clone()
         }
         _ if counts.offline > 0 => format!("{} without a leader", partitions(counts.offline)),
         _ if counts.partitions == 0 => "The cluster is ready".to_owned(),

@@ -58,7 +58,7 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
                             quorate_insight::Severity::Warning => Severity::Warning,
                         }))
                         p {
-                            b { (truncate_name(&finding.what, &finding.subject)) }
+                            b { (truncate_name(&finding.summary, &finding.subject)) }
                             @if let Some(since) = finding.since { span.q { " (since " (time(since)) ")" } }
                         }
                         @let abortable = if may_act { finding.transaction } else { None };
@@ -71,7 +71,7 @@ pub(crate) fn list_findings(console: &Console, findings: &[Finding]) -> Markup {
                         } @else if let Some(link) = subject_link(&finding.subject) {
                             a.btn.do href=(link) { "Open" }
                         }
-                        p.q { (with_code(&finding.why)) " " (with_code(&finding.advice)) }
+                        p.q { (with_code(&finding.details)) " " (with_code(&finding.advice)) }
                     }
                 }
                 @if findings.len() > MAX_FINDINGS {
@@ -147,8 +147,8 @@ pub(crate) fn incident(incident: &Incident) -> Markup {
             p {
                 @if incident.is_bad() { (icon(Severity::Bad)) }
                 @match link {
-                    Some(path) => a href=(path) { (truncate_name(&incident.what, &incident.subject)) },
-                    None => (incident.what),
+                    Some(path) => a href=(path) { (truncate_name(&incident.summary, &incident.subject)) },
+                    None => (incident.summary),
                 }
             }
             p { (incident.details()) }

@@ -94,7 +94,7 @@ fn refusals(nodes: &[(NodeId, SecurityReport)]) -> Markup {
                 refusal.is_trial,
                 &refusal.principal,
                 &refusal.host,
-                &refusal.why,
+                &refusal.reason,
             ))
             .or_insert(refusal.last_seen_at);
         *last = refusal.last_seen_at.max(*last);

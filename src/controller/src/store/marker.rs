@@ -63,7 +63,7 @@ async fn ensure_marker(context: DutyContext<'_>) -> Result<(), DutyError> {
 
     let marker = index.get();
     write_marker(context.store, context.cluster_id, marker).await?;
-    context.propose(StoreChange::NoteMarker { marker }).await?;
+    context.propose(StoreChange::SetMarker { marker }).await?;
     info!(
         store = context.store.location(),
         marker, "wrote the marker to the object store"

@@ -90,7 +90,9 @@ async fn finish(
     .await?;
     // The folders would also look empty if the store's directory had just been unmounted.
     context.store.get(marker_path, 0..1).await?;
-    context.propose(StoreChange::ForgetTopic { deletion }).await
+    context
+        .propose(StoreChange::RemoveDeletedTopic { deletion })
+        .await
 }
 
 /// Deletes all objects in these folders, and returns their number. An object or a folder that fails spares no other.

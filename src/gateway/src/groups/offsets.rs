@@ -122,7 +122,7 @@ impl<'a> Groups<'a> {
     pub async fn check_for_transaction(
         self,
         group: GroupId,
-        by: Option<Committer>,
+        committer: Option<Committer>,
         offsets: &[NamedOffset<'_>],
     ) -> Result<(TransactionOffsets, RefusedOffsets), RequestError> {
         self.authorize(Operation::Read, group.as_str()).await?;
@@ -134,20 +134,21 @@ impl<'a> Groups<'a> {
         }
 
         let is_image_confirmed = false;
-        let mut commit = self.check_commit(&group, by.as_ref(), offsets, is_image_confirmed)?;
+        let mut commit =
+            self.check_commit(&group, committer.as_ref(), offsets, is_image_confirmed)?;
         if !commit.refused.is_empty() {
             // The rejections may be due to a stale image, so check again with a fresh one.
             let unavailable = || self.error(&group, ErrorCode::CoordinatorNotAvailable);
             self.gateway.fresh_image().await.ok_or_else(unavailable)?;
             let is_image_confirmed = true;
-            commit = self.check_commit(&group, by.as_ref(), offsets, is_image_confirmed)?;
+            commit = self.check_commit(&group, committer.as_ref(), offsets, is_image_confirmed)?;
         }
 
         Ok((
             TransactionOffsets {
                 group,
-                by,
-                via: None,
+                committer,
+                receiving_node: None,
                 claim: Some(self.timing().claim_of(&self.caller.tenant())),
                 offsets: commit.offsets,
             },

@@ -376,7 +376,7 @@ impl Audit {
         let refusal = |entry: &AuditEntry, why: String, is_trial| SeenRefusal {
             principal: entry.login.principal.to_string(),
             host: entry.login.host.to_string(),
-            why: if is_trial {
+            reason: if is_trial {
                 entry.with_client_ids(why)
             } else {
                 why
@@ -461,7 +461,7 @@ mod tests {
         assert_eq!(
             refusals
                 .iter()
-                .map(|refusal| (&*refusal.why, refusal.count))
+                .map(|refusal| (&*refusal.reason, refusal.count))
                 .collect::<Vec<_>>(),
             [("b", 2)]
         );
@@ -490,7 +490,7 @@ mod tests {
         }
 
         let (_, refusals) = audit.report(&security);
-        let reasons: Vec<_> = refusals.iter().map(|refusal| &refusal.why).collect();
+        let reasons: Vec<_> = refusals.iter().map(|refusal| &refusal.reason).collect();
         assert_eq!(
             reasons,
             [r#"client.id "a\nb", "billing", "shipping": no ACL"#]
@@ -545,7 +545,9 @@ mod tests {
 
             let (_, refusals) = audit.report(&security);
             assert!(refusals.len() <= MAX_ENTRIES);
-            let is_listed = refusals.iter().any(|refusal| refusal.why == "the victim");
+            let is_listed = refusals
+                .iter()
+                .any(|refusal| refusal.reason == "the victim");
             assert!(is_listed, "{victim:?} is not listed");
 
             audit.log_deferred();

@@ -43,7 +43,7 @@ impl<'a> Transactions<'a> {
 
         let image = self.caller.newest_metadata().await;
         let producer = image.transactions().by_name(&name);
-        producer.is_some_and(|producer| producer.written >= number)
+        producer.is_some_and(|producer| producer.last_committed_number >= number)
     }
 
     /// Waits for a producer that runs a transaction of `bytes` for the caller: the producer of `writer`, or else one of
@@ -127,7 +127,7 @@ impl NodeProducer {
         image
             .transactions()
             .by_name(&self.init.name)
-            .is_some_and(|producer| producer.written >= number)
+            .is_some_and(|producer| producer.last_committed_number >= number)
     }
 
     /// Whether this node's image shows a transaction as aborted.
@@ -229,7 +229,7 @@ impl NodeProducer {
             .await?
         {
             TransactionResult::Done(next) => (next, true),
-            TransactionResult::Repeated(next) => (next, false),
+            TransactionResult::Duplicate(next) => (next, false),
             TransactionResult::OffsetsRefused(code) | TransactionResult::Refused(code) => {
                 return Err(refusal(code));
             }

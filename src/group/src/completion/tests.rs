@@ -148,12 +148,12 @@ fn a_new_connection_asks_once_for_everything_and_then_only_extends_the_session()
 #[test]
 fn a_new_connection_accepts_a_leave_but_no_join_without_a_subscription() {
     let leave = PartialHeartbeat {
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         ..PartialHeartbeat::default()
     };
     assert_eq!(
         complete(&mut Completion::default(), leave).leave,
-        Leave::ForGood
+        Leave::Permanent
     );
 
     let join = PartialHeartbeat {

@@ -64,8 +64,8 @@ impl Coordinator {
     ) -> Result<(), GroupError> {
         self.check_heartbeat(&heartbeat, member)?;
 
-        let will_return = heartbeat.leave == Leave::ForNow && member.profile.instance.is_some();
-        let is_leaving = heartbeat.leave != Leave::No && !will_return;
+        let will_return = heartbeat.leave == Leave::Temporary && member.profile.instance.is_some();
+        let is_leaving = heartbeat.leave != Leave::None && !will_return;
         let state = self.groups.entry(heartbeat.group.clone()).or_default();
         if state.is_being_removed(&heartbeat.member, cx.now)
             && !is_leaving
@@ -105,7 +105,7 @@ impl Coordinator {
         }
 
         let responder = responder.clone();
-        if heartbeat.leave == Leave::No {
+        if heartbeat.leave == Leave::None {
             session.waiting = Some(WaitingHeartbeat {
                 responder,
                 epoch: heartbeat.epoch,
@@ -136,7 +136,7 @@ impl Coordinator {
             let current = member.epoch;
             return Err(GroupError::FencedEpoch { current });
         }
-        let (Some(profile), Leave::No) = (&heartbeat.profile, heartbeat.leave) else {
+        let (Some(profile), Leave::None) = (&heartbeat.profile, heartbeat.leave) else {
             return Ok(());
         };
 
@@ -162,7 +162,7 @@ impl Coordinator {
         group: Option<&Group>,
         out: &mut Vec<Action>,
     ) -> Result<(), GroupError> {
-        if heartbeat.leave != Leave::No {
+        if heartbeat.leave != Leave::None {
             self.cancel_join(cx, &heartbeat, out);
             return Err(match group {
                 Some(_) => GroupError::UnknownMember(heartbeat.member),

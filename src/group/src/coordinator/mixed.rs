@@ -126,7 +126,7 @@ impl Coordinator {
             owned,
             in_use: BTreeSet::new(),
             profile: Some(profile),
-            leave: Leave::No,
+            leave: Leave::None,
             wait,
             tenant: join.tenant,
         };
@@ -206,7 +206,7 @@ fn translate_leave(
         owned: BTreeSet::new(),
         in_use: BTreeSet::new(),
         profile: None,
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         wait: Duration::ZERO,
         // Leaving charges nothing to anybody.
         tenant: Tenant::Privileged,

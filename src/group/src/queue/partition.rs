@@ -215,7 +215,7 @@ impl SharePartition {
             stored_updates: 0,
             discarded: Vec::new(),
             expired_locks: Vec::new(),
-            loaded_held: counts.held,
+            loaded_held: counts.held_back,
             given_up: counts.given_up,
             finished: 0,
         }
@@ -646,12 +646,12 @@ impl SharePartition {
     }
 
     fn counts(&self) -> QueueCounts {
-        let mut held = self.backlog.held_count() as u64;
+        let mut held_back = self.backlog.held_count() as u64;
         if self.backlog.rescan_offset().is_some() {
-            held = held.max(self.loaded_held);
+            held_back = held_back.max(self.loaded_held);
         }
         QueueCounts {
-            held,
+            held_back,
             given_up: self.given_up,
             suspects: self.backlog.suspect_count(),
         }
@@ -741,7 +741,7 @@ impl SharePartition {
             waiting: (backlog.open().len() - not_waiting) as u64 + unread,
             in_progress: self.locks.len() as u64,
             delayed: backlog.delayed_count() as u64,
-            held_back: counts.held,
+            held_back: counts.held_back,
             dead: backlog.dead().len() as u64,
             given_up: counts.given_up,
             oldest: oldest.or_else(|| (unread > 0).then(|| (next, UNREAD.to_owned()))),

@@ -37,7 +37,7 @@ impl QueueStatus {
         let mut next = committed.offset.next_in(&log);
         if let Some(state) = &committed.queue {
             next = state.next.max(log.start);
-            status.held_back = state.counts.held;
+            status.held_back = state.counts.held_back;
             status.given_up = state.counts.given_up;
             for (offset, record) in &state.open {
                 if record.dead.is_some() {

@@ -82,9 +82,9 @@ fn finding(problem: &QueueProblem, topic: &TopicName, others: usize) -> Finding 
         subject: Subject::Group(group.clone()),
         other_nodes: Vec::new(),
         transaction: None,
-        what: format!("Queue {group} {state}"),
+        summary: format!("Queue {group} {state}"),
         since: None,
-        why: sentence(&why),
+        details: sentence(&why),
         advice,
     }
 }
@@ -154,12 +154,15 @@ mod tests {
         let topic = TopicName::new("jobs").unwrap();
 
         let single = finding(&problem, &topic, 0);
-        assert_eq!(single.what, "Queue mail has given up records");
+        assert_eq!(single.summary, "Queue mail has given up records");
         let ending = " In jobs-3, 12 records were given up.";
-        assert!(single.why.ends_with(ending), "{}", single.why);
+        assert!(single.details.ends_with(ending), "{}", single.details);
 
         let several = finding(&problem, &topic, 2);
-        let why = format!("{} At least 2 more partitions are affected.", single.why);
-        assert_eq!(several.why, why);
+        let why = format!(
+            "{} At least 2 more partitions are affected.",
+            single.details
+        );
+        assert_eq!(several.details, why);
     }
 }

@@ -146,8 +146,8 @@ impl Evidence<'_> {
 fn node_finding(
     severity: Severity,
     affected: &[NodeId],
-    what: String,
-    why: String,
+    summary: String,
+    details: String,
     advice: &str,
 ) -> Option<Finding> {
     let (first, others) = affected.split_first()?;
@@ -156,9 +156,9 @@ fn node_finding(
         subject: Subject::Node(*first),
         other_nodes: others.to_vec(),
         transaction: None,
-        what,
+        summary,
         since: None,
-        why,
+        details,
         advice: advice.to_owned(),
     })
 }
@@ -220,7 +220,7 @@ fn access_findings(store: &StoreState, access: &[(NodeId, &StoreAccess)]) -> Vec
 
 /// The finding for a cluster that another one has overtaken in the store (TS-31).
 fn rival_finding(severity: Severity, rival: Rival) -> Finding {
-    let (what, cause, advice) = match rival {
+    let (summary, cause, advice) = match rival {
         Rival::SameId => (
             "Another cluster with the same ID has used the object store".to_owned(),
             "One of the two was started from a copy of the other's data directories, such as volume snapshots or a \
@@ -241,9 +241,9 @@ fn rival_finding(severity: Severity, rival: Rival) -> Finding {
         subject: Subject::Cluster,
         other_nodes: Vec::new(),
         transaction: None,
-        what,
+        summary,
         since: None,
-        why: format!(
+        details: format!(
             "{cause} To protect the other one, this cluster uploads no records, writes no backups and deletes no \
              objects. Writes continue until the disks are full, and the other cluster may delete old records that \
              both have."
@@ -263,9 +263,9 @@ fn unconditional_writes_finding() -> Finding {
         subject: Subject::Cluster,
         other_nodes: Vec::new(),
         transaction: None,
-        what: "The object store does not support conditional writes".to_owned(),
+        summary: "The object store does not support conditional writes".to_owned(),
         since: None,
-        why: why.to_owned(),
+        details: why.to_owned(),
         advice: advice.to_owned(),
     }
 }
@@ -382,9 +382,9 @@ fn backlog_finding(
         subject: Subject::Cluster,
         other_nodes: Vec::new(),
         transaction: None,
-        what: format!("Uploads to the object store are {} behind", duration(backlog.lag)),
+        summary: format!("Uploads to the object store are {} behind", duration(backlog.lag)),
         since: Some(Timestamp::from_millis(now.millis().saturating_sub(lag_ms))),
-        why: sentences.join(" "),
+        details: sentences.join(" "),
         advice: "Check that the store is reachable, has space and accepts writes. Uploads catch up automatically."
             .to_owned(),
     }
@@ -403,9 +403,9 @@ fn unreadable_finding(
         subject: Subject::Topic(topic.clone()),
         other_nodes: Vec::new(),
         transaction: None,
-        what: format!("Offsets {from} to {last} of {topic}-{partition} cannot be read"),
+        summary: format!("Offsets {from} to {last} of {topic}-{partition} cannot be read"),
         since: None,
-        why: format!(
+        details: format!(
             "{} Consumers cannot advance past these records.",
             sentence(&object.error)
         ),
@@ -485,7 +485,10 @@ mod tests {
         let [outage, unmarked] = &findings[..] else {
             panic!("{findings:?}");
         };
-        assert_eq!(outage.what, "Nodes 1 and 3 cannot reach the object store");
+        assert_eq!(
+            outage.summary,
+            "Nodes 1 and 3 cannot reach the object store"
+        );
         assert_eq!(outage.other_nodes, [NodeId::new(3)]);
         assert_eq!(
             outage.severity,
@@ -493,13 +496,17 @@ mod tests {
             "no topic uses the store"
         );
         let error = "Node 1 has the store s3://logs/prod and reports: connection refused.";
-        assert!(outage.why.starts_with(error), "{}", outage.why);
+        assert!(outage.details.starts_with(error), "{}", outage.details);
 
         assert_eq!(
-            unmarked.what,
+            unmarked.summary,
             "Node 2 cannot find the cluster's marker in the object store"
         );
-        assert!(unmarked.why.contains("NoSuchBucket"), "{}", unmarked.why);
+        assert!(
+            unmarked.details.contains("NoSuchBucket"),
+            "{}",
+            unmarked.details
+        );
     }
 
     #[test]
@@ -509,13 +516,16 @@ mod tests {
         let [finding] = &access_findings(&store, &[])[..] else {
             panic!("one finding is expected");
         };
-        assert!(finding.what.contains("conditional writes"), "{finding:?}");
+        assert!(
+            finding.summary.contains("conditional writes"),
+            "{finding:?}"
+        );
 
         store.ownership.rival = Some(Rival::SameId);
         let [finding] = &access_findings(&store, &[])[..] else {
             panic!("one finding is expected");
         };
-        assert!(finding.what.contains("the same ID"), "{finding:?}");
+        assert!(finding.summary.contains("the same ID"), "{finding:?}");
         assert!(finding.advice.contains("quorate recover --new-quorum"));
     }
 
@@ -539,20 +549,20 @@ mod tests {
         ];
         let finding = backlog_finding(&backlog, &topic, &disks, now);
         assert_eq!(
-            finding.what,
+            finding.summary,
             "Uploads to the object store are 31 min 40 s behind"
         );
         assert_eq!(finding.since, Some(Timestamp::from_millis(100_000)));
         let error = "The last upload of orders-4 failed: access denied.";
         let outlook = "The disk of node 2 has 50.0 GB left, and will be full in 5 h";
         assert!(
-            finding.why.contains(&format!("{error} {outlook}")),
+            finding.details.contains(&format!("{error} {outlook}")),
             "{}",
-            finding.why
+            finding.details
         );
 
         let without_trend = [disk(1, 9 * GB, 0), disk(2, 5 * GB, 0)];
-        let why = backlog_finding(&backlog, &topic, &without_trend, now).why;
+        let why = backlog_finding(&backlog, &topic, &without_trend, now).details;
         assert!(
             why.ends_with("The disk of node 2 has 5.00 GB left."),
             "{why}"
@@ -573,13 +583,13 @@ mod tests {
         );
 
         assert_eq!(
-            finding.what,
+            finding.summary,
             "Offsets 3000 to 3999 of orders-2 cannot be read"
         );
         assert!(
-            finding.why.contains("c/orders.9/2/000000000003-9"),
+            finding.details.contains("c/orders.9/2/000000000003-9"),
             "{}",
-            finding.why
+            finding.details
         );
         let command = "`quorate topic delete-records orders --partition 2 --unreadable 3000`";
         assert!(finding.advice.contains(command), "{}", finding.advice);

@@ -44,11 +44,11 @@ fn finding(image: &MetadataImage, parts: &[PartitionTransaction]) -> Option<Find
         subject: Subject::Topic(names.first()?.clone()),
         other_nodes: Vec::new(),
         transaction: Some(key),
-        what: format!("Transaction {name} is blocking read_committed consumers"),
+        summary: format!("Transaction {name} is blocking read_committed consumers"),
         since: Some(Timestamp::from_millis(
             Timestamp::now().millis() - age.as_millis() as i64,
         )),
-        why: format!(
+        details: format!(
             "Client {} has not committed or aborted it, so consumers are waiting for {blocked_records} in {}. The cluster \
              will abort it in {}.",
             producer.client,

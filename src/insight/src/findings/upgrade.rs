@@ -17,7 +17,7 @@ impl Evidence<'_> {
 }
 
 fn reminder(image: &MetadataImage, now: Timestamp) -> Option<Finding> {
-    let began = image.upgrade_began()?;
+    let began = image.upgrade_started_at()?;
     if now.millis().saturating_sub(began.millis()) < REMIND_AFTER_MS {
         return None;
     }
@@ -40,9 +40,9 @@ fn reminder(image: &MetadataImage, now: Timestamp) -> Option<Finding> {
         subject: Subject::Cluster,
         other_nodes: Vec::new(),
         transaction: None,
-        what: "An upgrade has been unfinished for more than a week".to_owned(),
+        summary: "An upgrade has been unfinished for more than a week".to_owned(),
         since: Some(began),
-        why: format!(
+        details: format!(
             "The cluster is still at feature level {level}. The features of the new version are disabled, and \
              the next upgrade cannot begin."
         ),

@@ -35,7 +35,7 @@ impl Evidence<'_> {
     /// Reports a cluster that has one voter although it has enough nodes for three.
     fn check_single_voter(&mut self, voters: &BTreeSet<NodeId>) {
         let brokers = self.image.brokers().values();
-        let staying = brokers.filter(|broker| broker.mark != BrokerMark::Leaves);
+        let staying = brokers.filter(|broker| broker.mark != BrokerMark::Leaving);
         if staying.count() < TOLERANT_VOTERS {
             return;
         }

@@ -196,8 +196,8 @@ pub(crate) async fn describe(
                     .with_transaction_state(text(state_of(producer, &open)))
                     .with_transaction_timeout_ms(producer.timeout_ms.cast_signed())
                     .with_transaction_start_time_ms(start_time(session, open.get(&producer.open)))
-                    .with_producer_id(producer.named.id.to_signed().into())
-                    .with_producer_epoch(producer.named.epoch.to_signed())
+                    .with_producer_id(producer.client_key.id.to_signed().into())
+                    .with_producer_epoch(producer.client_key.epoch.to_signed())
                     .with_topics(
                         open.get(&producer.open)
                             .map_or_else(Vec::new, |transaction| topics_of(transaction, &image)),

@@ -45,7 +45,7 @@ pub struct Finding {
     /// How serious it is.
     pub severity: Severity,
     /// What was found, and what the node's next start does about it.
-    pub what: String,
+    pub description: String,
 }
 
 /// Collects findings.
@@ -104,7 +104,7 @@ impl Findings {
             position: position.into(),
             offset: offset.into(),
             severity,
-            what: what.into(),
+            description: what.into(),
         });
     }
 
@@ -123,7 +123,7 @@ impl Findings {
                     position: None,
                     offset: None,
                     severity: *worst,
-                    what: format!("and {surplus} more in this file"),
+                    description: format!("and {surplus} more in this file"),
                 });
             }
         }
@@ -148,7 +148,7 @@ mod tests {
         assert_eq!(list.len(), 1 + PER_FILE + 1);
         let last = list.last().unwrap();
         assert_eq!(last.file, Path::new("data/b"));
-        assert_eq!(last.what, "and 30 more in this file");
+        assert_eq!(last.description, "and 30 more in this file");
         assert_eq!(last.severity, Severity::Corruption);
     }
 }

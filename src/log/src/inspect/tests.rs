@@ -354,7 +354,7 @@ fn a_torn_tail_is_distinguished_from_damage_below_the_recovery_point() {
     assert_eq!(found.len(), 1, "{found:#?}");
     assert_eq!(found[0].severity, Severity::TornTail);
     assert!(
-        found[0].what.contains("the next start cuts it off"),
+        found[0].description.contains("the next start cuts it off"),
         "{found:#?}"
     );
     fs::write(last, content).unwrap();
@@ -467,7 +467,7 @@ fn a_listed_partition_without_a_directory_is_reported() {
         let mut matching = found
             .iter()
             .filter(|f| f.file == list && f.severity == severity);
-        matching.next().map(|f| f.what.clone())
+        matching.next().map(|f| f.description.clone())
     };
     assert_eq!(verify(root.path()).0, []);
     fs::remove_dir_all(root.path().join(path)).unwrap();

@@ -43,8 +43,8 @@ fn initial_disk_state(previous: Option<&Broker>, register: &RegisterBroker) -> D
 /// only for an offline partition whose replica in that directory could have become the leader (R9).
 fn remember_directory(registration: &mut Registration, broker: &Broker) {
     let was_electable = registration.is_electable(broker.node);
-    let led_last = registration.last_known_leader == Some(broker.node);
-    if registration.leader.is_some() || !(was_electable || led_last) {
+    let was_last_leader = registration.last_known_leader == Some(broker.node);
+    if registration.leader.is_some() || !(was_electable || was_last_leader) {
         return;
     }
 
@@ -56,9 +56,9 @@ fn remember_directory(registration: &mut Registration, broker: &Broker) {
         directory: broker.directory,
         broker_epoch: broker.epoch,
         boot: broker.boot,
-        seen: broker.seen,
+        seen_index: broker.seen_index,
         was_electable,
-        led_last,
+        was_last_leader,
     });
 }
 
@@ -83,13 +83,15 @@ fn restore_directory(
     );
 
     // An older copy of the directory is restored only if the partition has no other replica.
-    let is_older_copy = register.seen.is_some_and(|seen| seen < replica.seen);
+    let is_older_copy = register
+        .seen_index
+        .is_some_and(|seen| seen < replica.seen_index);
     if is_older_copy && registration.nodes_before().any(|other| other != node) {
         return;
     }
 
-    registration.copies.retain(|copy| *copy != node);
-    if replica.led_last {
+    registration.incomplete.retain(|copy| *copy != node);
+    if replica.was_last_leader {
         registration.last_known_leader = Some(node);
     }
 
@@ -111,7 +113,7 @@ impl PendingImage<'_> {
 
         let previous = self.image.broker(node).cloned();
         let mut cause = Cause::from(Reason::FirstStart);
-        let mut seen = RaftIndex::ZERO;
+        let mut seen_index = RaftIndex::ZERO;
         if let Some(previous) = &previous {
             if previous.incarnation == register.incarnation {
                 // This is a retry, because the process did not receive the first outcome.
@@ -121,12 +123,12 @@ impl PendingImage<'_> {
             }
 
             if previous.directory == register.directory {
-                seen = previous.seen;
-                if let Some(reported_seen) = register.seen
-                    && reported_seen < seen
+                seen_index = previous.seen_index;
+                if let Some(reported_seen) = register.seen_index
+                    && reported_seen < seen_index
                     && !is_injected(Bug::AnyCopy)
                 {
-                    return refuse_older_copy(node, reported_seen, seen);
+                    return refuse_older_copy(node, reported_seen, seen_index);
                 }
             }
 
@@ -162,7 +164,7 @@ impl PendingImage<'_> {
             epoch,
             state: BrokerState::Fenced,
             starting: true,
-            seen,
+            seen_index,
             client: register.client.clone(),
             internal: register.internal.clone(),
             rack: register.rack.clone(),
@@ -233,7 +235,9 @@ impl PendingImage<'_> {
             }
 
             // Record the former log end, because after an unclean election no replica may know it anymore (R7).
-            new.damaged_end = new.damaged_end.max(damaged.and_then(|replica| replica.had));
+            new.damaged_end = new
+                .damaged_end
+                .max(damaged.and_then(|replica| replica.previous_end));
 
             // A replica in a different directory is treated as empty. The exception is an older copy of the directory
             // that has the partition's only replica, because old records are better than none.
@@ -241,13 +245,13 @@ impl PendingImage<'_> {
                 .nodes()
                 .all(|other| other == node || old.is_added_copy(other));
             let is_replaced = other_directory && !(register.was_older_copy && is_only_replica);
-            let is_empty = is_replaced || damaged.is_some_and(|replica| replica.gone);
+            let is_empty = is_replaced || damaged.is_some_and(|replica| replica.is_missing);
             if is_empty {
                 new.last_known_leader = new.last_known_leader.filter(|last| *last != node);
                 new.add_copy(node);
             }
 
-            if other_directory && !damaged.is_some_and(|replica| replica.gone) {
+            if other_directory && !damaged.is_some_and(|replica| replica.is_missing) {
                 let min_isr = self.min_isr(id, &old);
                 restore_directory(&mut new, register, damaged.is_some(), min_isr);
             }
@@ -277,7 +281,7 @@ impl PendingImage<'_> {
             };
             self.elect_if_offline(id, &mut new, Some(node), unclean);
 
-            let description = damaged.map(|replica| replica.found.as_str());
+            let description = damaged.map(|replica| replica.description.as_str());
             if let Some(description) = description {
                 self.emit(
                     self.subject(id),
@@ -289,7 +293,7 @@ impl PendingImage<'_> {
             let cause = match description.map(truncated) {
                 _ if other_directory => restart.clone(),
                 Some(found) => Reason::Damaged { node, found }.into(),
-                None => Reason::CacheLost { node }.into(),
+                None => Reason::PageCacheLost { node }.into(),
             };
             if new != *old {
                 self.update_partition(id, new, cause);
@@ -323,9 +327,9 @@ impl PendingImage<'_> {
             self.elect_if_offline(id, &mut new, None, Unclean::IfTopicAllows);
             if new != *old {
                 let cause = if new.unclean_epoch == old.unclean_epoch {
-                    Reason::Back { node }
+                    Reason::ReplicaReturned { node }
                 } else {
-                    Reason::Unsure { node }
+                    Reason::NoCompleteReplica { node }
                 };
                 self.update_partition(id, new, cause);
             }
@@ -368,9 +372,9 @@ impl PendingImage<'_> {
         }
 
         self.set_state(node, BrokerState::ShuttingDown);
-        self.emit(node, EventKind::BrokerShuttingDown, Reason::Asked);
+        self.emit(node, EventKind::BrokerShuttingDown, Reason::Requested);
 
-        let cause = Reason::Stopping { node }.into();
+        let cause = Reason::ShuttingDown { node }.into();
         self.remove_roles(node, &cause, Unclean::Never);
         Outcome::Done
     }
@@ -441,7 +445,7 @@ impl PendingImage<'_> {
     /// Records that the broker's directory has durably stored `index` as its seen index (M2).
     fn raise_seen(&mut self, node: NodeId, index: RaftIndex) {
         if let Some(broker) = self.image.brokers.get_mut(&node) {
-            broker.seen = broker.seen.max(index);
+            broker.seen_index = broker.seen_index.max(index);
         }
     }
 

@@ -30,10 +30,10 @@ impl PendingImage<'_> {
             }
             ClassicChange::Assignments(assignments) => classic_mut(group)?.assign(assignments),
             ClassicChange::Replacement {
-                former,
+                previous_member,
                 member,
                 profile,
-            } => classic_mut(group)?.replace(former, member, profile),
+            } => classic_mut(group)?.replace(previous_member, member, profile),
             ClassicChange::Conversion(changes) => {
                 let generation = group.epoch;
                 let members = self.convert(classic_mut(group)?, generation, changes)?;
@@ -56,7 +56,7 @@ impl PendingImage<'_> {
             return Err(ErrorCode::StaleGroupEpoch);
         }
 
-        let since = if is_injected(Bug::ConversionRenewsSince) {
+        let assigned_epoch = if is_injected(Bug::ConversionRenewsSince) {
             generation.next()
         } else {
             generation
@@ -75,12 +75,18 @@ impl PendingImage<'_> {
                 if former_owner.is_some() {
                     return Err(ErrorCode::InvalidRequest);
                 }
-                owned.insert(partition, Owned { since, revoking });
+                owned.insert(
+                    partition,
+                    Owned {
+                        assigned_epoch,
+                        revoking,
+                    },
+                );
             }
 
             let member = Member {
-                epoch: since,
-                known_epoch: since,
+                epoch: assigned_epoch,
+                known_epoch: assigned_epoch,
                 profile: change.profile.clone().ok_or(ErrorCode::InvalidRequest)?,
                 subscribed_at: self.at.index,
                 owned,

@@ -45,7 +45,7 @@ impl PendingImage<'_> {
     /// Elects new leaders for the partitions that a broker with a full disk leads. A partition is skipped unless enough
     /// of its in-sync replicas have space to serve `acks=all`.
     fn move_from_full_disk(&mut self, node: NodeId) {
-        let cause = Cause::from(Reason::FullDisk { node });
+        let cause = Cause::from(Reason::DiskFull { node });
         for (id, old) in self.partitions_of(node) {
             if old.leader != Some(node) {
                 continue;

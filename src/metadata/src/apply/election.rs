@@ -203,11 +203,11 @@ impl PendingImage<'_> {
         leaving: Option<NodeId>,
         unclean: Unclean,
     ) {
-        // `copies` lists the incomplete replicas, which started with an empty log and have not caught up yet. They must
+        // `incomplete` lists the incomplete replicas, which started with an empty log and have not caught up yet. They must
         // not lead as long as any complete replica exists, even one that is down (OPS-8).
-        let has_complete = registration.copies.len() < registration.replicas.len()
+        let has_complete = registration.incomplete.len() < registration.replicas.len()
             && !is_injected(Bug::ElectAnyCopy);
-        let copies = registration.copies.clone();
+        let copies = registration.incomplete.clone();
         let may_lead = |node| {
             Some(node) != leaving
                 && self.image.is_active(node)
@@ -282,7 +282,7 @@ impl PendingImage<'_> {
         assert_valid_update(id, old.as_deref(), &new);
 
         new.partition_epoch = new.partition_epoch.next();
-        new.copies.retain(|node| !new.isr.contains(node));
+        new.incomplete.retain(|node| !new.isr.contains(node));
         if new.moving.is_some() {
             self.image.moves.insert(id);
             self.touched_moves.insert(id);

@@ -47,7 +47,7 @@ impl PendingImage<'_> {
             election.logs.push((node, log.clone()));
         }
 
-        self.update_partition(id, new, Reason::Told { node });
+        self.update_partition(id, new, Reason::Reported { node });
         self.finish_election_by_report(id);
         Outcome::Done
     }
@@ -139,7 +139,7 @@ impl PendingImage<'_> {
         }
 
         let highest = election.logs.iter().map(|(_, log)| rank(log)).max()?;
-        let is_copy = |node: NodeId| registration.copies.contains(&node);
+        let is_copy = |node: NodeId| registration.incomplete.contains(&node);
         let (node, log) = election
             .logs
             .iter()

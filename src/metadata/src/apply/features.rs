@@ -101,9 +101,9 @@ impl PendingImage<'_> {
         let level = self.image.feature_level;
         let mut brokers = self.image.brokers.values();
         if brokers.any(|broker| broker.max_level > level) {
-            self.image.upgrade_began.get_or_insert(self.time);
+            self.image.upgrade_started_at.get_or_insert(self.time);
         } else {
-            self.image.upgrade_began = None;
+            self.image.upgrade_started_at = None;
         }
     }
 }
@@ -202,21 +202,21 @@ mod tests {
         let mut cluster = Cluster::default();
         restart(&mut cluster, 1, 1, 1);
         restart(&mut cluster, 2, 1, 1);
-        assert_eq!(cluster.image.upgrade_began(), None);
+        assert_eq!(cluster.image.upgrade_started_at(), None);
         restart(&mut cluster, 1, 2, 2);
-        assert!(cluster.image.upgrade_began().is_some());
+        assert!(cluster.image.upgrade_started_at().is_some());
         restart(&mut cluster, 1, 3, 1);
-        assert_eq!(cluster.image.upgrade_began(), None);
+        assert_eq!(cluster.image.upgrade_started_at(), None);
 
         restart(&mut cluster, 1, 4, 2);
-        let began = cluster.image.upgrade_began();
+        let began = cluster.image.upgrade_started_at();
         restart(&mut cluster, 2, 2, 2);
         restart(&mut cluster, 1, 5, 2);
         let snapshot = MetadataImage::decode(&cluster.image.encode()).unwrap();
-        assert_eq!(snapshot.upgrade_began(), began);
+        assert_eq!(snapshot.upgrade_started_at(), began);
 
         cluster.run(Command::SetFeature { level: 2 });
-        assert_eq!(cluster.image.upgrade_began(), None);
+        assert_eq!(cluster.image.upgrade_started_at(), None);
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl PendingImage<'_> {
                 refused.push(RefusedItem { group, item, code });
             }
         }
-        Outcome::Judged { refused }
+        Outcome::ItemResults { refused }
     }
 
     fn alter_group(&mut self, alter: &AlterGroup) -> Result<(), ErrorCode> {
@@ -92,7 +92,7 @@ impl PendingImage<'_> {
         let mut group = old.map_or_else(|| self.new_group(), |group| Group::clone(group));
         match &alter.classic {
             Some(change) => self.change_classic(&mut group, change)?,
-            None if alter.delete && alter.gone.is_empty() => {}
+            None if alter.delete && alter.removed_members.is_empty() => {}
             None => self.change_members(&mut group, alter)?,
         }
 
@@ -121,7 +121,7 @@ impl PendingImage<'_> {
         mut group: Group,
         claim: Option<&GroupClaim>,
     ) -> Result<(), ErrorCode> {
-        group.used_at = self.at.index;
+        group.last_used_index = self.at.index;
         if let Some(claim) = claim {
             group.tenant = owner_after_use(&group.tenant, &claim.tenant);
         }
@@ -150,7 +150,7 @@ impl PendingImage<'_> {
 
         let epoch = group.epoch;
         let members = group.members.consumer_mut()?;
-        for member in &alter.gone {
+        for member in &alter.removed_members {
             remove_member(members, member)?;
         }
 
@@ -171,7 +171,7 @@ impl PendingImage<'_> {
     /// delayed commits to a deleted group with the same name are therefore refused.
     pub(super) fn new_group(&self) -> Group {
         Group {
-            born: self.at.index,
+            created_index: self.at.index,
             epoch: self.image.highest_deleted_epoch,
             ..Group::default()
         }
@@ -232,12 +232,15 @@ impl PendingImage<'_> {
                 .edit_at_epoch(&change.member, epoch)
                 .ok_or(ErrorCode::UnknownMemberId)?;
 
-            let old_since = member.owned.get(partition).map(|owned| owned.since);
-            let Some(since) = new_since.or(old_since) else {
+            let old_since = member
+                .owned
+                .get(partition)
+                .map(|owned| owned.assigned_epoch);
+            let Some(assigned_epoch) = new_since.or(old_since) else {
                 return Err(ErrorCode::InvalidRequest);
             };
             let owned = Owned {
-                since,
+                assigned_epoch,
                 revoking: false,
             };
             member.owned.insert(*partition, owned);
@@ -258,9 +261,9 @@ impl PendingImage<'_> {
                     let mut offsets = self.image.edit_offsets(&commit.group);
                     let mut partitions = Vec::new();
                     for (item, offset) in (0..).zip(&commit.offsets) {
-                        let by = commit.by.as_ref().zip(member.as_deref());
+                        let by = commit.committer.as_ref().zip(member.as_deref());
                         let arrived = commit
-                            .arrival
+                            .arrival_order
                             .map(|number| (commit.coordinator_epoch, number));
                         match self.commit_offset(&mut offsets, by, arrived, offset) {
                             Ok(true) => partitions.push(offset.partition),
@@ -275,7 +278,7 @@ impl PendingImage<'_> {
                 }
             }
         }
-        Outcome::Judged { refused }
+        Outcome::ItemResults { refused }
     }
 
     /// Validates the sender of a commit, and updates the group to record its use. Returns the sender's member if
@@ -288,7 +291,7 @@ impl PendingImage<'_> {
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
         self.check_coordinator_epoch(&commit.group, commit.coordinator_epoch)?;
         let claim = commit.claim.as_ref();
-        let Some(by) = &commit.by else {
+        let Some(by) = &commit.committer else {
             return self.renew_empty_group(&commit.group, claim).map(|()| None);
         };
 
@@ -373,7 +376,7 @@ impl PendingImage<'_> {
             }
             match self.commit_offset(
                 &mut offsets,
-                commit.by.as_ref().zip(member.as_deref()),
+                commit.committer.as_ref().zip(member.as_deref()),
                 None,
                 offset,
             ) {
@@ -393,7 +396,7 @@ impl PendingImage<'_> {
         &self,
         offsets: &mut OffsetsEdit,
         by: Option<(&Committer, &Member)>,
-        arrived: Option<(CoordinatorEpoch, u64)>,
+        arrival_order: Option<(CoordinatorEpoch, u64)>,
         commit: &OffsetToCommit,
     ) -> Result<bool, ErrorCode> {
         let partition = commit.partition;
@@ -409,8 +412,10 @@ impl PendingImage<'_> {
             }
 
             let owned = member.check_owned(&partition, committer.epoch)?;
-            ordering_key = committer.seq.map(|seq| (owned.since, seq));
-            let last_key = offsets.get(&partition).and_then(|current| current.by);
+            ordering_key = committer.sequence.map(|seq| (owned.assigned_epoch, seq));
+            let last_key = offsets
+                .get(&partition)
+                .and_then(|current| current.commit_order);
             // Ignore a duplicate, or a commit that a newer one has overtaken.
             let is_old = ordering_key.is_some() && ordering_key <= last_key;
             if is_old && !is_injected(Bug::AnyCommitOrder) {
@@ -419,8 +424,10 @@ impl PendingImage<'_> {
         }
 
         // Ignore the commit if one that reached the coordinator later has already been applied.
-        let last_arrived = offsets.get(&partition).and_then(|current| current.arrived);
-        if arrived.is_some() && arrived < last_arrived {
+        let last_arrived = offsets
+            .get(&partition)
+            .and_then(|current| current.arrival_order);
+        if arrival_order.is_some() && arrival_order < last_arrived {
             return Ok(false);
         }
 
@@ -433,8 +440,8 @@ impl PendingImage<'_> {
             leader_epoch: commit.leader_epoch,
             metadata: commit.metadata.clone(),
             time: self.time,
-            by: ordering_key,
-            arrived,
+            commit_order: ordering_key,
+            arrival_order,
             queue: None,
             deferred: None,
             expired: offsets.get(&partition).and_then(|current| current.expired),
@@ -451,13 +458,13 @@ impl PendingImage<'_> {
             };
             let expired = committed.expired.get_or_insert(ExpiredRecords {
                 count: 0,
-                until: Offset::ZERO,
+                log_start: Offset::ZERO,
                 time: self.time,
             });
 
             // An earlier leader's report may have counted some of these records.
-            let count = report.count.min(report.until.since(expired.until));
-            expired.until = expired.until.max(report.until);
+            let count = report.count.min(report.log_start.since(expired.log_start));
+            expired.log_start = expired.log_start.max(report.log_start);
             if count > 0 {
                 expired.count = expired.count.saturating_add(count);
                 expired.time = self.time;
@@ -591,12 +598,14 @@ impl MetadataImage {
         staged.partitions().any(|partition| {
             let assigned_at = members.and_then(|members| {
                 let owner = members.members.get(members.owners.get(&partition)?)?;
-                let since = owner.owned.get(&partition)?.since;
+                let since = owner.owned.get(&partition)?.assigned_epoch;
                 owner.profile.protocol.is_grpc().then_some(since)
             });
             // A member that has since left the group can still be detected by its last commit, whose ordering key starts
             // with the epoch at which that member received the partition.
-            let last_commit = offsets.get(&partition).and_then(|offset| offset.by);
+            let last_commit = offsets
+                .get(&partition)
+                .and_then(|offset| offset.commit_order);
             let committer_assigned_at = last_commit.map(|(since, _)| since);
             assigned_at.max(committer_assigned_at) > Some(staged.group_epoch)
         })
@@ -608,7 +617,7 @@ impl MetadataImage {
         &self,
         commit: &TransactionOffsets,
     ) -> Result<Option<Arc<Member>>, ErrorCode> {
-        let by = match &commit.by {
+        let by = match &commit.committer {
             Some(by) if !is_injected(Bug::OffsetsOfOldOwner) => by,
             _ => return Ok(None),
         };

@@ -58,7 +58,7 @@ impl PendingImage<'_> {
 
         let directory = match self.image.broker(node) {
             Some(broker)
-                if broker.mark == BrokerMark::Leaves && self.partitions_of(node).is_empty() =>
+                if broker.mark == BrokerMark::Leaving && self.partitions_of(node).is_empty() =>
             {
                 broker.directory
             }

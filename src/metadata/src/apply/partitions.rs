@@ -62,7 +62,7 @@ impl PendingImage<'_> {
         let is_part_of_move = left.is_empty() && joined.iter().all(|node| old.is_added_copy(*node));
         let cause = match &old.moving {
             Some(moving) if is_part_of_move => Reason::Move(moving.reason),
-            _ => Reason::Followed { joined, left },
+            _ => Reason::FollowersChanged { joined, left },
         };
 
         self.update_partition(alter.partition, new, cause);
@@ -80,7 +80,7 @@ impl PendingImage<'_> {
                 code,
             })
         });
-        Outcome::Judged {
+        Outcome::ItemResults {
             refused: refusals.collect(),
         }
     }
@@ -231,7 +231,11 @@ impl PendingImage<'_> {
             self.update_partition(id, new, "an unclean election");
             if let Some((from, to)) = last_loss.and_then(|loss| Some((loss.from, loss.to?))) {
                 let kind = EventKind::DataLost(epoch, from, to);
-                self.emit(self.subject(id), kind, Reason::Told { node: report.node });
+                self.emit(
+                    self.subject(id),
+                    kind,
+                    Reason::Reported { node: report.node },
+                );
             }
         }
         Outcome::Done
@@ -275,7 +279,7 @@ impl PendingImage<'_> {
                 let mut new = Registration::clone(&old);
                 self.elect_if_offline(*id, &mut new, None, Unclean::Never);
                 if let Some(node) = new.leader {
-                    self.update_partition(*id, new, Reason::Again { node });
+                    self.update_partition(*id, new, Reason::ReplicaRecovered { node });
                 }
                 continue;
             }
@@ -290,7 +294,7 @@ impl PendingImage<'_> {
             if can_lead && old.leader != Some(preferred) {
                 let mut new = Registration::clone(&old);
                 set_leader(&mut new, Some(preferred));
-                self.update_partition(*id, new, Reason::Preferred { node: preferred });
+                self.update_partition(*id, new, Reason::PreferredLeader { node: preferred });
             }
         }
         Outcome::Done

@@ -23,7 +23,7 @@ impl PendingImage<'_> {
                 refused.push(RefusedItem { group, item, code });
             }
         }
-        Outcome::Judged { refused }
+        Outcome::ItemResults { refused }
     }
 
     pub(crate) fn update_queue(&mut self, update: &QueueUpdate) -> Result<(), ErrorCode> {
@@ -64,8 +64,8 @@ impl PendingImage<'_> {
         let start = state.start().into();
         let committed = CommittedOffset {
             // A delayed commit must still lose against the one that this replaces (M25).
-            by: old.and_then(|old| old.by),
-            arrived: old.and_then(|old| old.arrived),
+            commit_order: old.and_then(|old| old.commit_order),
+            arrival_order: old.and_then(|old| old.arrival_order),
             queue: Some(Arc::new(state)),
             expired: old.and_then(|old| old.expired),
             ..CommittedOffset::at(start, self.time)

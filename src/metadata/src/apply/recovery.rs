@@ -172,7 +172,7 @@ impl MetadataImage {
         pending.recover_remote_logs();
         pending.recover_partitions(&recovery.lost, jumps);
         for node in &recovery.lost {
-            pending.mark_broker(*node, BrokerMark::Leaves);
+            pending.mark_broker(*node, BrokerMark::Leaving);
         }
 
         image.advance(at);

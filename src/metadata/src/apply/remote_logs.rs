@@ -33,7 +33,7 @@ fn change_log(
 ) -> bool {
     let old_start = log.max_local_start();
     match *change {
-        RemoteChange::NoteWait { next, since } => {
+        RemoteChange::ReportWaiting { next, since } => {
             if next != log.next {
                 return false;
             }
@@ -58,7 +58,7 @@ fn change_log(
             log.start = log.start.max(start);
             log.planned.clone_from(objects);
         }
-        RemoteChange::Done { next, count, .. } => {
+        RemoteChange::ConfirmUpload { next, count, .. } => {
             if next != log.next || !(1..=log.planned.len()).contains(&count) {
                 return false;
             }
@@ -95,8 +95,8 @@ fn change_log(
             log.dropped_bytes = dropped_bytes;
             log.skipped.retain(|skipped| skipped.numbers.end > first);
         }
-        RemoteChange::NoteDeleted { bytes } => log.deleted_bytes = log.deleted_bytes.max(bytes),
-        RemoteChange::ForgetRuns { first } => {
+        RemoteChange::ConfirmDeletion { bytes } => log.deleted_bytes = log.deleted_bytes.max(bytes),
+        RemoteChange::RemoveRuns { first } => {
             let next_index = log
                 .runs
                 .partition_point(|run| run.first <= first.min(log.first));
@@ -106,7 +106,8 @@ fn change_log(
 
     // The records that have been waiting are stored or deleted.
     if log.planned.is_empty()
-        && (log.max_local_start() > old_start || matches!(change, RemoteChange::Done { .. }))
+        && (log.max_local_start() > old_start
+            || matches!(change, RemoteChange::ConfirmUpload { .. }))
     {
         log.waiting_since = None;
     }
@@ -123,7 +124,7 @@ impl PendingImage<'_> {
                 code,
             })
         });
-        Outcome::Judged {
+        Outcome::ItemResults {
             refused: refusals.collect(),
         }
     }
@@ -148,7 +149,7 @@ impl PendingImage<'_> {
         }
         self.image.store.logs.insert(id, Arc::new(log));
 
-        if let RemoteChange::Done {
+        if let RemoteChange::ConfirmUpload {
             missing: Some((from, to)),
             ..
         } = alter.change
@@ -381,13 +382,13 @@ impl PendingImage<'_> {
     pub(crate) fn alter_store(&mut self, change: &StoreChange) -> Outcome {
         let store = &mut self.image.store;
         match change {
-            StoreChange::NoteMarker { .. } if store.marker.is_some() && store.is_in_use() => {
+            StoreChange::SetMarker { .. } if store.marker.is_some() && store.is_in_use() => {
                 return Outcome::refused(
                     ErrorCode::InvalidRequest,
                     "the store is in use, so its marker stays",
                 );
             }
-            StoreChange::NoteMarker { marker } => store.marker = Some(*marker),
+            StoreChange::SetMarker { marker } => store.marker = Some(*marker),
             StoreChange::ReportAccess { node, access: None } => {
                 store.access.remove(node);
             }
@@ -414,7 +415,7 @@ impl PendingImage<'_> {
                     );
                 }
             }
-            StoreChange::ForgetTopic { deletion } => {
+            StoreChange::RemoveDeletedTopic { deletion } => {
                 if store
                     .deleted
                     .get(deletion)

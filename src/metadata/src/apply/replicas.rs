@@ -40,7 +40,7 @@ impl MetadataImage {
 
         let target = match (&change.target, &registration.moving) {
             (Some(target), _) => target,
-            (None, Some(moving)) => return Ok(moving.before.clone()),
+            (None, Some(moving)) => return Ok(moving.original.clone()),
             (None, None) => {
                 let message = "the partition is not being moved".to_owned();
                 return refuse(ErrorCode::NoReassignmentInProgress, message);
@@ -58,7 +58,7 @@ impl MetadataImage {
                 Some(_) if registration.has_replica(*node) => continue,
                 Some(broker) if !broker.mark.stays() => "is draining; undrain it first",
                 // As in Kafka, an operator's move may wait for a broker that is down.
-                Some(_) if change.reason == MoveReason::Asked => continue,
+                Some(_) if change.reason == MoveReason::Requested => continue,
                 Some(broker) if broker.is_gone() => "is down",
                 Some(_) => continue,
             };
@@ -97,7 +97,7 @@ impl PendingImage<'_> {
                 }),
             }
         }
-        Outcome::Judged { refused }
+        Outcome::ItemResults { refused }
     }
 
     /// Starts a move or changes its target (OPS-5). Replicas outside the target are kept until the move ends. The
@@ -112,12 +112,12 @@ impl PendingImage<'_> {
 
         // If an operator takes over one of the planner's moves, the planner must leave it alone from then on.
         let operator_takes_over =
-            reason == MoveReason::Asked && old.moving.is_some() && !old.has_asked_move();
+            reason == MoveReason::Requested && old.moving.is_some() && !old.has_asked_move();
         if old.target().eq(target.iter().copied()) && !operator_takes_over {
             return;
         }
 
-        let mut before: Vec<NodeId> = old.nodes_before().collect();
+        let mut original: Vec<NodeId> = old.nodes_before().collect();
         let drops_electable = match change.target {
             Some(_) => is_injected(Bug::DropInSyncReplica),
             None => is_injected(Bug::CancelAtOnce),
@@ -125,7 +125,7 @@ impl PendingImage<'_> {
         let is_needed = |node: &NodeId| {
             let led_last = old.leader.is_none() && old.last_known_leader == Some(*node);
             // Before an election by report, any replica may turn out to have the most recent log (OPS-34).
-            before.contains(node)
+            original.contains(node)
                 || old.election.is_some()
                 || (old.is_electable(*node) || led_last) && !drops_electable
         };
@@ -134,25 +134,25 @@ impl PendingImage<'_> {
         let outside_target = old.nodes().filter(|node| !target.contains(node));
         new.removing = outside_target.filter(is_needed).collect();
         new.adding = target.to_vec();
-        new.adding.retain(|node| !before.contains(node));
-        new.copies
+        new.adding.retain(|node| !original.contains(node));
+        new.incomplete
             .extend(target.iter().filter(|node| !old.has_replica(**node)));
         let nodes = [target, &new.removing].concat();
 
-        let kind = if before == target {
-            EventKind::MoveCancelled(target.into())
+        let kind = if original == target {
+            EventKind::MoveCanceled(target.into())
         } else {
-            EventKind::MoveBegun(before.as_slice().into(), target.into())
+            EventKind::MoveStarted(original.as_slice().into(), target.into())
         };
         if is_injected(Bug::MinimumCountsCopies) {
-            before.clone_from(&nodes);
+            original.clone_from(&nodes);
         }
 
         // A move that an operator requested keeps that reason, even if the planner later changes its target.
         new.moving = Some(Move {
-            before,
+            original,
             reason: if old.has_asked_move() {
-                MoveReason::Asked
+                MoveReason::Requested
             } else {
                 reason
             },
@@ -166,7 +166,7 @@ impl PendingImage<'_> {
         }
 
         let cause = match reason {
-            MoveReason::Asked => self.request_reason.clone(),
+            MoveReason::Requested => self.request_reason.clone(),
             reason => Reason::Move(reason),
         };
         self.emit(self.subject(id), kind, cause.clone());
@@ -182,7 +182,7 @@ impl PendingImage<'_> {
         registration.replicas = self.assignments(nodes);
         registration.isr = in_assignment_order(registration, &registration.isr);
         registration.elr = in_assignment_order(registration, &registration.elr);
-        registration.copies = in_assignment_order(registration, &registration.copies);
+        registration.incomplete = in_assignment_order(registration, &registration.incomplete);
         registration
             .absent
             .retain(|replica| nodes.contains(&replica.node));
@@ -230,7 +230,7 @@ impl PendingImage<'_> {
             registration.adding.iter().all(is_in_sync) || is_injected(Bug::EndMoveEarly);
 
         let target_in_sync = registration.target().filter(is_in_sync).count();
-        let before_in_sync = moving.before.iter().copied().filter(is_in_sync).count();
+        let before_in_sync = moving.original.iter().copied().filter(is_in_sync).count();
         let min_isr = self.settings(id).min_insync_replicas as usize;
         let required = before_in_sync
             .max(min_isr)
@@ -271,7 +271,7 @@ impl PendingImage<'_> {
         let reason = new
             .moving
             .take()
-            .map_or(MoveReason::Asked, |moving| moving.reason);
+            .map_or(MoveReason::Requested, |moving| moving.reason);
 
         new.adding = Vec::new();
         new.removing = Vec::new();
@@ -296,7 +296,7 @@ impl PendingImage<'_> {
         new.last_known_leader = last.filter(|node| target.contains(node));
 
         let cause = Reason::Move(reason);
-        let kind = EventKind::MoveEnded(target.into());
+        let kind = EventKind::MoveCompleted(target.into());
         self.emit(self.subject(id), kind, cause.clone());
         self.update_partition(id, new, cause);
     }
@@ -324,7 +324,7 @@ impl PendingImage<'_> {
 
         let mut new = Registration::clone(&old);
         new.add_copy(node);
-        self.update_partition(id, new, Reason::Told { node });
+        self.update_partition(id, new, Reason::Reported { node });
         Outcome::Done
     }
 

@@ -11,7 +11,7 @@ use crate::event::{EventKind, EventSubject};
 
 impl PendingImage<'_> {
     pub(crate) fn note_requester(&mut self, client: &str) -> Outcome {
-        self.request_reason = Reason::AskedBy(truncated(client));
+        self.request_reason = Reason::RequestedBy(truncated(client));
         Outcome::Done
     }
 
@@ -42,6 +42,6 @@ impl PendingImage<'_> {
                 }
             }
         }
-        Outcome::Judged { refused }
+        Outcome::ItemResults { refused }
     }
 }

@@ -83,10 +83,10 @@ impl PendingImage<'_> {
             id: create.topic_id,
             name: create.name.clone(),
             partitions: create.partitions,
-            created: self.at.index,
+            created_index: self.at.index,
             tenant: create.tenant.clone(),
-            replicas: u64::from(create.partitions) * u64::from(create.replication_factor),
-            changes: 1,
+            replica_count: u64::from(create.partitions) * u64::from(create.replication_factor),
+            change_count: 1,
             settings: settings.clone(),
             config: Arc::new(create.config.clone()),
         };
@@ -163,7 +163,7 @@ impl PendingImage<'_> {
             brokers.partition(|broker| broker.state == BrokerState::Active);
         // Prefer brokers that are starting. Then prefer those that were active most recently, which are the ones that
         // have seen the most of the metadata log.
-        down.sort_by_key(|broker| Reverse((broker.starting, broker.seen)));
+        down.sort_by_key(|broker| Reverse((broker.starting, broker.seen_index)));
         Candidates {
             active: active
                 .into_iter()
@@ -232,8 +232,8 @@ impl PendingImage<'_> {
 
         topic.partitions = add.partitions;
         topic.tenant = owner_after_use(&topic.tenant, &add.tenant);
-        topic.replicas += u64::from(count) * u64::from(factor);
-        topic.changes += 1;
+        topic.replica_count += u64::from(count) * u64::from(factor);
+        topic.change_count += 1;
         if let Err(refusal) = self.image.check_topic_limits(&topic, &add.tenant) {
             return refusal;
         }
@@ -257,8 +257,8 @@ impl PendingImage<'_> {
     }
 
     fn first_registration(&self, nodes: &[NodeId], settings: &TopicSettings) -> Registration {
-        // Replicas on inactive brokers start outside the ISR, and are listed as incomplete (`copies`).
-        let (isr, copies): (Vec<_>, Vec<_>) =
+        // Replicas on inactive brokers start outside the ISR, and are listed as incomplete (`incomplete`).
+        let (isr, incomplete): (Vec<_>, Vec<_>) =
             nodes.iter().partition(|node| self.image.is_active(**node));
         Registration {
             replicas: self.assignments(nodes),
@@ -279,7 +279,7 @@ impl PendingImage<'_> {
             tombstone_horizon: Offset::ZERO,
             moving: None,
             moved_at: None,
-            copies,
+            incomplete,
             absent: Vec::new(),
             election: None,
             first_epoch: self.image.first_epoch,
@@ -323,7 +323,7 @@ impl PendingImage<'_> {
         }
 
         topic.tenant = owner_after_use(&topic.tenant, &alter.tenant);
-        topic.changes += 1;
+        topic.change_count += 1;
         let limits = self.image.check_topic_limits(&topic, &alter.tenant);
         if let Err(refusal) = limits.and_then(|()| self.check_remote_storage(Some(&old), &topic)) {
             return refusal;
@@ -380,7 +380,7 @@ impl PendingImage<'_> {
             self.elect_if_offline(id, &mut new, None, Unclean::IfTopicAllows);
             // The new partition epoch causes any proposal that the leader made before this change to be refused.
             if invalidates_proposals || new != *old {
-                self.update_partition(id, new, Reason::Altered);
+                self.update_partition(id, new, Reason::ConfigChanged);
             }
         }
     }

@@ -43,9 +43,10 @@ impl PendingImage<'_> {
         let apply_change = |change: &TransactionChange| {
             let result = match change {
                 TransactionChange::Init(init) => self.init_transactions(init),
-                TransactionChange::Begin { named, coordinator } => {
-                    self.begin_transaction(*named, *coordinator)
-                }
+                TransactionChange::Begin {
+                    client_key,
+                    coordinator,
+                } => self.begin_transaction(*client_key, *coordinator),
                 TransactionChange::Stage(key, offsets) => self.stage_offsets(*key, offsets),
                 TransactionChange::End(end) => self.end_transaction(end),
                 TransactionChange::Abort(key) => self.abort_transaction(*key),
@@ -73,21 +74,21 @@ impl PendingImage<'_> {
         TransactionalProducer {
             name: None,
             open,
-            named: open,
+            client_key: open,
             timeout_ms: 0,
             client: String::new(),
             node: None,
             tenant: Tenant::Privileged,
-            written: 0,
+            last_committed_number: 0,
             offsets: Vec::new(),
             begun: None,
             end_retried_at: RaftIndex::ZERO,
             offset_routes: Vec::new(),
             started_at: None,
-            last: None,
-            known_from: open,
-            used: self.image.cluster_uptime,
-            used_at: self.at.index,
+            last_end: None,
+            first_known_key: open,
+            last_used_uptime: self.image.cluster_uptime,
+            last_used_index: self.at.index,
         }
     }
 
@@ -105,30 +106,30 @@ impl PendingImage<'_> {
         &mut self,
         producer: &mut TransactionalProducer,
         last_key: TransactionKey,
-        by: EndedBy,
+        ended_by: EndedBy,
     ) {
         assert!(
             last_key >= producer.open,
             "the transaction of {last_key} has already been decided"
         );
 
-        if by != EndedBy::Commit {
+        if ended_by != EndedBy::Commit {
             let range = AbortedRange {
                 first: producer.open,
-                at: self.at.index,
+                index: self.at.index,
             };
             self.image
                 .transactions
                 .insert_abort(last_key, range, &producer.tenant);
         }
 
-        producer.last = Some(LastEnd {
+        producer.last_end = Some(LastEnd {
             key: producer.open,
-            named: producer.named,
-            by,
+            client_key: producer.client_key,
+            ended_by,
         });
         producer.open = last_key.next();
-        producer.named = producer.open;
+        producer.client_key = producer.open;
         producer.offsets.clear();
         producer.begun = None;
     }
@@ -136,7 +137,7 @@ impl PendingImage<'_> {
     /// Aborts a producer's open transaction, and causes all further requests of its current instance to be refused.
     fn fence_producer(&mut self, producer: &mut TransactionalProducer) {
         self.decide_transaction(producer, producer.open, EndedBy::Cluster);
-        producer.last = None;
+        producer.last_end = None;
         producer.node = None;
     }
 
@@ -154,15 +155,19 @@ impl PendingImage<'_> {
                 }
 
                 producer.tenant = init.tenant.clone();
-                let last_end = producer.last.filter(|last| Some(last.named) == init.from);
-                match (init.from, last_end.map(|last| last.by)) {
+                let last_end = producer
+                    .last_end
+                    .filter(|last| Some(last.client_key) == init.previous_key);
+                match (init.previous_key, last_end.map(|last| last.ended_by)) {
                     // A new instance replaces the running one.
                     (None, _) => self.fence_producer(&mut producer),
                     // This is a retry of an initialization that has already been applied.
-                    (_, Some(EndedBy::Init)) => return Ok(TransactionResult::Done(producer.named)),
+                    (_, Some(EndedBy::Init)) => {
+                        return Ok(TransactionResult::Done(producer.client_key));
+                    }
                     // The current instance continues after an error (KIP-360).
-                    (Some(from), by) if from == producer.named || by.is_some() => {
-                        producer.named = from;
+                    (Some(from), by) if from == producer.client_key || by.is_some() => {
+                        producer.client_key = from;
                         let open = producer.open;
                         self.decide_transaction(&mut producer, open, EndedBy::Init);
                     }
@@ -194,16 +199,16 @@ impl PendingImage<'_> {
 
     /// Stores a producer that a client has just used. Returns the ID and epoch that the client must use next.
     fn store_used_producer(&mut self, mut producer: TransactionalProducer) -> TransactionKey {
-        producer.used = self.image.cluster_uptime;
-        producer.used_at = self.at.index;
-        let named = producer.named;
+        producer.last_used_uptime = self.image.cluster_uptime;
+        producer.last_used_index = self.at.index;
+        let named = producer.client_key;
         self.image.transactions.insert(producer);
         named
     }
 
     fn begin_transaction(&mut self, named: TransactionKey, coordinator: NodeId) -> ChangeResult {
         let mut producer = self.producer_of(named)?;
-        if named != producer.named {
+        if named != producer.client_key {
             return Err(ErrorCode::ProducerFenced);
         }
 
@@ -216,7 +221,7 @@ impl PendingImage<'_> {
 
         let at = self.at.index;
         let begun = producer.begun.get_or_insert(BegunTransaction {
-            at,
+            index: at,
             coordinator: None,
         });
         begun.coordinator.get_or_insert(coordinator);
@@ -235,7 +240,7 @@ impl PendingImage<'_> {
         commit.offsets.sort_by_key(|offset| offset.partition);
         Ok(StagedOffsets {
             commit,
-            at: self.at.index,
+            index: self.at.index,
             // A group that is created later starts above this epoch.
             group_epoch: group.map_or(self.image.highest_deleted_epoch, |group| group.epoch),
             needs_ownership: member.is_some() || is_injected(Bug::OffsetsOfOldOwner),
@@ -284,11 +289,15 @@ impl PendingImage<'_> {
             return Err(ErrorCode::InvalidCommitOffsetSize);
         }
 
-        if let Some(node) = commit.via {
+        if let Some(node) = commit.receiving_node {
             let shard = group_shard(&commit.group);
             let at = self.at.index;
             producer.offset_routes.retain(|route| route.shard != shard);
-            producer.offset_routes.push(OffsetRoute { shard, node, at });
+            producer.offset_routes.push(OffsetRoute {
+                shard,
+                node,
+                index: at,
+            });
         }
 
         let transactions = &self.image.transactions;
@@ -320,7 +329,7 @@ impl PendingImage<'_> {
         let mut updated_producers = BTreeMap::new();
         for partition in partitions {
             let is_superseded = |staged: &StagedOffsets| {
-                staged.at < before
+                staged.index < before
                     && staged.commit.group == *group
                     && staged.contains(partition)
                     && !staged.superseded.contains(&partition)
@@ -361,7 +370,7 @@ impl PendingImage<'_> {
         self.commit_all_offsets(&commits)?;
 
         for staged in commits {
-            self.supersede_staged_offsets(&staged.commit.group, staged.partitions(), staged.at);
+            self.supersede_staged_offsets(&staged.commit.group, staged.partitions(), staged.index);
         }
         Ok(())
     }
@@ -378,9 +387,11 @@ impl PendingImage<'_> {
         }
 
         // A gRPC client may number its transactions, so that a repeated one is aborted instead of committed twice.
-        let is_duplicate = end.number.is_some_and(|number| number <= producer.written)
+        let is_duplicate = end
+            .number
+            .is_some_and(|number| number <= producer.last_committed_number)
             && !is_injected(Bug::AnyNumber);
-        let should_commit = end.commits && !is_duplicate;
+        let should_commit = end.is_commit && !is_duplicate;
         if !should_commit {
             self.check_room_for_abort(&producer.tenant)?;
         }
@@ -391,7 +402,7 @@ impl PendingImage<'_> {
         };
 
         let open = producer.open;
-        let named = producer.named;
+        let named = producer.client_key;
         let by = match refusal {
             Some(_) => EndedBy::Cluster,
             None if should_commit => EndedBy::Commit,
@@ -400,16 +411,16 @@ impl PendingImage<'_> {
         self.decide_transaction(&mut producer, open, by);
 
         if end.keeps_epoch && refusal.is_none() {
-            producer.named = named;
+            producer.client_key = named;
         }
         if by == EndedBy::Commit {
-            producer.written = end.number.unwrap_or(producer.written);
+            producer.last_committed_number = end.number.unwrap_or(producer.last_committed_number);
         }
 
         let next = self.store_used_producer(producer);
         Ok(match refusal {
             Some(code) => TransactionResult::OffsetsRefused(code),
-            None if end.commits && is_duplicate => TransactionResult::Repeated(next),
+            None if end.is_commit && is_duplicate => TransactionResult::Duplicate(next),
             None => TransactionResult::Done(next),
         })
     }
@@ -431,7 +442,7 @@ impl PendingImage<'_> {
         let mut producer = existing.map_or_else(
             || TransactionalProducer {
                 open: key,
-                known_from: key,
+                first_known_key: key,
                 ..self.new_producer(number)
             },
             Arc::unwrap_or_clone,
@@ -443,7 +454,7 @@ impl PendingImage<'_> {
         } else {
             let range = AbortedRange {
                 first: key,
-                at: self.at.index,
+                index: self.at.index,
             };
             self.image
                 .transactions
@@ -493,7 +504,7 @@ impl PendingImage<'_> {
             let mut old = TransactionalProducer::clone(old);
             if is_injected(Bug::JumpTransactionKeys) {
                 old.open = TransactionKey::new(old.open.id.next(), ProducerEpoch::ZERO);
-                old.named = old.open;
+                old.client_key = old.open;
                 self.image.transactions.insert(old);
                 continue;
             }
@@ -503,7 +514,7 @@ impl PendingImage<'_> {
                 timeout_ms: old.timeout_ms,
                 client: old.client.clone(),
                 tenant: old.tenant.clone(),
-                written: old.written,
+                last_committed_number: old.last_committed_number,
                 ..self.new_producer(self.image.transactions.next_number)
             };
             self.expire_producer(old);
@@ -544,7 +555,8 @@ impl PendingImage<'_> {
         self.end_grace_periods();
 
         while let Some(producer) = self.image.transactions.least_recently_used()
-            && self.image.cluster_uptime.since(producer.used) >= Transactions::EXPIRATION
+            && self.image.cluster_uptime.since(producer.last_used_uptime)
+                >= Transactions::EXPIRATION
         {
             self.expire_producer(TransactionalProducer::clone(producer));
         }
@@ -609,13 +621,13 @@ impl MetadataImage {
 /// Responds to a commit or abort of a transaction that is no longer open. A retry of the request that ended the previous
 /// transaction gets the same response as the original.
 fn respond_to_retry(producer: &TransactionalProducer, end: &EndTransaction) -> ChangeResult {
-    let last = producer.last.filter(|last| last.key == end.key);
-    match (last.map(|last| last.by), end.commits) {
+    let last = producer.last_end.filter(|last| last.key == end.key);
+    match (last.map(|last| last.ended_by), end.is_commit) {
         (Some(EndedBy::Commit), true) | (Some(EndedBy::Abort), false) => {
-            Ok(TransactionResult::Done(producer.named))
+            Ok(TransactionResult::Done(producer.client_key))
         }
         (Some(EndedBy::Cluster), false) if !end.keeps_epoch => {
-            Ok(TransactionResult::Done(producer.named))
+            Ok(TransactionResult::Done(producer.client_key))
         }
         (Some(EndedBy::Commit | EndedBy::Abort), _) => Err(ErrorCode::InvalidTxnState),
         _ => Err(ErrorCode::ProducerFenced),

@@ -46,7 +46,7 @@ pub(crate) struct StoredImage {
     first_epoch: LeaderEpoch,
     feature_level: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    upgrade_began: Option<Timestamp>,
+    upgrade_started_at: Option<Timestamp>,
     brokers: Vec<Broker>,
     topics: Vec<StoredTopic>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -68,7 +68,7 @@ pub(crate) struct StoredImage {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     group_configs: Vec<StoredGroupConfig>,
     #[serde(default, skip_serializing_if = "is_first_epoch")]
-    former_epochs: GroupEpoch,
+    highest_deleted_epoch: GroupEpoch,
     uptime: ClusterUptime,
     #[serde(default, skip_serializing_if = "is_unset")]
     security: Arc<Security>,
@@ -104,11 +104,11 @@ struct StoredTopic {
     id: TopicId,
     name: TopicName,
     partitions: u32,
-    created: RaftIndex,
+    created_index: RaftIndex,
     #[serde(default, skip_serializing_if = "is_privileged")]
     tenant: Tenant,
-    replicas: u64,
-    changes: u64,
+    replica_count: u64,
+    change_count: u64,
     config: BTreeMap<String, String>,
 }
 
@@ -118,10 +118,10 @@ impl StoredTopic {
             id: topic.id,
             name: topic.name.clone(),
             partitions: topic.partitions,
-            created: topic.created,
+            created_index: topic.created_index,
             tenant: topic.tenant.clone(),
-            replicas: topic.replicas,
-            changes: topic.changes,
+            replica_count: topic.replica_count,
+            change_count: topic.change_count,
             config: BTreeMap::clone(&topic.config),
         }
     }
@@ -131,10 +131,10 @@ impl StoredTopic {
             id: self.id,
             name: self.name,
             partitions: self.partitions,
-            created: self.created,
+            created_index: self.created_index,
             tenant: self.tenant,
-            replicas: self.replicas,
-            changes: self.changes,
+            replica_count: self.replica_count,
+            change_count: self.change_count,
             // Parsing cannot fail, because settings are validated before they enter the image.
             settings: defaults.resolve(&self.config).unwrap_or_default(),
             config: Arc::new(self.config),
@@ -151,7 +151,7 @@ impl MetadataImage {
             former_clusters: self.former_clusters.to_vec(),
             first_epoch: self.first_epoch,
             feature_level: self.feature_level,
-            upgrade_began: self.upgrade_began,
+            upgrade_started_at: self.upgrade_started_at,
             brokers: self.brokers.values().cloned().collect(),
             topics: self.topics.values().map(StoredTopic::of).collect(),
             dynamic_defaults: self.topic_defaults.dynamic.clone(),
@@ -177,7 +177,7 @@ impl MetadataImage {
             groups: store_groups(&self.groups),
             offsets: store_offsets(&self.offsets),
             group_configs: self.group_configs.to_stored(),
-            former_epochs: self.highest_deleted_epoch,
+            highest_deleted_epoch: self.highest_deleted_epoch,
             uptime: self.cluster_uptime,
             security: Arc::clone(&self.security),
             transactions: (&self.transactions).into(),
@@ -245,7 +245,7 @@ impl MetadataImage {
             former_clusters: stored.former_clusters.into(),
             first_epoch: stored.first_epoch,
             feature_level: stored.feature_level,
-            upgrade_began: stored.upgrade_began,
+            upgrade_started_at: stored.upgrade_started_at,
             brokers: stored
                 .brokers
                 .into_iter()
@@ -273,7 +273,7 @@ impl MetadataImage {
             groups,
             offsets,
             group_configs: GroupConfigs::from_stored(stored.group_configs),
-            highest_deleted_epoch: stored.former_epochs,
+            highest_deleted_epoch: stored.highest_deleted_epoch,
             cluster_uptime: stored.uptime,
             security: stored.security,
             transactions: stored.transactions.into(),

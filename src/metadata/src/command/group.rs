@@ -100,7 +100,7 @@ pub enum ClassicChange {
     /// Replaces a static member that has returned under a new member ID. The generation and the assignment are kept.
     Replacement {
         /// The previous member ID.
-        former: MemberId,
+        previous_member: MemberId,
         /// The new member ID.
         member: MemberId,
         /// The member's new timeouts and metadata, with an empty assignment.
@@ -140,14 +140,14 @@ pub struct AlterGroup {
     pub version: Option<GroupVersion>,
     /// Members to remove. Their partitions become free.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub gone: Vec<MemberId>,
+    pub removed_members: Vec<MemberId>,
     /// New and changed members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<MemberChange>,
     /// Whether `members` are workers of a queue, as opposed to consumers (Q1). A group cannot have both.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_queue: bool,
-    /// A change to a classic group, which is used instead of `gone` and `members`.
+    /// A change to a classic group, which is used instead of `removed_members` and `members`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub classic: Option<ClassicChange>,
     /// Whether to delete the group and its offsets. Refused if the group still has members.
@@ -169,7 +169,7 @@ impl AlterGroup {
             group,
             coordinator_epoch,
             version,
-            gone: Vec::new(),
+            removed_members: Vec::new(),
             members: Vec::new(),
             is_queue: false,
             classic: None,
@@ -236,7 +236,7 @@ pub struct Committer {
     pub epoch: GroupEpoch,
     /// A sequence number that increases with each commit of the member. `None` for Kafka clients, which do not send one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seq: Option<CommitSeq>,
+    pub sequence: Option<CommitSeq>,
 }
 
 /// The offsets that one client commits together. A refused offset does not affect the others.
@@ -250,13 +250,13 @@ pub struct OffsetCommit {
     /// The member that commits. `None` for a non-member, such as a tool that resets offsets, in which case the group
     /// must have no members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<Committer>,
+    pub committer: Option<Committer>,
     /// The offsets to commit.
     pub offsets: Vec<OffsetToCommit>,
-    /// The order of arrival at the coordinator, for a commit without a [`Committer::seq`]. It prevents a delayed proposal
+    /// The order of arrival at the coordinator, for a commit without a [`Committer::sequence`]. It prevents a delayed proposal
     /// from overwriting a newer commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub arrival: Option<u64>,
+    pub arrival_order: Option<u64>,
     /// The tenant that is charged for the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<GroupClaim>,
@@ -271,7 +271,7 @@ pub struct ExpiryReport {
     /// The partition's ID.
     pub partition: TopicPartition,
     /// The new log start.
-    pub until: Offset,
+    pub log_start: Offset,
     /// The number of unprocessed records below it that the leader's image had not counted yet.
     pub count: u64,
 }

@@ -34,7 +34,7 @@ pub struct TopicStart {
     pub name: TopicName,
     /// The topic's ID and number of partitions in the proposer's image. All other partitions start at their beginning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seen: Option<(TopicId, u32)>,
+    pub expected: Option<(TopicId, u32)>,
     /// The starts in those of the seen partitions that had no position.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub partitions: Vec<PartitionStart>,
@@ -45,7 +45,7 @@ impl TopicStart {
     pub fn unseen(name: TopicName) -> Self {
         Self {
             name,
-            seen: None,
+            expected: None,
             partitions: Vec::new(),
         }
     }

@@ -30,7 +30,7 @@ pub struct AlterRemoteLog {
 #[serde(deny_unknown_fields)]
 pub enum RemoteChange {
     /// Notes since when records have been waiting for their upload, for later leaders (TS-7).
-    NoteWait {
+    ReportWaiting {
         /// The log's `next`, so that a late note does not apply to later records.
         next: u64,
         /// The cluster time.
@@ -46,7 +46,7 @@ pub enum RemoteChange {
         objects: Vec<RemoteTotals>,
     },
     /// Notes that the store has confirmed the first planned objects (TS-9).
-    Done {
+    ConfirmUpload {
         /// The number of the first object, which must be the log's `next`.
         next: u64,
         /// How many objects are stored.
@@ -84,12 +84,12 @@ pub enum RemoteChange {
         dropped_bytes: u64,
     },
     /// Notes that the dropped objects have been deleted from the store (TS-30).
-    NoteDeleted {
+    ConfirmDeletion {
         /// The `dropped_bytes` on which the deletion was based.
         bytes: u64,
     },
     /// Forgets the runs whose objects have all been deleted from the store.
-    ForgetRuns {
+    RemoveRuns {
         /// No object with a lower number is left.
         first: u64,
     },
@@ -118,7 +118,7 @@ pub struct RestoreTopic {
 pub enum StoreChange {
     /// Notes that the active controller has written a marker (TS-2). An existing marker is replaced only while the store is
     /// not in use.
-    NoteMarker {
+    SetMarker {
         /// The number in the marker's name.
         marker: u64,
     },
@@ -137,7 +137,7 @@ pub enum StoreChange {
         change: OwnershipChange,
     },
     /// Forgets a deleted topic whose objects are gone. Refused while it can be restored.
-    ForgetTopic {
+    RemoveDeletedTopic {
         /// The deleted topic.
         deletion: DeletionId,
     },

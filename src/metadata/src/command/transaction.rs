@@ -21,10 +21,10 @@ pub struct TransactionOffsets {
     pub group: GroupId,
     /// The member that consumed the records. `None` if the client does not name one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<Committer>,
+    pub committer: Option<Committer>,
     /// The node that received the offsets, if the client keeps its epoch (TX-13).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub via: Option<NodeId>,
+    pub receiving_node: Option<NodeId>,
     /// The offsets, at most one for each partition.
     pub offsets: Vec<OffsetToCommit>,
     /// The tenant that is charged for the group.
@@ -44,7 +44,7 @@ pub struct InitTransactions {
     pub client: String,
     /// The ID and epoch of a running instance that wants to continue after an error (KIP-360).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from: Option<TransactionKey>,
+    pub previous_key: Option<TransactionKey>,
     /// For a client's new instance, a log index that was committed before the client could have abandoned the request. The
     /// change is refused with `CONCURRENT_TRANSACTIONS` if another instance has started after that index (TX-3).
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -64,7 +64,7 @@ pub struct EndTransaction {
     /// The transaction.
     pub key: TransactionKey,
     /// Whether to commit the transaction, as opposed to aborting it.
-    pub commits: bool,
+    pub is_commit: bool,
     /// Whether the client keeps the same ID and epoch for its next transaction (TX-12).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_epoch: bool,
@@ -87,10 +87,10 @@ pub struct EndTransaction {
 
 impl EndTransaction {
     /// Creates a commit or abort without offsets, for a client that gets a new epoch for each transaction.
-    pub fn new(key: TransactionKey, commits: bool) -> Self {
+    pub fn new(key: TransactionKey, is_commit: bool) -> Self {
         Self {
             key,
-            commits,
+            is_commit,
             keeps_epoch: false,
             may_be_retry: false,
             offsets: None,
@@ -110,7 +110,7 @@ pub enum TransactionChange {
     /// is the key of that transaction. A retry has no further effect.
     Begin {
         /// The ID and epoch that the client uses.
-        named: TransactionKey,
+        client_key: TransactionKey,
         /// The node that received the request.
         coordinator: NodeId,
     },
@@ -130,7 +130,7 @@ pub enum TransactionResult {
     Done(TransactionKey),
     /// The transaction was aborted as a duplicate, because its [`EndTransaction::number`] is not higher than the last
     /// committed one (TX-14). The client continues with this ID and epoch.
-    Repeated(TransactionKey),
+    Duplicate(TransactionKey),
     /// The transaction was aborted, because its group has refused one of its offsets or its queue update with this code
     /// (TX-2, Q10).
     OffsetsRefused(#[serde(with = "code_by_name")] ErrorCode),

@@ -40,39 +40,39 @@ pub(crate) fn truncated(text: &str) -> Arc<str> {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) enum Reason {
     /// An unnamed client requested the change.
-    Asked,
+    Requested,
     /// The client with this name and address requested the change.
-    AskedBy(Arc<str>),
+    RequestedBy(Arc<str>),
     /// The topic was created.
     Created,
     /// The node registered for the first time.
     FirstStart,
-    /// A registered broker has restarted. `clean` is set if its previous process shut down cleanly, and `booted` if its
+    /// A registered broker has restarted. `clean` is set if its previous process shut down cleanly, and `rebooted` if its
     /// machine has rebooted since.
     Restart {
         node: NodeId,
         clean: bool,
-        booted: bool,
+        rebooted: bool,
         other_directory: bool,
     },
     /// The machine rebooted without a clean shutdown, so its page cache was lost (R9).
-    CacheLost { node: NodeId },
-    /// A replica is damaged (R9, R13). `found` describes the damage, and may be empty.
-    Damaged { node: NodeId, found: Arc<str> },
+    PageCacheLost { node: NodeId },
+    /// A replica is damaged (R9, R13). `description` describes the damage, and may be empty.
+    Damaged { node: NodeId, description: Arc<str> },
     /// The broker has recovered its logs and can be reached.
     Ready,
     /// An electable replica of an offline partition has returned.
-    Back { node: NodeId },
+    ReplicaReturned { node: NodeId },
     /// An in-sync replica of an offline partition can lead again after a disk failure.
-    Again { node: NodeId },
+    ReplicaRecovered { node: NodeId },
     /// A replica has returned, but no remaining replica is known to have every acknowledged record (R7).
-    Unsure { node: NodeId },
-    /// A broker was fenced. `why` is the controller's reason.
-    Fenced { node: NodeId, why: Arc<str> },
+    NoCompleteReplica { node: NodeId },
+    /// A broker was fenced. `reason` is the controller's reason.
+    Fenced { node: NodeId, reason: Arc<str> },
     /// A broker began a controlled shutdown.
-    Stopping { node: NodeId },
+    ShuttingDown { node: NodeId },
     /// The leader changed the ISR because followers caught up or fell behind (R5).
-    Followed {
+    FollowersChanged {
         joined: Vec<NodeId>,
         left: Vec<NodeId>,
     },
@@ -80,15 +80,15 @@ pub(crate) enum Reason {
     /// The command does not carry the specific reason.
     Resigned { node: NodeId },
     /// The leader's disk is full.
-    FullDisk { node: NodeId },
+    DiskFull { node: NodeId },
     /// The preferred leader is in sync again.
-    Preferred { node: NodeId },
+    PreferredLeader { node: NodeId },
     /// The topic's settings changed.
-    Altered,
+    ConfigChanged,
     /// A broker reported the event.
-    Told { node: NodeId },
+    Reported { node: NodeId },
     /// Free text from the proposer.
-    Words(Arc<str>),
+    Text(Arc<str>),
     /// The partition is being moved, or its leader is being drained.
     Move(MoveReason),
     /// The cluster was continued with a new quorum (OPS-31).
@@ -115,12 +115,12 @@ pub enum BrokerChange {
 impl Cause {
     /// Whether the cause says that a broker was fenced because it had vanished (see [`VANISHED`]).
     pub(crate) fn is_vanished(&self) -> bool {
-        matches!(&*self.0, Reason::Words(text) if text.starts_with(VANISHED))
+        matches!(&*self.0, Reason::Text(text) if text.starts_with(VANISHED))
     }
 
     /// Whether the cause says that a broker was fenced because its process had exited (see [`PROCESS_GONE`]).
     pub(crate) fn is_process_gone(&self) -> bool {
-        matches!(&*self.0, Reason::Words(text) if text.starts_with(PROCESS_GONE))
+        matches!(&*self.0, Reason::Text(text) if text.starts_with(PROCESS_GONE))
     }
 
     /// The change in a broker's condition that this cause describes, if any.
@@ -128,32 +128,32 @@ impl Cause {
         let change = match &*self.0 {
             Reason::Damaged { node, .. }
             | Reason::Fenced { node, .. }
-            | Reason::Stopping { node }
+            | Reason::ShuttingDown { node }
             | Reason::Resigned { node }
-            | Reason::FullDisk { node } => BrokerChange::Left(*node),
+            | Reason::DiskFull { node } => BrokerChange::Left(*node),
             Reason::Restart { node, .. }
-            | Reason::CacheLost { node }
-            | Reason::Back { node }
-            | Reason::Again { node }
-            | Reason::Unsure { node }
+            | Reason::PageCacheLost { node }
+            | Reason::ReplicaReturned { node }
+            | Reason::ReplicaRecovered { node }
+            | Reason::NoCompleteReplica { node }
             | Reason::MostRecentLog { node }
-            | Reason::Preferred { node } => BrokerChange::Returned(*node),
+            | Reason::PreferredLeader { node } => BrokerChange::Returned(*node),
             Reason::Move(reason) => BrokerChange::Moved(*reason),
-            Reason::Followed { joined, left } => match (joined.first(), left.first()) {
+            Reason::FollowersChanged { joined, left } => match (joined.first(), left.first()) {
                 (_, Some(node)) => BrokerChange::FellBehind(*node),
                 (Some(node), None) => BrokerChange::Returned(*node),
                 (None, None) => return None,
             },
-            Reason::Asked
-            | Reason::AskedBy(_)
+            Reason::Requested
+            | Reason::RequestedBy(_)
             | Reason::Created
             | Reason::FirstStart
             | Reason::Ready
-            | Reason::Altered
+            | Reason::ConfigChanged
             | Reason::Recovered
             | Reason::NoCommit
-            | Reason::Told { .. }
-            | Reason::Words(_) => return None,
+            | Reason::Reported { .. }
+            | Reason::Text(_) => return None,
         };
         Some(change)
     }
@@ -167,7 +167,7 @@ impl From<Reason> for Cause {
 
 impl From<&str> for Cause {
     fn from(text: &str) -> Self {
-        Reason::Words(truncated(text)).into()
+        Reason::Text(truncated(text)).into()
     }
 }
 
@@ -187,19 +187,19 @@ fn format_nodes(replicas: &[NodeId]) -> String {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
-            Reason::Asked => f.write_str("on request"),
-            Reason::AskedBy(client) => write!(f, "requested by {client}"),
+            Reason::Requested => f.write_str("on request"),
+            Reason::RequestedBy(client) => write!(f, "requested by {client}"),
             Reason::Created => f.write_str("the topic was created"),
             Reason::FirstStart => f.write_str("the node started for the first time"),
             Reason::Restart {
                 node,
                 clean,
-                booted,
+                rebooted,
                 other_directory,
             } => {
                 let preposition = if *clean { "after" } else { "without" };
                 write!(f, "node {node} restarted {preposition} a clean shutdown")?;
-                if *booted {
+                if *rebooted {
                     f.write_str(", following a reboot")?;
                 }
                 if *other_directory {
@@ -207,35 +207,35 @@ impl fmt::Display for Cause {
                 }
                 Ok(())
             }
-            Reason::CacheLost { node } => write!(
+            Reason::PageCacheLost { node } => write!(
                 f,
                 "the machine of node {node} rebooted without a clean shutdown, so data that was not flushed to \
                  disk is lost"
             ),
-            Reason::Damaged { node, found } => {
+            Reason::Damaged { node, description } => {
                 write!(f, "the replica on node {node} is damaged")?;
-                match &**found {
+                match &**description {
                     "" => Ok(()),
-                    found => write!(f, ": {found}"),
+                    description => write!(f, ": {description}"),
                 }
             }
             Reason::Ready => f.write_str("ready and reachable"),
-            Reason::Back { node } => {
+            Reason::ReplicaReturned { node } => {
                 write!(f, "node {node} is back with all acknowledged records")
             }
-            Reason::Again { node } => write!(
+            Reason::ReplicaRecovered { node } => write!(
                 f,
                 "node {node} was in sync when its disk failed and can lead again"
             ),
-            Reason::Unsure { node } => write!(
+            Reason::NoCompleteReplica { node } => write!(
                 f,
                 "node {node} is back, and no remaining replica is known to have all acknowledged records"
             ),
-            Reason::Fenced { node, why } => write!(f, "node {node} was fenced: {why}"),
-            Reason::Stopping { node } => {
+            Reason::Fenced { node, reason } => write!(f, "node {node} was fenced: {reason}"),
+            Reason::ShuttingDown { node } => {
                 write!(f, "node {node} was asked to shut down")
             }
-            Reason::Followed { joined, left } => match (&joined[..], &left[..]) {
+            Reason::FollowersChanged { joined, left } => match (&joined[..], &left[..]) {
                 ([], []) => f.write_str("requested by its leader"),
                 (_, []) => write!(f, "{} caught up", format_nodes(joined)),
                 ([], _) => write!(f, "{} fell behind", format_nodes(left)),
@@ -252,13 +252,13 @@ impl fmt::Display for Cause {
                     "node {node} resigned as leader because of a disk or network problem"
                 )
             }
-            Reason::FullDisk { node } => write!(f, "the disk of node {node} is full"),
-            Reason::Preferred { node } => {
+            Reason::DiskFull { node } => write!(f, "the disk of node {node} is full"),
+            Reason::PreferredLeader { node } => {
                 write!(f, "node {node}, the preferred leader, is in sync again")
             }
-            Reason::Altered => f.write_str("the topic's settings changed"),
-            Reason::Told { node } => write!(f, "reported by node {node}"),
-            Reason::Words(text) => f.write_str(text),
+            Reason::ConfigChanged => f.write_str("the topic's settings changed"),
+            Reason::Reported { node } => write!(f, "reported by node {node}"),
+            Reason::Text(text) => f.write_str(text),
             Reason::Move(reason) => reason.fmt(f),
             Reason::Recovered => f.write_str("the cluster was recovered with a new quorum"),
             Reason::MostRecentLog { node } => write!(

@@ -100,9 +100,9 @@ fn damage_events_say_what_was_found() {
     let mut again = register(1, 2, 1, 1);
     let damaged = |found: &str| DamagedReplica {
         partition: P0,
-        had: None,
-        gone: false,
-        found: found.to_owned(),
+        previous_end: None,
+        is_missing: false,
+        description: found.to_owned(),
     };
     again.damaged = vec![damaged("it ended before its checkpoint")];
     cluster.run(Command::RegisterBroker(again.clone()));

@@ -43,17 +43,17 @@ impl DiskState {
 pub enum BrokerMark {
     /// The broker hosts its share of the replicas.
     #[default]
-    Stays,
+    Unmarked,
     /// The broker's replicas are moved to other brokers.
-    Drains,
+    Draining,
     /// The broker is drained, and is removed from the cluster once it has no replicas (OPS-43).
-    Leaves,
+    Leaving,
 }
 
 impl BrokerMark {
     /// Whether replicas may be placed on the broker.
     pub fn stays(&self) -> bool {
-        *self == Self::Stays
+        *self == Self::Unmarked
     }
 }
 
@@ -79,7 +79,7 @@ pub struct Broker {
     pub starting: bool,
     /// The highest index of the metadata log that the broker's directory is known to have seen. A directory that
     /// reports a lower one is an older copy, such as a restored backup (R9).
-    pub seen: RaftIndex,
+    pub seen_index: RaftIndex,
     /// The address for clients.
     pub client: Endpoint,
     /// The address for other nodes.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterUptime(u64);
 
 impl ClusterUptime {
-    /// How often the active controller proposes [`crate::Command::CountUptime`].
+    /// How often the active controller proposes [`crate::Command::AdvanceUptime`].
     pub const STEP: Duration = Duration::from_secs(600);
 
     pub(crate) fn next(self) -> Self {

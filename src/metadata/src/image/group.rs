@@ -70,7 +70,7 @@ pub struct Shard {
 pub struct Owned {
     /// The group epoch at which the member got the partition. Commits with an older epoch are
     /// refused (KIP-1251).
-    pub since: GroupEpoch,
+    pub assigned_epoch: GroupEpoch,
     /// Whether the member has been asked to revoke the partition, and has not yet reported that it did.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub revoking: bool,
@@ -215,7 +215,7 @@ impl Member {
         epoch: GroupEpoch,
     ) -> Result<&Owned, ErrorCode> {
         let code = match self.owned.get(partition) {
-            Some(owned) if owned.since <= epoch || is_injected(Bug::AnyMemberEpoch) => {
+            Some(owned) if owned.assigned_epoch <= epoch || is_injected(Bug::AnyMemberEpoch) => {
                 return Ok(owned);
             }
             Some(_) => ErrorCode::StaleMemberEpoch,
@@ -234,13 +234,13 @@ impl Member {
     }
 }
 
-/// The version of a group. A change is applied only if it carries the current version (compare-and-set). `born`
+/// The version of a group. A change is applied only if it carries the current version (compare-and-set). `created_index`
 /// distinguishes a group from a deleted one with the same ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupVersion {
     /// The log index of the entry that created the group.
-    pub born: RaftIndex,
+    pub created_index: RaftIndex,
     /// The group's epoch.
     pub epoch: GroupEpoch,
 }
@@ -249,7 +249,7 @@ pub struct GroupVersion {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
     /// The log index of the entry that created the group.
-    pub born: RaftIndex,
+    pub created_index: RaftIndex,
     /// Bumped by every change to the membership or to the coordinator's assignment. In a classic group, this is the
     /// generation.
     pub epoch: GroupEpoch,
@@ -257,7 +257,7 @@ pub struct Group {
     /// group has members.
     pub empty_since: Option<ClusterUptime>,
     /// The log index of the last change to the group, or of the last commit by a non-member.
-    pub used_at: RaftIndex,
+    pub last_used_index: RaftIndex,
     /// The principal whose share of the cluster's limits is charged for the group (SEC-36).
     pub tenant: Tenant,
     /// Whether the members are workers of a queue, which own no partitions. A group that becomes empty keeps its type
@@ -368,11 +368,11 @@ pub struct CommittedOffset {
     /// The ordering key of the commit: the epoch at which the member received the partition, then the commit's sequence
     /// number. A commit whose key is not higher has no effect (M25). `None` if the client sends no sequence numbers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by: Option<(GroupEpoch, CommitSeq)>,
+    pub commit_order: Option<(GroupEpoch, CommitSeq)>,
     /// The ordering key of a commit without a sequence number: the coordinator epoch, then the order of arrival at that
     /// coordinator. A commit that arrived earlier but is applied later has no effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub arrived: Option<(CoordinatorEpoch, u64)>,
+    pub arrival_order: Option<(CoordinatorEpoch, u64)>,
     /// Which records from `offset` on are done, if a queue has stored this (Q2). An ordinary commit removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Arc<QueueState>>,
@@ -392,8 +392,8 @@ impl CommittedOffset {
             leader_epoch: None,
             metadata: String::new(),
             time,
-            by: None,
-            arrived: None,
+            commit_order: None,
+            arrival_order: None,
             queue: None,
             deferred: None,
             expired: None,
@@ -408,11 +408,11 @@ impl CommittedOffset {
             let queue = Arc::make_mut(queue);
             queue.next = end;
             queue.open = queue.open.split(&end).0;
-            queue.counts.held = 0;
+            queue.counts.held_back = 0;
         }
 
         if let Some(expired) = &mut self.expired {
-            expired.until = expired.until.min(end);
+            expired.log_start = expired.log_start.min(end);
         }
 
         if matches!(self.offset, CommittedPosition::Offset(offset) if offset > end) {
@@ -424,7 +424,7 @@ impl CommittedOffset {
     /// The number of offsets above this one that a queue has finished, and that therefore do not count as lag.
     pub fn done_ahead(&self) -> u64 {
         self.queue.as_ref().map_or(0, |state| {
-            let unfinished = state.open.len() as u64 + state.counts.held;
+            let unfinished = state.open.len() as u64 + state.counts.held_back;
             state.next.since(state.start()).saturating_sub(unfinished)
         })
     }
@@ -449,7 +449,7 @@ pub struct ExpiredRecords {
     /// Their number, counted like lag. It is 0 if the group has missed only markers and aborted records.
     pub count: u64,
     /// The log start up to which they have been counted.
-    pub until: Offset,
+    pub log_start: Offset,
     /// When `count` last rose, on the proposer's clock. For display only.
     pub time: Timestamp,
 }
@@ -468,7 +468,7 @@ impl Group {
     /// The version that a change to the group must carry.
     pub fn version(&self) -> GroupVersion {
         GroupVersion {
-            born: self.born,
+            created_index: self.created_index,
             epoch: self.epoch,
         }
     }
@@ -482,7 +482,8 @@ impl Group {
             .into_iter()
             .flat_map(|consumer| consumer.members.values());
         members.any(|member| {
-            member.subscribed_at < topic.created && member.profile.topics.contains(&topic.name)
+            member.subscribed_at < topic.created_index
+                && member.profile.topics.contains(&topic.name)
         })
     }
 
@@ -545,11 +546,11 @@ impl ConsumerMembers {
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredGroup {
     id: GroupId,
-    born: RaftIndex,
+    created_index: RaftIndex,
     epoch: GroupEpoch,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     empty_since: Option<ClusterUptime>,
-    used_at: RaftIndex,
+    last_used_index: RaftIndex,
     #[serde(default, skip_serializing_if = "is_privileged")]
     tenant: Tenant,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -600,10 +601,10 @@ impl StoredGroup {
             .flat_map(|consumer| &consumer.members);
         Self {
             id: id.clone(),
-            born: group.born,
+            created_index: group.created_index,
             epoch: group.epoch,
             empty_since: group.empty_since,
-            used_at: group.used_at,
+            last_used_index: group.last_used_index,
             tenant: group.tenant.clone(),
             is_queue: group.is_queue,
             has_had_members: group.has_had_members,
@@ -641,10 +642,10 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
         }
 
         let group = Group {
-            born: stored.born,
+            created_index: stored.created_index,
             epoch: stored.epoch,
             empty_since: stored.empty_since,
-            used_at: stored.used_at,
+            last_used_index: stored.last_used_index,
             tenant: stored.tenant,
             is_queue: stored.is_queue,
             has_had_members: stored.has_had_members,

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[serde(deny_unknown_fields)]
 pub struct Move {
     /// The replicas when the move began. All of them are kept until it ends.
-    pub before: Vec<NodeId>,
+    pub original: Vec<NodeId>,
     /// The reason for the current target, which is the list of replicas that the partition will have after the move.
     pub reason: MoveReason,
 }
@@ -20,7 +20,7 @@ pub struct Move {
 #[serde(rename_all = "kebab-case")]
 pub enum MoveReason {
     /// An operator requested the move. All other reasons come from the planner, the controller's automatic balancer.
-    Asked,
+    Requested,
     /// This broker is being drained or removed.
     Drain(NodeId),
     /// This broker has been down for `replace-after`.
@@ -32,13 +32,13 @@ pub enum MoveReason {
     /// The load is unevenly distributed over the brokers.
     Balance,
     /// The planner's move is no longer needed, or no broker can be its target.
-    Cancelled,
+    Canceled,
 }
 
 impl fmt::Display for MoveReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Asked => f.write_str("on request"),
+            Self::Requested => f.write_str("on request"),
             Self::Drain(node) => write!(f, "node {node} is draining"),
             Self::Replace(node) => {
                 write!(f, "node {node} has been down for longer than replace-after")
@@ -46,7 +46,7 @@ impl fmt::Display for MoveReason {
             Self::Racks => f.write_str("two replicas share a rack"),
             Self::Disk(node) => write!(f, "the disk of node {node} is almost full"),
             Self::Balance => f.write_str("to balance the load"),
-            Self::Cancelled => f.write_str("the move is no longer needed or possible"),
+            Self::Canceled => f.write_str("the move is no longer needed or possible"),
         }
     }
 }
@@ -79,7 +79,7 @@ impl ReplicaChange {
         Self {
             partition,
             target,
-            reason: MoveReason::Asked,
+            reason: MoveReason::Requested,
             partition_epoch: None,
             keeps_factor: false,
             keeps_leader: false,

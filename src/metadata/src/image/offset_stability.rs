@@ -22,7 +22,7 @@ impl MetadataImage {
     pub fn offset_stability(&self, id: &GroupId, partition: TopicPartition) -> OffsetStability {
         let stability = |staged: &StagedOffsets| {
             let has_rebalanced = self.group(id).is_some_and(|group| {
-                let committer = staged.commit.by.as_ref();
+                let committer = staged.commit.committer.as_ref();
                 group.epoch != staged.group_epoch
                     || committer.is_some_and(|by| !group.members.contains(&by.member))
             });

@@ -29,7 +29,7 @@ pub(crate) fn store_window(origins: &mut Origins, origin: &Origin, window: Origi
     let last = (node, DirectoryId::from_bytes([255; 16]));
     let node_windows = || origins.range(first..=last);
     if node_windows().count() > DIRECTORIES
-        && let Some((oldest, _)) = node_windows().min_by_key(|(_, window)| window.used)
+        && let Some((oldest, _)) = node_windows().min_by_key(|(_, window)| window.last_used_index)
     {
         let oldest = *oldest;
         origins.remove(&oldest);
@@ -42,9 +42,9 @@ pub(crate) fn store_window(origins: &mut Origins, origin: &Origin, window: Origi
 pub(crate) struct OriginWindow {
     pub(crate) incarnation: Incarnation,
     /// The log index of the last proposal.
-    used: RaftIndex,
+    last_used_index: RaftIndex,
     /// The outcomes of all sequence numbers up to and including this one have been dropped.
-    floor: u64,
+    evicted_through: u64,
     /// The outcomes by sequence number. `None` for large outcomes that were dropped early.
     outcomes: OrdMap<u64, Option<Vec<Outcome>>>,
     /// The sequence numbers in `outcomes` whose outcomes are large.
@@ -53,7 +53,7 @@ pub(crate) struct OriginWindow {
 
 fn is_large(outcomes: &[Outcome]) -> bool {
     let items = outcomes.iter().map(|outcome| match outcome {
-        Outcome::Judged { refused } => refused.len(),
+        Outcome::ItemResults { refused } => refused.len(),
         Outcome::Transactions { results } => results.len(),
         _ => 1,
     });
@@ -64,8 +64,8 @@ fn is_large(outcomes: &[Outcome]) -> bool {
 #[serde(deny_unknown_fields)]
 struct StoredWindow {
     incarnation: Incarnation,
-    used: RaftIndex,
-    floor: u64,
+    last_used_index: RaftIndex,
+    evicted_through: u64,
     outcomes: Vec<(u64, Option<Vec<Outcome>>)>,
 }
 
@@ -73,8 +73,8 @@ impl From<StoredWindow> for OriginWindow {
     fn from(stored: StoredWindow) -> Self {
         let StoredWindow {
             incarnation,
-            used,
-            floor,
+            last_used_index: used,
+            evicted_through,
             outcomes,
         } = stored;
 
@@ -84,8 +84,8 @@ impl From<StoredWindow> for OriginWindow {
         Self {
             large: large.map(|(sequence, _)| *sequence).collect(),
             incarnation,
-            used,
-            floor,
+            last_used_index: used,
+            evicted_through,
             outcomes: outcomes.into_iter().collect(),
         }
     }
@@ -95,15 +95,15 @@ impl From<OriginWindow> for StoredWindow {
     fn from(window: OriginWindow) -> Self {
         let OriginWindow {
             incarnation,
-            used,
-            floor,
+            last_used_index: used,
+            evicted_through,
             outcomes,
             large: _,
         } = window;
         Self {
             incarnation,
-            used,
-            floor,
+            last_used_index: used,
+            evicted_through,
             outcomes: outcomes.into_iter().collect(),
         }
     }
@@ -124,8 +124,8 @@ impl OriginWindow {
     pub(crate) fn new(incarnation: Incarnation) -> Self {
         Self {
             incarnation,
-            used: RaftIndex::ZERO,
-            floor: 0,
+            last_used_index: RaftIndex::ZERO,
+            evicted_through: 0,
             outcomes: OrdMap::new(),
             large: OrdSet::new(),
         }
@@ -135,18 +135,18 @@ impl OriginWindow {
         match self.outcomes.get(&sequence) {
             Some(Some(outcomes)) => SequenceStatus::Repeat(outcomes.clone()),
             Some(None) => SequenceStatus::Forgotten,
-            None if sequence <= self.floor => SequenceStatus::Forgotten,
+            None if sequence <= self.evicted_through => SequenceStatus::Forgotten,
             None => SequenceStatus::New,
         }
     }
 
     pub(crate) fn record(&mut self, at: RaftIndex, sequence: u64, outcomes: Vec<Outcome>) {
         assert!(
-            sequence > self.floor && !self.outcomes.contains_key(&sequence),
+            sequence > self.evicted_through && !self.outcomes.contains_key(&sequence),
             "proposal {sequence} must be applied at most once"
         );
 
-        self.used = at;
+        self.last_used_index = at;
         if is_large(&outcomes) {
             self.large.insert(sequence);
         }
@@ -164,7 +164,7 @@ impl OriginWindow {
             };
             self.outcomes.remove(&oldest);
             self.large.remove(&oldest);
-            self.floor = oldest;
+            self.evicted_through = oldest;
         }
     }
 }

@@ -39,11 +39,11 @@ pub struct AbsentReplica {
     /// The machine's boot ID at that registration.
     pub boot: BootId,
     /// The highest metadata log index that the directory had recorded. A lower one reveals a restored backup (M2).
-    pub seen: RaftIndex,
+    pub seen_index: RaftIndex,
     /// Whether the replica was in the ISR or the ELR.
     pub was_electable: bool,
     /// Whether the replica was the last known leader.
-    pub led_last: bool,
+    pub was_last_leader: bool,
 }
 
 /// A partition's replicas, leader and epochs, like Kafka's `PartitionRegistration`.
@@ -91,7 +91,7 @@ pub struct Registration {
     pub moved_at: Option<Timestamp>,
     /// Incomplete replicas, which started with an empty log and have not been in sync since (OPS-8).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub copies: Vec<NodeId>,
+    pub incomplete: Vec<NodeId>,
     /// Replaced directories that can still bring this offline partition back, at most one per broker. Empty while the partition
     /// has a leader.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -144,7 +144,7 @@ impl Registration {
     /// Whether the partition is being moved at an operator's request.
     pub fn has_asked_move(&self) -> bool {
         let moving = self.moving.as_ref();
-        moving.is_some_and(|moving| moving.reason == MoveReason::Asked)
+        moving.is_some_and(|moving| moving.reason == MoveReason::Requested)
     }
 
     /// The number of in-sync replicas that `acks=all` requires: `min.insync.replicas`, or the number of replicas if that
@@ -163,7 +163,7 @@ impl Registration {
         let before = self
             .moving
             .as_ref()
-            .map(|moving| moving.before.iter().copied());
+            .map(|moving| moving.original.iter().copied());
         let current = before.is_none().then(|| self.nodes());
         // Exactly one of the two is `Some`. Chaining them gives both cases the same iterator type.
         before
@@ -184,7 +184,7 @@ impl Registration {
 
     /// Whether a move has added this replica and it is still catching up. It is not reported as out of sync (OPS-8).
     pub fn is_added_copy(&self, node: NodeId) -> bool {
-        self.adding.contains(&node) && self.copies.contains(&node)
+        self.adding.contains(&node) && self.incomplete.contains(&node)
     }
 
     /// The replicas that should be in sync and are not.
@@ -205,8 +205,8 @@ impl Registration {
     }
 
     pub(crate) fn add_copy(&mut self, node: NodeId) {
-        if !self.copies.contains(&node) {
-            self.copies.push(node);
+        if !self.incomplete.contains(&node) {
+            self.incomplete.push(node);
         }
     }
 

@@ -24,7 +24,7 @@ pub(crate) struct ProducerEpochs {
     counts: OrdMap<ProducerOwner, usize>,
     /// For each owner, the ID just above its highest evicted one. A lower ID that is not in `by_id` may have been
     /// evicted, so its epoch is unknown.
-    forgotten_below: OrdMap<ProducerOwner, ProducerId>,
+    evicted_below: OrdMap<ProducerOwner, ProducerId>,
     /// The first serial number since the last recovery. The newest epoch of any earlier ID is unknown, because a lost entry
     /// may have allocated it. Its epoch in `by_id` still fences older ones (OPS-33).
     first_known_serial: u64,
@@ -34,36 +34,36 @@ pub(crate) struct ProducerEpochs {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct StoredProducerEpochs {
-    given: Vec<(ProducerId, ProducerEpoch)>,
+    epochs: Vec<(ProducerId, ProducerEpoch)>,
     /// The eviction bound for IDs without an owner.
-    forgotten_below: ProducerId,
+    evicted_below: ProducerId,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    forgotten_by_owner: Vec<(ProducerOwner, ProducerId)>,
+    evicted_by_owner: Vec<(ProducerOwner, ProducerId)>,
     #[serde(default, skip_serializing_if = "is_zero")]
     first_known_serial: u64,
 }
 
 impl StoredProducerEpochs {
     pub(crate) fn is_empty(&self) -> bool {
-        self.given.is_empty()
-            && self.forgotten_below == ProducerId::ZERO
-            && self.forgotten_by_owner.is_empty()
+        self.epochs.is_empty()
+            && self.evicted_below == ProducerId::ZERO
+            && self.evicted_by_owner.is_empty()
             && self.first_known_serial == 0
     }
 }
 
 impl From<&ProducerEpochs> for StoredProducerEpochs {
     fn from(epochs: &ProducerEpochs) -> Self {
-        let mut by_owner = epochs.forgotten_below.clone();
+        let mut by_owner = epochs.evicted_below.clone();
 
         Self {
-            given: epochs
+            epochs: epochs
                 .by_id
                 .iter()
                 .map(|(id, epoch)| (*id, *epoch))
                 .collect(),
-            forgotten_below: by_owner.remove(&ProducerOwner::NOBODY).unwrap_or_default(),
-            forgotten_by_owner: by_owner.into_iter().collect(),
+            evicted_below: by_owner.remove(&ProducerOwner::NOBODY).unwrap_or_default(),
+            evicted_by_owner: by_owner.into_iter().collect(),
             first_known_serial: epochs.first_known_serial,
         }
     }
@@ -72,17 +72,17 @@ impl From<&ProducerEpochs> for StoredProducerEpochs {
 impl From<StoredProducerEpochs> for ProducerEpochs {
     fn from(stored: StoredProducerEpochs) -> Self {
         let mut epochs = Self {
-            forgotten_below: stored.forgotten_by_owner.into_iter().collect(),
+            evicted_below: stored.evicted_by_owner.into_iter().collect(),
             first_known_serial: stored.first_known_serial,
             ..Self::default()
         };
-        if stored.forgotten_below != ProducerId::ZERO {
+        if stored.evicted_below != ProducerId::ZERO {
             epochs
-                .forgotten_below
-                .insert(ProducerOwner::NOBODY, stored.forgotten_below);
+                .evicted_below
+                .insert(ProducerOwner::NOBODY, stored.evicted_below);
         }
 
-        for (id, epoch) in stored.given {
+        for (id, epoch) in stored.epochs {
             epochs.insert(id, epoch);
         }
         epochs
@@ -106,9 +106,7 @@ impl ProducerEpochs {
             return true;
         }
 
-        let below = id
-            .owner()
-            .and_then(|owner| self.forgotten_below.get(&owner));
+        let below = id.owner().and_then(|owner| self.evicted_below.get(&owner));
         below.is_some_and(|below| id < *below) && !self.by_id.contains_key(&id)
     }
 
@@ -148,7 +146,7 @@ impl ProducerEpochs {
             self.counts.insert(owner, count - 1);
         }
 
-        let below = self.forgotten_below.entry(owner).or_default();
+        let below = self.evicted_below.entry(owner).or_default();
         *below = lowest.next().max(*below);
     }
 }

@@ -73,7 +73,7 @@ pub enum DeadCause {
 pub struct QueueCounts {
     /// The records below [`QueueState::next`] that are held back (Q7).
     #[serde(skip_serializing_if = "is_default")]
-    pub held: u64,
+    pub held_back: u64,
     /// The records that have been given up since the queue started or was reset.
     #[serde(skip_serializing_if = "is_default")]
     pub given_up: u64,

@@ -13,7 +13,7 @@ use crate::command::transaction::TransactionOffsets;
 pub struct StagedOffsets {
     pub(crate) commit: TransactionOffsets,
     /// The log index at which the offsets were staged.
-    pub(crate) at: RaftIndex,
+    pub(crate) index: RaftIndex,
     /// The group epoch when the offsets were staged.
     pub(crate) group_epoch: GroupEpoch,
     /// Whether the sender is a gRPC member (M22). If so, it must still own the partitions when the transaction commits.

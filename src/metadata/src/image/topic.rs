@@ -17,13 +17,13 @@ pub struct Topic {
     /// The number of partitions.
     pub partitions: u32,
     /// The log index of the entry that created the topic.
-    pub created: RaftIndex,
+    pub created_index: RaftIndex,
     /// The principal whose share of the cluster's limits is charged for the topic (SEC-36).
     pub tenant: Tenant,
     /// The total number of replicas with which the topic's partitions were created.
-    pub(crate) replicas: u64,
+    pub(crate) replica_count: u64,
     /// The number of commands that have created or changed the topic. Each adds an event to its history.
-    pub(crate) changes: u64,
+    pub(crate) change_count: u64,
     /// The effective settings: `config`, and the defaults that the topic inherits (M34).
     pub settings: TopicSettings,
     /// The settings that override the defaults, by their Kafka names. They are in an `Arc` because a request clones the topic

@@ -38,7 +38,7 @@ pub struct TransactionalProducer {
     /// The key of the transaction that is open, or that will be opened next.
     pub open: TransactionKey,
     /// The ID and epoch that the client sends. This differs from `open` only for a client that keeps its epoch (TX-12).
-    pub named: TransactionKey,
+    pub client_key: TransactionKey,
     /// How long a transaction may stay open in a partition, in milliseconds (TX-9).
     pub timeout_ms: u32,
     /// The client that initialized the producer, for display only.
@@ -50,7 +50,7 @@ pub struct TransactionalProducer {
     pub tenant: Tenant,
     /// The highest transaction number that this producer has committed. A gRPC client may number its transactions, so that
     /// retries are deduplicated (TX-14).
-    pub written: u64,
+    pub last_committed_number: u64,
     /// The offsets that take effect if the open transaction commits (TX-2).
     pub offsets: Vec<StagedOffsets>,
     /// Present once a client that keeps its epoch has announced the open transaction (TX-12).
@@ -65,13 +65,13 @@ pub struct TransactionalProducer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) started_at: Option<RaftIndex>,
     /// How the previous transaction ended, so that a retry gets the same response.
-    pub(crate) last: Option<LastEnd>,
+    pub(crate) last_end: Option<LastEnd>,
     /// The first key whose outcome is known. The outcomes of earlier transactions may have been forgotten (TX-11).
-    pub(crate) known_from: TransactionKey,
+    pub(crate) first_known_key: TransactionKey,
     /// The cluster's uptime when the producer was last used.
-    pub(crate) used: ClusterUptime,
-    /// The log index of the last use. Unlike `used`, this orders IDs that were used within minutes of each other.
-    pub(crate) used_at: RaftIndex,
+    pub(crate) last_used_uptime: ClusterUptime,
+    /// The log index of the last use. Unlike `last_used_uptime`, this orders IDs that were used within minutes of each other.
+    pub(crate) last_used_index: RaftIndex,
 }
 
 /// The announcement of a transaction by a client that keeps its epoch (TX-12).
@@ -79,7 +79,7 @@ pub struct TransactionalProducer {
 #[serde(deny_unknown_fields)]
 pub struct BegunTransaction {
     /// The log index at which the transaction began.
-    pub at: RaftIndex,
+    pub index: RaftIndex,
     /// The node that received the announcement. It remains the client's coordinator until the transaction ends. `None` once
     /// that node has been fenced.
     pub coordinator: Option<NodeId>,
@@ -94,7 +94,7 @@ pub struct OffsetRoute {
     /// The node that received the offsets.
     pub node: NodeId,
     /// The log index at which the offsets were staged.
-    pub at: RaftIndex,
+    pub index: RaftIndex,
 }
 
 impl TransactionalProducer {
@@ -107,8 +107,8 @@ impl TransactionalProducer {
     /// The transaction to which a commit or abort refers, for a client that keeps its epoch. Until the client announces
     /// another transaction, such a request is treated as a retry of the previous one (TX-12).
     pub fn transaction_to_end(&self) -> TransactionKey {
-        match self.last {
-            Some(last) if !self.is_ongoing() && last.named == self.named => last.key,
+        match self.last_end {
+            Some(last) if !self.is_ongoing() && last.client_key == self.client_key => last.key,
             _ => self.open,
         }
     }
@@ -126,15 +126,15 @@ impl TransactionalProducer {
     fn id_use(&self) -> IdUse {
         IdUse {
             is_ongoing: self.is_ongoing(),
-            used_at: self.used_at,
+            used_at: self.last_used_index,
             producer: self.open.producer(),
         }
     }
 
     /// Whether the producer's last transaction was committed. `None` if none has ended since it was initialized.
     pub fn last_outcome(&self) -> Option<bool> {
-        let last_end = self.last.filter(|last| last.by != EndedBy::Init);
-        last_end.map(|last| last.by == EndedBy::Commit)
+        let last_end = self.last_end.filter(|last| last.ended_by != EndedBy::Init);
+        last_end.map(|last| last.ended_by == EndedBy::Commit)
     }
 }
 
@@ -144,8 +144,8 @@ impl TransactionalProducer {
 pub(crate) struct LastEnd {
     pub(crate) key: TransactionKey,
     /// The ID and epoch that the client used for the transaction.
-    pub(crate) named: TransactionKey,
-    pub(crate) by: EndedBy,
+    pub(crate) client_key: TransactionKey,
+    pub(crate) ended_by: EndedBy,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ pub(crate) enum EndedBy {
 #[serde(deny_unknown_fields)]
 pub(crate) struct AbortedRange {
     pub(crate) first: TransactionKey,
-    pub(crate) at: RaftIndex,
+    pub(crate) index: RaftIndex,
 }
 
 /// The status of a transaction according to the image.
@@ -241,7 +241,7 @@ impl Transactions {
             TransactionStatus::Aborted
         } else if key == producer.open && producer.name.is_some() {
             TransactionStatus::Open
-        } else if (producer.known_from..producer.open).contains(&key) {
+        } else if (producer.first_known_key..producer.open).contains(&key) {
             TransactionStatus::Committed
         } else {
             TransactionStatus::Unknown
@@ -262,8 +262,8 @@ impl Transactions {
     /// abort a transaction that has timed out, so it enforces the limit on aborts by delaying the next transaction.
     pub fn must_wait(&self, producer: &TransactionalProducer) -> bool {
         let was_aborted = producer
-            .last
-            .is_some_and(|last| last.by == EndedBy::Cluster);
+            .last_end
+            .is_some_and(|last| last.ended_by == EndedBy::Cluster);
         was_aborted && !self.has_room_for_abort(&producer.tenant)
     }
 
@@ -365,7 +365,8 @@ impl Transactions {
         if let Some(old) = old {
             // Most changes do not affect the indexes by name, use and node.
             if let Some(name) = &new.name
-                && (&old.name, old.used, old.node) == (&new.name, new.used, new.node)
+                && (&old.name, old.last_used_uptime, old.node)
+                    == (&new.name, new.last_used_uptime, new.node)
                 && old.tenant == new.tenant
             {
                 if is_privileged(&new.tenant) {
@@ -376,7 +377,7 @@ impl Transactions {
 
             if let Some(name) = &old.name {
                 self.by_name.remove(name);
-                self.by_use.remove(&(old.used, id));
+                self.by_use.remove(&(old.last_used_uptime, id));
                 if is_privileged(&old.tenant) {
                     self.families.remove(name, old.id_use());
                 }
@@ -388,7 +389,7 @@ impl Transactions {
 
         if let Some(name) = &new.name {
             self.by_name.insert(name.clone(), id);
-            self.by_use.insert((new.used, id));
+            self.by_use.insert((new.last_used_uptime, id));
             self.by_node.extend(new.node.map(|node| (node, id)));
             if is_privileged(&new.tenant) {
                 self.families.insert(name, new.id_use());
@@ -419,7 +420,7 @@ impl Transactions {
         let settled_keys: Vec<TransactionKey> = self
             .aborted
             .iter()
-            .filter(|(_, (range, _))| range.at <= settled)
+            .filter(|(_, (range, _))| range.index <= settled)
             .map(|(key, _)| *key)
             .collect();
 
@@ -435,7 +436,8 @@ impl Transactions {
             let has_aborts = next_abort.is_some_and(|(other, _)| other.producer() == id);
             match self.producers.get_mut(&id) {
                 Some(producer) if has_aborts || producer.name.is_some() => {
-                    Arc::make_mut(producer).known_from = producer.known_from.max(key.next());
+                    Arc::make_mut(producer).first_known_key =
+                        producer.first_known_key.max(key.next());
                 }
                 _ => {
                     let old = self.producers.remove(&id);
@@ -516,7 +518,10 @@ pub(crate) fn producer_bytes(producer: &TransactionalProducer) -> u64 {
 pub(crate) fn staged_bytes(producer: &TransactionalProducer) -> u64 {
     let bytes = |staged: &StagedOffsets| {
         let commit = &staged.commit;
-        let member = commit.by.as_ref().map_or("", |by| by.member.as_str());
+        let member = commit
+            .committer
+            .as_ref()
+            .map_or("", |by| by.member.as_str());
         let claim = commit.claim.as_ref();
         let offsets = commit.offsets.iter();
 

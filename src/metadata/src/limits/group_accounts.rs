@@ -134,7 +134,7 @@ impl GroupAccounts {
             open_records: old_account.open_records,
             overtaken_offsets: old_account.overtaken_offsets,
             is_classic: new.members.classic().is_some(),
-            idle_since: new.members.is_empty().then_some(new.used_at),
+            idle_since: new.members.is_empty().then_some(new.last_used_index),
         }
     }
 

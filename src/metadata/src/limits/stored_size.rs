@@ -185,8 +185,10 @@ pub(crate) fn classic_bytes(classic: &ClassicMembers) -> u64 {
 }
 
 pub(crate) fn topic_bytes(topic: &Topic) -> u64 {
-    let event_count = topic.changes.min(crate::event::history::MAX_EVENTS as u64);
-    let total_replica_count = topic.replicas;
+    let event_count = topic
+        .change_count
+        .min(crate::event::history::MAX_EVENTS as u64);
+    let total_replica_count = topic.replica_count;
     let remote_log_bytes = u64::from(topic.settings.remote_storage) * REMOTE_LOG_BYTES;
 
     TOPIC_BYTES

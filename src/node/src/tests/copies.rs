@@ -98,7 +98,14 @@ async fn a_sole_controller_on_a_restored_disk_decides_nothing() {
     copy(&root.path().join("1"), &backup_root.path().join("1"));
 
     // Registering again records that the directory has seen more than its backup.
-    let seen = || running[0].quorum.image().broker(nodes[0].0).unwrap().seen;
+    let seen = || {
+        running[0]
+            .quorum
+            .image()
+            .broker(nodes[0].0)
+            .unwrap()
+            .seen_index
+    };
     for _ in 0..2 {
         let seen_before = seen();
         let original = start_some(controllers, controllers, root.path(), |_| {}).await;

@@ -234,7 +234,7 @@ async fn members_share_partitions_and_commits_survive_a_stopped_coordinator() {
     assert_eq!(code(&refused), ErrorCode::NonEmptyGroup);
     for member in [&first, &second] {
         let leave = v1::HeartbeatRequest {
-            leave: v1::Leave::ForGood.into(),
+            leave: v1::Leave::Permanent.into(),
             ..member.heartbeat_request()
         };
         groups(left[0])

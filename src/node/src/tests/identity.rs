@@ -71,7 +71,7 @@ async fn second_processes_of_the_only_controller_and_of_a_broker_stop() {
     for (node, client, _) in &nodes {
         let cluster = describe(client).await;
         let expected = format!("A second process with the id of node {node} was refused");
-        let finding = cluster.findings.iter().find(|it| it.what == expected);
+        let finding = cluster.findings.iter().find(|it| it.summary == expected);
         assert!(finding.is_some_and(|it| !it.critical), "{cluster:?}");
         assert_eq!(cluster.outage, None);
     }
@@ -121,7 +121,7 @@ async fn a_wiped_sole_controller_is_refused_and_both_sides_report_it() {
         assert!(cluster.outage.is_some());
         let worst = &cluster.findings[0];
         assert!(
-            worst.critical && worst.what.contains("another cluster"),
+            worst.critical && worst.summary.contains("another cluster"),
             "{worst:?}"
         );
     }
@@ -194,8 +194,8 @@ async fn two_wiped_controllers_count_as_unavailable() {
     eventually("the survivor reports that no write works", async || {
         let findings = describe(&nodes[0].1).await.findings;
         let is_reported = findings.iter().any(|finding| {
-            finding.what.starts_with("No writes")
-                && finding.what.contains("missing on nodes 2 and 3")
+            finding.summary.starts_with("No writes")
+                && finding.summary.contains("missing on nodes 2 and 3")
         });
         is_reported.then_some(()).ok_or(format!("{findings:?}"))
     })

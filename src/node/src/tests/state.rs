@@ -88,9 +88,11 @@ async fn the_stop_of_a_node_is_one_incident_and_one_finding() {
         }
     })
     .await;
-    assert_eq!(finding.what, "Node 3 is down");
+    assert_eq!(finding.summary, "Node 3 is down");
     assert!(
-        finding.why.contains("6 partitions are missing a replica"),
+        finding
+            .details
+            .contains("6 partitions are missing a replica"),
         "{finding:?}"
     );
     let answer = client
@@ -104,7 +106,7 @@ async fn the_stop_of_a_node_is_one_incident_and_one_finding() {
         .collect();
     let told: Vec<&str> = about
         .iter()
-        .map(|incident| incident.what.as_str())
+        .map(|incident| incident.summary.as_str())
         .collect();
     assert_eq!(told, ["Node 3 was stopped", "Node 3 joined the cluster"]);
     assert!(about[0].events > 6, "{about:?}");

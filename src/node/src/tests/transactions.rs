@@ -79,7 +79,7 @@ async fn one_call(client: &Client, nodes: Vec<Endpoint>) {
         let answer = client
             .produce_transaction(&call(vec![write(0, "a"), write(1, "b")], 1))
             .await;
-        assert_eq!(answer.unwrap().repeated, repeat > 0);
+        assert_eq!(answer.unwrap().duplicate, repeat > 0);
     }
     expect(client, 0, &["a"]).await;
 }

@@ -1,7 +1,7 @@
 //! `quorate broker`: lists, drains and removes brokers (OPS-12, OPS-43).
 //!
-//! These commands set a broker's *mark*, which is its decommissioning state: it `Stays` in normal service, `Drains`
-//! (its replicas move to other nodes), or `Leaves` (it is drained and then removed).
+//! These commands set a broker's *mark*, which is its decommissioning state: it is `Unmarked` in normal service, `Draining`
+//! (its replicas move to other nodes), or `Leaving` (it is drained and then removed).
 
 pub(crate) mod status;
 
@@ -65,18 +65,18 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         BrokerCommand::List => {
             return cluster::print_brokers(global, &cluster::describe(&client).await?);
         }
-        BrokerCommand::Drain(args) => (v1::BrokerMark::Drains, args),
+        BrokerCommand::Drain(args) => (v1::BrokerMark::Draining, args),
         BrokerCommand::Undrain { node } => {
             let options = MoveOptions {
                 wait: false,
                 dry_run: false,
             };
-            (v1::BrokerMark::Stays, DrainArgs { node, options })
+            (v1::BrokerMark::Unmarked, DrainArgs { node, options })
         }
         BrokerCommand::Remove { args, yes } => {
             let question = format!("Permanently remove node {} from the cluster?", args.node);
             confirm_change(&question, yes || args.options.dry_run)?;
-            (v1::BrokerMark::Leaves, args)
+            (v1::BrokerMark::Leaving, args)
         }
     };
 
@@ -112,10 +112,10 @@ pub(crate) async fn run(global: &Global, command: BrokerCommand) -> Outcome {
         OutputFormat::Text => print(&drain, options)?,
     }
 
-    let is_drained = drain.replicas == 0 && mark == v1::BrokerMark::Drains;
+    let is_drained = drain.replicas == 0 && mark == v1::BrokerMark::Draining;
     let is_done = is_removed || is_drained;
     if options.wait && !is_done {
-        let verb = if mark == v1::BrokerMark::Leaves {
+        let verb = if mark == v1::BrokerMark::Leaving {
             "removed"
         } else {
             "drained"
@@ -135,7 +135,7 @@ fn print(drain: &v1::Drain, options: MoveOptions) -> Outcome {
     let movable = drain.replicas - drain.stuck.min(drain.replicas);
     let all = counted(drain.replicas.into(), "replica", "replicas");
     output::line(match drain.mark() {
-        v1::BrokerMark::Stays => format!("node {node} accepts replicas again"),
+        v1::BrokerMark::Unmarked => format!("node {node} accepts replicas again"),
         _ if options.dry_run => {
             format!("{movable} of {all} would move off node {node}; nothing was changed")
         }
@@ -158,7 +158,7 @@ async fn wait(client: &Client, drain: &mut v1::Drain) -> Result<bool, Failure> {
 
         let is_vote_stuck = drain.is_voter && !drain.obstacles.is_empty();
         let awaits_removal =
-            drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaves && !is_vote_stuck;
+            drain.replicas == 0 && drain.mark() == v1::BrokerMark::Leaving && !is_vote_stuck;
         let moved = initial_replicas.saturating_sub(drain.replicas);
         let line = || {
             format!(

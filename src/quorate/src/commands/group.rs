@@ -440,7 +440,7 @@ mod tests {
                 lag: Some(4),
                 ..v1::GroupOffset::default()
             }],
-            more: false,
+            has_more: false,
             settings: Vec::new(),
         }
     }

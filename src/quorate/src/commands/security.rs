@@ -216,7 +216,7 @@ fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
         .filter(|refusal| refusal.trial == trial)
     {
         let last = merged
-            .entry((&refusal.principal, &refusal.host, &refusal.why))
+            .entry((&refusal.principal, &refusal.host, &refusal.reason))
             .or_insert(0);
         *last = refusal.last_ms.max(*last);
     }
@@ -234,11 +234,11 @@ fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
 }
 
 fn problems(security: &SecurityDescription, node: &v1::NodeSecurity) -> Vec<String> {
-    let unreached: BTreeMap<_, _> = node.unreached.iter().collect();
+    let unreached: BTreeMap<_, _> = node.unreachable_nodes.iter().collect();
     let links = unreached
         .into_iter()
         // A node that is down cannot be reached either, but that is not a certificate problem.
-        .filter(|(other, _)| !security.silent_nodes.contains(other))
+        .filter(|(other, _)| !security.unresponsive_nodes.contains(other))
         .map(|(other, reason)| format!("it does not reach node {other} by TLS: {reason}"));
     node.problems.iter().cloned().chain(links).collect()
 }
@@ -246,11 +246,11 @@ fn problems(security: &SecurityDescription, node: &v1::NodeSecurity) -> Vec<Stri
 fn to_json(security: &SecurityDescription) -> Value {
     let node = |node: &v1::NodeSecurity| {
         let certificate = node.certificate.as_ref();
-        let certificate = certificate.map(|certificate| json!({ "name": certificate.name, "ends_ms": certificate.ends_ms, "fingerprint": certificate.fingerprint }));
+        let certificate = certificate.map(|certificate| json!({ "name": certificate.name, "expires_ms": certificate.expires_ms, "fingerprint": certificate.fingerprint }));
         json!({ "node_id": node.node_id, "certificate": certificate, "problems": problems(security, node) })
     };
     let caller = |[principal, host, method, tls]: [String; 4]| json!({ "principal": principal, "host": host, "method": method, "tls": tls == "yes" });
-    let refusal = |[principal, host, last, why]: [String; 4]| json!({ "principal": principal, "host": host, "last": last, "why": why });
+    let refusal = |[principal, host, last, why]: [String; 4]| json!({ "principal": principal, "host": host, "last": last, "reason": why });
 
     let policy = policy_of(security);
     json!({
@@ -259,7 +259,7 @@ fn to_json(security: &SecurityDescription) -> Value {
         "issuer": security.issuer.as_ref().map(|issuer| json!({ "url": issuer.url, "audiences": issuer.audiences, "claim": issuer.claim, "keys_url": issuer.keys_url })),
         "revoked": security.revoked.iter().map(|certificate| json!({ "name": certificate.name, "fingerprint": certificate.fingerprint })).collect::<Vec<_>>(),
         "nodes": security.nodes.iter().map(node).collect::<Vec<_>>(),
-        "silent_nodes": security.silent_nodes,
+        "unresponsive_nodes": security.unresponsive_nodes,
         "clients": callers(security).into_iter().map(caller).collect::<Vec<_>>(),
         "would_be_refused": trial_refusals(security).into_iter().map(refusal).collect::<Vec<_>>(),
         "refused": actual_refusals(security).into_iter().map(refusal).collect::<Vec<_>>(),
@@ -286,7 +286,7 @@ fn node_lines(security: &SecurityDescription) -> Vec<String> {
             format!(
                 "certificate {}, expires {}",
                 certificate.name,
-                day(certificate.ends_ms)
+                day(certificate.expires_ms)
             )
         });
         lines.push(format!(
@@ -302,7 +302,7 @@ fn node_lines(security: &SecurityDescription) -> Vec<String> {
     }
     lines.extend(
         security
-            .silent_nodes
+            .unresponsive_nodes
             .iter()
             .map(|node| format!("node {node}: no response")),
     );
@@ -392,11 +392,11 @@ mod tests {
     #[test]
     fn a_node_that_is_down_is_no_tls_problem() {
         let node = v1::NodeSecurity {
-            unreached: [(2, "refused".to_owned()), (3, "expired".to_owned())].into(),
+            unreachable_nodes: [(2, "refused".to_owned()), (3, "expired".to_owned())].into(),
             ..v1::NodeSecurity::default()
         };
         let security = SecurityDescription {
-            silent_nodes: vec![2],
+            unresponsive_nodes: vec![2],
             ..SecurityDescription::default()
         };
 

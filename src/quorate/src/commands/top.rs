@@ -226,7 +226,7 @@ mod tests {
             ],
             findings: vec![v1::Finding {
                 critical: true,
-                what: "Node 2 is down".to_owned(),
+                summary: "Node 2 is down".to_owned(),
                 advice: "Start it again.".to_owned(),
                 ..v1::Finding::default()
             }],

@@ -77,7 +77,7 @@ pub(crate) async fn run(global: &Global, command: TransactionCommand) -> Outcome
     let client = client(global)?;
     let response = client.list_transactions().await;
     let list = response.map_err(|error| client_failure("cannot list transactions", &error))?;
-    for node in &list.silent_nodes {
+    for node in &list.unresponsive_nodes {
         output::notice(format!(
             "node {node} did not respond, so its partitions may have open transactions that are \
              not listed"

@@ -29,7 +29,7 @@ pub(crate) struct Member {
 
 pub(crate) fn registration(member: Member) -> RegisterBroker {
     RegisterBroker {
-        seen: member.seen,
+        seen_index: member.seen,
         ..RegisterBroker::new(
             member.node,
             member.directory,

@@ -187,7 +187,7 @@ impl Script {
             let image = other.handle().expect("it runs").image();
             image
                 .broker(voter.node)
-                .is_some_and(|broker| broker.seen.get() > backup)
+                .is_some_and(|broker| broker.seen_index.get() > backup)
         };
         eventually("the others to know what it has seen", || {
             self.voters.iter().all(knows)

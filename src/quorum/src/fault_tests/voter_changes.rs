@@ -333,7 +333,7 @@ async fn nodes_that_cannot_vote_are_refused_and_nothing_changes() {
     };
     let drain = Command::MarkBroker {
         node: five,
-        mark: BrokerMark::Drains,
+        mark: BrokerMark::Draining,
     };
     let proposal = handle.propose(vec![fence, drain], TEST_TIMEOUT);
     proposal.await.unwrap();

@@ -237,7 +237,10 @@ async fn a_gap_and_an_unreadable_entry_are_reported_with_their_indexes() {
     close(log, closer).await;
     fs::create_dir(path.join("snapshots")).unwrap();
     let (found, entries, _) = read(data.path());
-    let all: Vec<&str> = found.iter().map(|finding| finding.what.as_str()).collect();
+    let all: Vec<&str> = found
+        .iter()
+        .map(|finding| finding.description.as_str())
+        .collect();
     assert!(
         all.iter()
             .any(|what| what.contains("entry 4 follows instead of entry 2")),
@@ -314,7 +317,7 @@ async fn a_log_that_lacks_promised_entries_is_reported() {
     let worst = || {
         let (found, ..) = read(data.path());
         let worst = found.into_iter().min_by_key(|finding| finding.severity);
-        worst.map(|finding| (finding.severity, finding.what))
+        worst.map(|finding| (finding.severity, finding.description))
     };
     fs::remove_file(log.join("promised")).unwrap();
     let (severity, what) = worst().unwrap();

@@ -33,7 +33,7 @@ impl Peers {
         let broker = image
             .broker(member.node)
             .filter(|broker| broker.directory == member.directory);
-        broker.map_or(0, |broker| broker.seen.get())
+        broker.map_or(0, |broker| broker.seen_index.get())
     }
 
     /// Returns an explanation if `seen` is lower than the seen index that the member reported earlier.

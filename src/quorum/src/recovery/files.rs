@@ -63,7 +63,7 @@ fn read_folder(directory: &StoppedDirectory, name: &str) -> Result<NodeMetadata,
 
     let mut findings = findings.into_list().into_iter();
     if let Some(damage) = findings.find(|finding| finding.severity == Severity::Corruption) {
-        return Err(format!("{}: {}", damage.file.display(), damage.what));
+        return Err(format!("{}: {}", damage.file.display(), damage.description));
     }
 
     let metadata = copy.apply_whole_log().map_err(|error| error.to_string())?;

@@ -109,9 +109,9 @@ impl<D: Dir> Recovery<D> {
         let description = if is_explained { why } else { "" };
         self.damaged.push(DamagedReplica {
             partition,
-            had: previous_end,
-            gone: matches!(log, RecoveredLog::Lost),
-            found: description.to_owned(),
+            previous_end,
+            is_missing: matches!(log, RecoveredLog::Lost),
+            description: description.to_owned(),
         });
         self.logs.push((partition, log));
     }

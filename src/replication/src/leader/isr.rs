@@ -57,7 +57,7 @@ impl ReplicaLeader {
             has_successor |= registration.elr.contains(node);
 
             let silence = cx.now.saturating_sub(follower.heard_at(cx));
-            if silence <= max_silence && !registration.copies.contains(node) {
+            if silence <= max_silence && !registration.incomplete.contains(node) {
                 reachable_replicas += 1;
             }
         }

@@ -149,7 +149,7 @@ impl KeptEpochs {
         let has_used_other_node = producer.offset_routes.iter().any(|route| {
             route.shard == shard
                 && route.node != request.node
-                && route.at > request.connection.last_live_index
+                && route.index > request.connection.last_live_index
         });
         let newest = self.newest_connections(&request);
         let has_used_newer_connection = request.connection.number < newest.offsets;
@@ -190,7 +190,9 @@ impl KeptEpochs {
             // connection was last known to be in use.
             let is_failover =
                 announcement.coordinator.is_none() && last_live_index >= producer.end_retried_at;
-            if last_live_index < announcement.at && !is_failover && !is_injected(Bug::AnyConnection)
+            if last_live_index < announcement.index
+                && !is_failover
+                && !is_injected(Bug::AnyConnection)
             {
                 return Err(self.ask_for_repeat(request));
             }
@@ -248,7 +250,9 @@ fn current_instance(
     instance: TransactionKey,
 ) -> Result<&TransactionalProducer, KeptEpochError> {
     match image.transactions().producer(instance.id) {
-        Some(producer) if producer.named == instance && producer.name.is_some() => Ok(producer),
+        Some(producer) if producer.client_key == instance && producer.name.is_some() => {
+            Ok(producer)
+        }
         _ => Err(KeptEpochError::Fenced),
     }
 }

@@ -70,13 +70,13 @@ impl ReplicaLeader {
             _ => {}
         }
 
-        if is_injected(Bug::SequenceFromBeforeInit) && producer.named != key {
+        if is_injected(Bug::SequenceFromBeforeInit) && producer.client_key != key {
             return Ok(Some(TransactionKey::new(
                 key.producer(),
                 Default::default(),
             )));
         }
-        Ok(Some(producer.named))
+        Ok(Some(producer.client_key))
     }
 
     /// Appends the marker of a producer's open transaction if the image shows its outcome. Returns the transaction if

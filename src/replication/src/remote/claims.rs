@@ -278,7 +278,7 @@ impl Claimant {
             self.watched = None;
             return Some(ClaimStep::Wait);
         }
-        Some(ClaimStep::Propose(OwnershipChange::NoteRival(rival)))
+        Some(ClaimStep::Propose(OwnershipChange::ReportRival(rival)))
     }
 
     /// Whether the latest claim has stayed the same for [`CLAIM_TIMEOUT`], so that no other cluster seems to run.

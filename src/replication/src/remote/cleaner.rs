@@ -278,7 +278,7 @@ impl RemoteCleaner {
         if remote.undeleted_size() > 0 {
             let bytes = remote.dropped_bytes;
             state
-                .propose(host, RemoteChange::NoteDeleted { bytes })
+                .propose(host, RemoteChange::ConfirmDeletion { bytes })
                 .await?;
         }
 
@@ -294,7 +294,7 @@ impl RemoteCleaner {
             state
                 .propose(
                     host,
-                    RemoteChange::ForgetRuns {
+                    RemoteChange::RemoveRuns {
                         first: remote.first,
                     },
                 )

@@ -478,7 +478,7 @@ impl LaggingHost {
             let next_step = finish(uploader.step(self, &state)).unwrap().unwrap();
             match self.proposals.borrow().last() {
                 Some(RemoteChange::Plan { .. }) => break,
-                Some(RemoteChange::NoteWait { since, .. }) => {
+                Some(RemoteChange::ReportWaiting { since, .. }) => {
                     Arc::make_mut(&mut state.remote).waiting_since = Some(*since);
                 }
                 _ => {}
@@ -551,7 +551,7 @@ fn a_new_leader_continues_the_wait_of_its_predecessor() {
     let since = state.time.agreed().unwrap();
     let (second, proposals) = host.first_plan(state.clone());
     assert_eq!(second, 600);
-    assert_eq!(proposals[0], RemoteChange::NoteWait { next: 0, since });
+    assert_eq!(proposals[0], RemoteChange::ReportWaiting { next: 0, since });
 
     state.view.leading = Some((LeaderEpoch::new(1), Offset::new(10)));
     Arc::make_mut(&mut state.remote).waiting_since = Some(since);

@@ -168,7 +168,7 @@ impl Uploader {
         }
 
         let duration_ms = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
-        let change = RemoteChange::NoteWait {
+        let change = RemoteChange::ReportWaiting {
             next: state.remote.next,
             since: Timestamp::from_millis(time.millis().saturating_sub(duration_ms)),
         };
@@ -309,7 +309,7 @@ impl Uploader {
         let result = state
             .propose(
                 host,
-                RemoteChange::Done {
+                RemoteChange::ConfirmUpload {
                     next,
                     count,
                     missing,

@@ -239,7 +239,7 @@ impl ReplicaLeader {
 
         // The horizon must not pass a live replica that is still filling an empty log (a copy). That replica would then
         // have to start over, or compact everything again (OPS-10).
-        for &node in &registration.copies {
+        for &node in &registration.incomplete {
             let is_alive = self.view.eligible_epoch(node).is_some();
             if is_alive && !is_injected(Bug::HorizonPassesCopy) {
                 let source_clean_end = self

@@ -296,11 +296,13 @@ impl<D: Dir> Replica<D> {
         {
             // The damage may have been found before this process had a broker epoch.
             if let Command::ReportReplicaDamaged {
-                broker_epoch, had, ..
+                broker_epoch,
+                previous_end,
+                ..
             } = &mut quorum_report.command
             {
                 *broker_epoch = my_epoch;
-                *had = Some(self.log.log_end());
+                *previous_end = Some(self.log.log_end());
             }
 
             self.next_proposal.0 += 1;

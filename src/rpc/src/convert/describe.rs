@@ -310,9 +310,9 @@ pub(crate) fn finding(finding: Finding) -> v1::Finding {
     let (node_id, topic, group) = subject(&finding.subject);
     v1::Finding {
         critical: finding.severity == Severity::Critical,
-        what: finding.what,
+        summary: finding.summary,
         since_ms: finding.since.map(Timestamp::millis),
-        why: finding.why,
+        details: finding.details,
         advice: finding.advice,
         node_id,
         topic,
@@ -325,10 +325,10 @@ pub(crate) fn incident(incident: &Incident) -> v1::Incident {
     v1::Incident {
         first_index: incident.first.to_signed(),
         last_index: incident.last.to_signed(),
-        began_ms: incident.began.millis(),
-        what: incident.what.clone(),
+        started_ms: incident.began.millis(),
+        summary: incident.summary.clone(),
         details: incident.details(),
-        bad: incident.is_bad(),
+        is_failure: incident.is_bad(),
         events: incident.events,
         node_id,
         topic,
@@ -365,13 +365,13 @@ pub(crate) fn broker(
     }
 }
 
-/// Converts a broker's decommissioning state: it keeps its replicas (`Stays`), they are moved to other brokers
-/// (`Drains`), or they are moved and the broker is then removed from the cluster (`Leaves`).
+/// Converts a broker's decommissioning state: it keeps its replicas (`Unmarked`), they are moved to other brokers
+/// (`Draining`), or they are moved and the broker is then removed from the cluster (`Leaving`).
 pub(crate) fn broker_mark(mark: BrokerMark) -> v1::BrokerMark {
     match mark {
-        BrokerMark::Stays => v1::BrokerMark::Stays,
-        BrokerMark::Drains => v1::BrokerMark::Drains,
-        BrokerMark::Leaves => v1::BrokerMark::Leaves,
+        BrokerMark::Unmarked => v1::BrokerMark::Unmarked,
+        BrokerMark::Draining => v1::BrokerMark::Draining,
+        BrokerMark::Leaving => v1::BrokerMark::Leaving,
     }
 }
 
@@ -392,7 +392,7 @@ pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
         snapshot_index: index(description.snapshot),
         purged_index: index(description.purged),
         outage: description.outage.clone(),
-        lists_differ: description.controller_list_mismatch.clone(),
+        controller_list_warning: description.controller_list_mismatch.clone(),
     }
 }
 
@@ -436,7 +436,7 @@ pub(crate) fn quorum_from_proto(
         snapshot: Some(index(description.snapshot_index)?),
         purged: Some(index(description.purged_index)?),
         outage: description.outage,
-        controller_list_mismatch: description.lists_differ,
+        controller_list_mismatch: description.controller_list_warning,
         voters,
     })
 }

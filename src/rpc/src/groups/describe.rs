@@ -151,7 +151,7 @@ impl GrpcServices {
         let summaries = page.take(summaries, prost::Message::encoded_len);
         Ok(v1::ListGroupsResponse {
             groups: summaries,
-            more: page.is_full() || groups.next().is_some(),
+            has_more: page.is_full() || groups.next().is_some(),
         })
     }
 
@@ -227,7 +227,7 @@ impl GrpcServices {
             group: Some(summary(&image, &id, group)),
             members,
             offsets,
-            more: page.is_full(),
+            has_more: page.is_full(),
         })
     }
 }

@@ -85,9 +85,9 @@ pub(crate) fn missing_topics(caller: &Caller, names: &[String]) -> Vec<String> {
 
 fn parse_leave(number: i32) -> Result<Leave, ErrorInfo> {
     match v1::Leave::try_from(number) {
-        Ok(v1::Leave::No) => Ok(Leave::No),
-        Ok(v1::Leave::ForGood) => Ok(Leave::ForGood),
-        Ok(v1::Leave::ForNow) => Ok(Leave::ForNow),
+        Ok(v1::Leave::None) => Ok(Leave::None),
+        Ok(v1::Leave::Permanent) => Ok(Leave::Permanent),
+        Ok(v1::Leave::Temporary) => Ok(Leave::Temporary),
         Err(_) => Err(invalid_request(format!(
             "leave is {number}, but must be 0 (no), 1 (permanently) or 2 (temporarily)"
         ))),

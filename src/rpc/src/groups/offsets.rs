@@ -83,7 +83,7 @@ impl GrpcServices {
 
         if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
             // A commit with a sequence number is safe to retry.
-            let is_numbered = committer.is_some_and(|committer| committer.seq.is_some());
+            let is_numbered = committer.is_some_and(|committer| committer.sequence.is_some());
             let retry = if is_numbered {
                 Retry::Safe
             } else {
@@ -193,7 +193,7 @@ impl GrpcServices {
         let mut page = Page::default();
         Ok(v1::FetchOffsetsResponse {
             offsets: page.take(offsets, prost::Message::encoded_len),
-            more: page.is_full(),
+            has_more: page.is_full(),
             new_topic_ids: new_topics.map(|id| id.as_bytes().to_vec().into()).collect(),
         })
     }
@@ -267,7 +267,7 @@ fn parse_committer(request: &v1::CommitOffsetsRequest) -> Result<Option<Committe
     Ok(Some(Committer {
         member: quorate_wire::member_id_from_proto(id)?,
         epoch: GroupEpoch::new(request.member_epoch),
-        seq: request.commit_seq.map(CommitSeq::new),
+        sequence: request.commit_seq.map(CommitSeq::new),
     }))
 }
 

@@ -51,7 +51,7 @@ impl Page {
 }
 
 /// Parses the partition at which the previous page ended.
-pub(super) fn parse_page_cursor(place: &v1::PartitionPlace) -> Result<TopicPartition, ErrorInfo> {
+pub(super) fn parse_page_cursor(place: &v1::PartitionKey) -> Result<TopicPartition, ErrorInfo> {
     let topic_id = quorate_wire::topic_id_from_proto(&place.topic_id).map_err(invalid_request)?;
     let partition = PartitionId::from_signed(place.partition).map_err(invalid_request)?;
     Ok(TopicPartition::new(topic_id, partition))

@@ -81,6 +81,6 @@ pub(super) async fn list(
     let groups = page.take(groups, Message::encoded_len);
     Ok(v1::ListGroupSettingsResponse {
         groups,
-        more: page.is_full(),
+        has_more: page.is_full(),
     })
 }

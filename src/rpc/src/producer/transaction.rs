@@ -51,7 +51,7 @@ struct CheckedCall {
 fn already_committed() -> v1::ProduceTransactionResponse {
     v1::ProduceTransactionResponse {
         writes: Vec::new(),
-        repeated: true,
+        duplicate: true,
     }
 }
 
@@ -217,7 +217,7 @@ impl GrpcServices {
                         Ok(true) => {
                             return Ok(v1::ProduceTransactionResponse {
                                 writes,
-                                repeated: false,
+                                duplicate: false,
                             });
                         }
                         Ok(false) => return Ok(already_committed()),

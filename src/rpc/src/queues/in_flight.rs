@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_net::SharedPermit;
 use quorate_proto::internal::QueuedRecord;
 use quorate_proto::v1;
-use quorate_proto::v1::work_response::{Answer, Message};
+use quorate_proto::v1::work_response::{Confirmation, Message};
 use tokio::time::Instant;
 
 use super::sessions::SessionId;
@@ -39,7 +39,7 @@ impl Outbox {
     /// Adds an answer, or extends the last one if it has the same result.
     pub(super) fn answer(&mut self, ids: Vec<u64>, error: Option<v1::StreamError>) {
         if let Some(Outgoing {
-            message: Message::Answer(last),
+            message: Message::Confirmation(last),
             ..
         }) = self.0.back_mut()
             && last.error == error
@@ -47,7 +47,7 @@ impl Outbox {
         {
             last.ids.extend(ids);
         } else if !ids.is_empty() {
-            self.push(Message::Answer(Answer { ids, error }));
+            self.push(Message::Confirmation(Confirmation { ids, error }));
         }
     }
 }

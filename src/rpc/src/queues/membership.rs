@@ -149,7 +149,7 @@ impl Membership {
     async fn remove(&self, member_id: &str) {
         let request = v1::HeartbeatRequest {
             member_id: member_id.to_owned(),
-            leave: v1::Leave::ForGood.into(),
+            leave: v1::Leave::Permanent.into(),
             ..self.without_profile()
         };
         let leaving = with_retries(None, || self.send(request.clone()));

@@ -33,7 +33,7 @@ fn reassignment(topic: &str, partition: i32, outcome: Reassigned) -> v1::Reassig
     };
     match outcome {
         Ok((before, target)) => v1::Reassignment {
-            before: nodes(&before),
+            original: nodes(&before),
             target: nodes(&target),
             ..base
         },
@@ -49,13 +49,13 @@ fn partition_move(progress: MoveProgress) -> v1::PartitionMove {
     v1::PartitionMove {
         topic: progress.topic.to_string(),
         partition: progress.partition.to_signed(),
-        before: nodes(&progress.before),
+        original: nodes(&progress.before),
         target: nodes(&progress.target),
         reason: progress.reason.to_string(),
         since_ms: progress.since.millis(),
         bytes: progress.bytes,
         copied_bytes: progress.copied_bytes,
-        waits: progress.wait_reason,
+        wait_reason: progress.wait_reason,
     }
 }
 
@@ -187,9 +187,9 @@ impl Replicas for GrpcServices {
         let mark = match v1::BrokerMark::try_from(request.mark)
             .map_err(|error| into_status(invalid_request(error)))?
         {
-            v1::BrokerMark::Stays => BrokerMark::Stays,
-            v1::BrokerMark::Drains => BrokerMark::Drains,
-            v1::BrokerMark::Leaves => BrokerMark::Leaves,
+            v1::BrokerMark::Unmarked => BrokerMark::Unmarked,
+            v1::BrokerMark::Draining => BrokerMark::Draining,
+            v1::BrokerMark::Leaving => BrokerMark::Leaving,
         };
 
         let node = NodeId::new(request.node_id);
@@ -264,10 +264,10 @@ impl Replicas for GrpcServices {
             amounts: share.amounts.into(),
             deviations: share.deviations.map(Vec::from).unwrap_or_default(),
         });
-        let pause = plan.pause.as_ref().map(ToString::to_string);
+        let pause_reason = plan.pause.as_ref().map(ToString::to_string);
         Ok(Response::new(v1::DescribeBalanceResponse {
             brokers: brokers.collect(),
-            pause,
+            pause_reason,
             reasons: plan.findings.iter().map(ToString::to_string).collect(),
         }))
     }

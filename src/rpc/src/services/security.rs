@@ -130,7 +130,12 @@ impl GrpcServices {
             "turning security on would lock out these clients, which were active in the last hour (run \
              `quorate security trial` to reset the list, or use --force to continue anyway)",
             &locked_out
-                .map(|refusal| format!("{} ({}): {}", refusal.principal, refusal.host, refusal.why))
+                .map(|refusal| {
+                    format!(
+                        "{} ({}): {}",
+                        refusal.principal, refusal.host, refusal.reason
+                    )
+                })
                 .collect(),
         )
     }
@@ -223,7 +228,7 @@ impl Security for GrpcServices {
                     Some(report) => response
                         .nodes
                         .push(quorate_wire::security_report_to_proto(node, report)),
-                    None => response.silent_nodes.push(node.get()),
+                    None => response.unresponsive_nodes.push(node.get()),
                 }
             }
         }

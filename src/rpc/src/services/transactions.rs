@@ -100,7 +100,7 @@ impl Transactions for GrpcServices {
                 .iter()
                 .map(|transaction| to_proto(transaction, &image))
                 .collect(),
-            silent_nodes: list.unresponsive.iter().map(|node| node.get()).collect(),
+            unresponsive_nodes: list.unresponsive.iter().map(|node| node.get()).collect(),
         }))
     }
 

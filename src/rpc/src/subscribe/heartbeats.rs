@@ -104,7 +104,7 @@ impl Heartbeats {
             profile: is_joining.then(|| options.profile.clone()),
             owned: by_topic(&image, report.owned.into_iter()),
             in_use: by_topic(&image, report.in_use.into_iter()),
-            leave: v1::Leave::No.into(),
+            leave: v1::Leave::None.into(),
             max_wait_ms: u32::try_from(report.wait.as_millis()).unwrap_or(u32::MAX),
         };
 

@@ -76,9 +76,9 @@ impl SubscribeOptions {
     /// Returns how the member leaves if the call ends without a `leave` message. A static member may come back.
     pub(super) fn implicit_leave(&self) -> v1::Leave {
         if self.is_static() {
-            v1::Leave::ForNow
+            v1::Leave::Temporary
         } else {
-            v1::Leave::ForGood
+            v1::Leave::Permanent
         }
     }
 }

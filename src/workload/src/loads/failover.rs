@@ -338,7 +338,7 @@ impl FailoverRun {
                 kills_missing,
                 leader_changes,
                 violations: violations.len() as u64,
-                violations_seen: examples.collect(),
+                first_violations: examples.collect(),
                 checked: acknowledged,
             }),
             ..Report::default()

@@ -174,7 +174,7 @@ pub(crate) async fn report(
         first_error: tally.first_error,
         latency: tally.latencies.percentiles(),
         behind_ms: schedule.is_open_loop().then(|| millis(stats.behind)),
-        waited_for_room_ms: millis(stats.waited),
+        buffer_wait_ms: millis(stats.waited),
         stopped_early: monitor.stop.is_cancelled(),
         cpu_seconds,
         nodes_cpu_seconds,

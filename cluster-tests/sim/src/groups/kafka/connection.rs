@@ -111,7 +111,7 @@ impl World {
         let CallBody::Consumer(_, request) = &call.body else {
             return None;
         };
-        if request.leave != Leave::No {
+        if request.leave != Leave::None {
             // The client has ended.
             return None;
         }

@@ -126,7 +126,7 @@ mod tests {
     fn revoking_member() -> Member {
         let partition = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
         let owned = Owned {
-            since: GroupEpoch::new(1),
+            assigned_epoch: GroupEpoch::new(1),
             revoking: true,
         };
         Member {

@@ -166,9 +166,9 @@ impl World {
         let member = &self.groups.as_ref()?.slots[slot];
         let topics = member.topics().clone();
         let leave = if member.is_static() {
-            Leave::ForNow
+            Leave::Temporary
         } else {
-            Leave::ForGood
+            Leave::Permanent
         };
 
         note!(self, None, "a consumer restarts with protocol {kind:?}");

@@ -242,7 +242,7 @@ impl World {
                 ..PartialHeartbeat::default()
             };
             CallBody::Consumer(id, request)
-        } else if leave == Leave::ForGood {
+        } else if leave == Leave::Permanent {
             CallBody::Classic(ClassicRequest::Leave {
                 group: groups.ids[member.group].clone(),
                 member: Some(id),
@@ -453,7 +453,7 @@ fn commit_request(consumer: &mut Consumer, offset: Offset) -> Option<CallBody> {
     let committer = Committer {
         member: membership.id.clone()?,
         epoch: membership.epoch,
-        seq: None,
+        sequence: None,
     };
     Some(CallBody::Commit(Some(committer), items.collect()))
 }

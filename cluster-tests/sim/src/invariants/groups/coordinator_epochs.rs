@@ -35,7 +35,7 @@ impl EntryChecker for CoordinatorEpochs {
             let current_epoch = entry.before.coordinator(id).epoch;
             let is_refused = match entry.outcome {
                 Outcome::Refused(_) => true,
-                Outcome::Judged { refused } => refused.iter().any(|item| item.group == number),
+                Outcome::ItemResults { refused } => refused.iter().any(|item| item.group == number),
                 _ => false,
             };
             if *epoch != current_epoch && !is_refused {

@@ -97,7 +97,7 @@ impl Deletions {
 /// Whether all `items` of the command's group number `group` were refused.
 fn is_refused(entry: &AppliedEntry<'_>, group: u32, items: usize) -> bool {
     match entry.outcome {
-        Outcome::Judged { refused } => {
+        Outcome::ItemResults { refused } => {
             refused.iter().filter(|item| item.group == group).count() >= items
         }
         _ => true,

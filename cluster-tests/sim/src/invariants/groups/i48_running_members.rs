@@ -170,7 +170,7 @@ fn count_changes(
 /// Checks the commits that an entry has refused.
 ///
 pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result<(), Violation> {
-    let ([Command::CommitOffsets { commits }], Outcome::Judged { refused }, false) =
+    let ([Command::CommitOffsets { commits }], Outcome::ItemResults { refused }, false) =
         (&entry.envelope.commands[..], entry.outcome, entry.repeat)
     else {
         return Ok(());
@@ -178,7 +178,7 @@ pub(crate) fn check_commits(groups: &Groups, entry: &AppliedEntry<'_>) -> Result
 
     for item in refused {
         let commit = &commits[item.group as usize];
-        let (Some(committer), Some(arrival)) = (&commit.by, commit.arrival) else {
+        let (Some(committer), Some(arrival)) = (&commit.committer, commit.arrival_order) else {
             continue;
         };
 

@@ -64,7 +64,7 @@ pub(crate) fn check_leader(
 
     for (tag, header) in last_batches.values() {
         let producer = transactions.producer(tag.id.first());
-        if producer.is_some_and(|producer| producer.named != tag.key()) {
+        if producer.is_some_and(|producer| producer.client_key != tag.key()) {
             continue;
         }
 

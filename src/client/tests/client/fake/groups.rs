@@ -185,7 +185,7 @@ impl Groups for GroupNode {
         let mut news = self.group.state.subscribe();
         let leave = heartbeat.leave();
         let refusal = self.group.change(|state| {
-            if leave != v1::Leave::No {
+            if leave != v1::Leave::None {
                 state.calls.push(Call::Leave(leave));
                 if state.is_cut_off {
                     return Some(ErrorCode::CoordinatorNotAvailable);
@@ -221,7 +221,7 @@ impl Groups for GroupNode {
         if let Some(code) = refusal {
             return Err(refused(code, &[]));
         }
-        if leave != v1::Leave::No {
+        if leave != v1::Leave::None {
             return self.group.answer();
         }
         let _heard = news.wait_for(|state| !state.is_silent).await.is_ok();
@@ -314,7 +314,7 @@ impl Groups for GroupNode {
         });
         Ok(Response::new(v1::FetchOffsetsResponse {
             offsets: page.collect(),
-            more: offsets.next().is_some(),
+            has_more: offsets.next().is_some(),
             new_topic_ids: (state.is_new_topic.then(|| TOPIC_ID.to_vec().into()))
                 .into_iter()
                 .collect(),
@@ -355,7 +355,7 @@ impl Groups for GroupNode {
         });
         Ok(Response::new(v1::ListGroupsResponse {
             groups: page.collect(),
-            more: groups.next().is_some(),
+            has_more: groups.next().is_some(),
         }))
     }
 

@@ -107,14 +107,15 @@ impl FakeWorkCall {
     }
 
     pub async fn answer(&self, ids: &[u64], error: Option<ErrorCode>) {
-        let answer = work_response::Answer {
+        let answer = work_response::Confirmation {
             ids: ids.to_vec(),
             error: error.map(|code| v1::StreamError {
                 reason: code.name().to_owned(),
                 ..v1::StreamError::default()
             }),
         };
-        self.respond(work_response::Message::Answer(answer)).await;
+        self.respond(work_response::Message::Confirmation(answer))
+            .await;
     }
 
     pub async fn confirm_drain(&self) {

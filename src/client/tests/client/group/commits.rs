@@ -119,7 +119,7 @@ async fn auto_commit_never_passes_the_records_of_the_previous_poll() {
     consumer.close().await.unwrap();
     assert_eq!(committed(), 307);
     let calls = cluster.group.calls();
-    assert_eq!(calls.last(), Some(&Call::Leave(v1::Leave::ForGood)));
+    assert_eq!(calls.last(), Some(&Call::Leave(v1::Leave::Permanent)));
 }
 
 #[tokio::test]

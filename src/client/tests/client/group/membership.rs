@@ -208,7 +208,7 @@ async fn a_static_member_leaves_for_now_and_a_refused_one_gets_the_error() {
     assigned(&mut consumer).await;
     consumer.close().await.unwrap();
     let calls = cluster.group.calls();
-    assert_eq!(calls.last(), Some(&Call::Leave(v1::Leave::ForNow)));
+    assert_eq!(calls.last(), Some(&Call::Leave(v1::Leave::Temporary)));
 
     let full = ErrorCode::GroupMaxSizeReached;
     cluster

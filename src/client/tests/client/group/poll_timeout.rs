@@ -100,7 +100,7 @@ async fn a_member_that_could_not_leave_during_an_outage_leaves_before_it_joins_a
     let mut consumer = client.group(group_options).unwrap();
     assigned(&mut consumer).await;
     cluster.group.change(|state| state.is_cut_off = true);
-    let is_leaving = |state: &GroupState| state.calls.contains(&Call::Leave(v1::Leave::ForGood));
+    let is_leaving = |state: &GroupState| state.calls.contains(&Call::Leave(v1::Leave::Permanent));
     cluster
         .group
         .wait_until("an attempt to leave", is_leaving)
@@ -114,7 +114,7 @@ async fn a_member_that_could_not_leave_during_an_outage_leaves_before_it_joins_a
     assert!(matches!(next(&mut consumer).await, GroupEvent::Lost(_)));
     assert_eq!(assigned(&mut consumer).await, [(0, 0)]);
     let first = &cluster.group.calls()[before];
-    assert_eq!(*first, Call::Leave(v1::Leave::ForGood));
+    assert_eq!(*first, Call::Leave(v1::Leave::Permanent));
 }
 
 #[tokio::test]

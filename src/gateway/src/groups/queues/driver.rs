@@ -207,7 +207,7 @@ impl QueueDriver {
             .propose(vec![Command::UpdateQueues { updates }], PROPOSAL_TIMEOUT)
             .await;
 
-        let Ok(Outcome::Judged { refused }) = result else {
+        let Ok(Outcome::ItemResults { refused }) = result else {
             sleep(PROPOSAL_RETRY_DELAY).await;
             return ids.into_iter().map(|(load, id)| (load, id, None)).collect();
         };

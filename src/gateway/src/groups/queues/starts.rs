@@ -46,7 +46,7 @@ pub(crate) fn new_topics(
     heartbeat: &Heartbeat,
 ) -> Option<BTreeSet<TopicName>> {
     let profile = heartbeat.profile.as_ref()?;
-    if !profile.is_worker || heartbeat.leave != Leave::No {
+    if !profile.is_worker || heartbeat.leave != Leave::None {
         return None;
     }
 
@@ -94,7 +94,7 @@ impl StartFinder {
         let lookups = stream::iter(ids).map(|id| self.partition_start(image, id));
         TopicStart {
             name: name.clone(),
-            seen: Some((topic.id, topic.partitions)),
+            expected: Some((topic.id, topic.partitions)),
             partitions: lookups.buffer_unordered(MAX_LOOKUPS).collect().await,
         }
     }

@@ -239,7 +239,7 @@ fn commits_of_the_current_generation_keep_the_session() {
         let by = Committer {
             member: member("a"),
             epoch: GroupEpoch::new(generation),
-            seq: None,
+            sequence: None,
         };
         for _ in 0..3 {
             world.pass(SESSION * 2 / 3);
@@ -340,9 +340,9 @@ fn a_slow_quorum_delays_a_rebalance_and_a_refused_one_is_repeated() {
     let commits = vec![quorate_metadata::OffsetCommit {
         group: group(),
         coordinator_epoch: world.image.coordinator(&group()).epoch,
-        by: None,
+        committer: None,
         offsets: Vec::new(),
-        arrival: None,
+        arrival_order: None,
         claim: None,
     }];
     world.apply(quorate_metadata::Command::CommitOffsets { commits });
@@ -451,7 +451,7 @@ fn a_group_without_members_and_offsets_is_deleted_at_the_next_step_of_uptime() {
     world.leave("a");
     assert!(world.image.group(&group()).is_some(), "tools still find it");
 
-    world.apply(quorate_metadata::Command::CountUptime);
+    world.apply(quorate_metadata::Command::AdvanceUptime);
     assert!(world.image.group(&group()).is_none());
     // Its next generation has another number, so that late requests of the last one are refused.
     let a = world.joins(join("a", false));

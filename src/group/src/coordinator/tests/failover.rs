@@ -138,7 +138,7 @@ fn a_leaving_member_gets_an_error_if_the_quorum_does_not_decide() {
     world.beat("a").unwrap();
     world.held_proposals = Some(Vec::new());
     let leave = Heartbeat {
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         ..world.beat_of("a")
     };
     let request = world.send(leave);
@@ -159,16 +159,16 @@ fn an_empty_group_is_deleted_after_its_retention_in_uptime() {
     world.beat("a").unwrap();
     // A group with a member is kept however long it exists.
     for _ in 0..4 {
-        world.apply(Command::CountUptime);
+        world.apply(Command::AdvanceUptime);
     }
     world.pass(Duration::from_secs(11));
     assert_eq!(world.members(), 0);
     // The group may have become empty at the end of this step.
-    world.apply(Command::CountUptime);
+    world.apply(Command::AdvanceUptime);
     assert!(world.image.group(&group()).is_some());
     // Another coordinator continues the same count.
     world.fence_coordinator();
-    world.apply(Command::CountUptime);
+    world.apply(Command::AdvanceUptime);
     assert!(world.image.group(&group()).is_none());
 }
 
@@ -194,7 +194,7 @@ fn one_node_with_a_short_retention_deletes_no_group() {
 
     for _ in 0..4 {
         assert!(world.image.group(&group()).is_some());
-        world.apply(Command::CountUptime);
+        world.apply(Command::AdvanceUptime);
     }
     assert!(world.image.group(&group()).is_none());
 }

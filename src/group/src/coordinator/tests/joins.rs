@@ -64,7 +64,7 @@ fn a_leaving_member_is_answered_when_its_partitions_are_free() {
     world.settle(&["a", "b"]);
     world.held_proposals = Some(Vec::new());
     let leave = Heartbeat {
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         ..world.beat_of("a")
     };
     let request = world.send(leave);
@@ -93,7 +93,7 @@ fn a_static_member_returns_to_its_partitions() {
     let request = world.send(named(&world, "b", "two"));
     assert!(world.answers.remove(&request).unwrap().is_ok());
     let leave = Heartbeat {
-        leave: Leave::ForNow,
+        leave: Leave::Temporary,
         epoch: had.epoch,
         ..named(&world, "a", "one")
     };

@@ -59,10 +59,10 @@ impl World {
         let commit = OffsetCommit {
             group: group(),
             coordinator_epoch: self.image.coordinator(&group()).epoch,
-            by: Some(Committer {
+            committer: Some(Committer {
                 member: member(name),
                 epoch,
-                seq: None,
+                sequence: None,
             }),
             offsets: vec![OffsetToCommit {
                 partition,
@@ -70,13 +70,13 @@ impl World {
                 leader_epoch: None,
                 metadata: String::new(),
             }],
-            arrival: None,
+            arrival_order: None,
             claim: None,
         };
         match self.apply(Command::CommitOffsets {
             commits: vec![commit],
         }) {
-            Outcome::Judged { refused } => refused.first().map(|item| item.code),
+            Outcome::ItemResults { refused } => refused.first().map(|item| item.code),
             outcome => panic!("{outcome:?}"),
         }
     }
@@ -139,7 +139,7 @@ fn a_new_coordinator_knows_that_a_static_member_has_stopped() {
     assert_eq!(duplicate, Err(GroupError::UnreleasedInstance));
 
     let leave = Heartbeat {
-        leave: Leave::ForNow,
+        leave: Leave::Temporary,
         profile: None,
         ..world.static_heartbeat("old", Some(&old))
     };
@@ -178,7 +178,7 @@ fn a_static_member_that_is_replaced_before_its_absence_is_stored_does_not_return
     world.held_proposals = Some(Vec::new());
     world.send(world.kafka_heartbeat("other", None));
     world.send(Heartbeat {
-        leave: Leave::ForNow,
+        leave: Leave::Temporary,
         profile: None,
         ..world.static_heartbeat("old", Some(&old))
     });
@@ -200,7 +200,7 @@ fn a_member_that_leaves_before_its_new_subscription_is_stored_does_not_return() 
     topics.insert(TopicName::new("another").unwrap());
     world.send(subscribe);
     world.send(Heartbeat {
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         ..world.kafka_heartbeat("a", Some(&first))
     });
     world.release_proposals();
@@ -230,7 +230,7 @@ fn a_member_that_leaves_before_its_join_is_proposed_is_not_added() {
     world.send(world.kafka_heartbeat("other", None));
     let join = world.send(world.static_heartbeat("old", None));
     world.send(Heartbeat {
-        leave: Leave::ForNow,
+        leave: Leave::Temporary,
         ..world.static_heartbeat("old", None)
     });
     world.release_proposals();
@@ -246,7 +246,7 @@ fn a_static_member_may_retry_if_its_predecessor_left_while_joining() {
     world.held_proposals = Some(Vec::new());
     world.send(world.static_heartbeat("old", None));
     world.send(Heartbeat {
-        leave: Leave::ForNow,
+        leave: Leave::Temporary,
         ..world.static_heartbeat("old", None)
     });
     world.release_proposals();

@@ -36,8 +36,8 @@ impl World {
 
     /// A program reads once with a group.
     fn use_once(&mut self, group: &str) {
-        self.beat_in(group, Leave::No).unwrap();
-        self.beat_in(group, Leave::ForGood).unwrap();
+        self.beat_in(group, Leave::None).unwrap();
+        self.beat_in(group, Leave::Permanent).unwrap();
     }
 
     /// A program that is no member commits an offset.
@@ -52,14 +52,14 @@ impl World {
         let commit = OffsetCommit {
             coordinator_epoch,
             group: id,
-            by: None,
+            committer: None,
             offsets: vec![OffsetToCommit {
                 partition: TopicPartition::new(TOPIC, PartitionId::ZERO),
                 offset: Some(CommittedPosition::Offset(Offset::ZERO)),
                 leader_epoch: None,
                 metadata: String::new(),
             }],
-            arrival: None,
+            arrival_order: None,
             claim,
         };
         let commits = vec![commit];
@@ -80,7 +80,7 @@ impl World {
 #[test]
 fn the_group_that_was_idle_for_longest_makes_room() {
     let mut world = world(3);
-    world.beat_in("reads", Leave::No).unwrap();
+    world.beat_in("reads", Leave::None).unwrap();
     world.use_once("z-first");
     world.use_once("second");
     world.use_once("third");
@@ -90,7 +90,7 @@ fn the_group_that_was_idle_for_longest_makes_room() {
     world.commit_in("fourth").unwrap();
     assert_eq!(world.groups(), ["fourth", "reads", "second"]);
     // The cluster's uptime counts more than what one node has seen.
-    world.apply(Command::CountUptime);
+    world.apply(Command::AdvanceUptime);
     world.commit_in("fourth").unwrap();
     world.use_once("fifth");
     assert_eq!(world.groups(), ["fifth", "fourth", "reads"]);
@@ -99,14 +99,14 @@ fn the_group_that_was_idle_for_longest_makes_room() {
 #[test]
 fn a_group_with_members_never_makes_room() {
     let mut world = world(2);
-    world.beat_in("a", Leave::No).unwrap();
-    world.beat_in("b", Leave::No).unwrap();
-    let refused = world.beat_in("c", Leave::No).unwrap_err();
+    world.beat_in("a", Leave::None).unwrap();
+    world.beat_in("b", Leave::None).unwrap();
+    let refused = world.beat_in("c", Leave::None).unwrap_err();
     assert_eq!(refused, GroupError::TooManyGroups(2));
     assert_eq!(refused.code(), ErrorCode::PolicyViolation);
     assert_eq!(world.commit_in("c"), Err(GroupError::TooManyGroups(2)));
-    world.beat_in("b", Leave::ForGood).unwrap();
-    world.beat_in("c", Leave::No).unwrap();
+    world.beat_in("b", Leave::Permanent).unwrap();
+    world.beat_in("c", Leave::None).unwrap();
     assert_eq!(world.groups(), ["a", "c"]);
 }
 
@@ -114,7 +114,7 @@ fn a_group_with_members_never_makes_room() {
 fn an_idle_group_that_is_used_meanwhile_stays() {
     let mut world = world(3);
     world.use_once("old");
-    world.beat_in("a", Leave::No).unwrap();
+    world.beat_in("a", Leave::None).unwrap();
     world.use_once("b");
     world.held_proposals = Some(Vec::new());
     let group = GroupId::new("new").unwrap();
@@ -138,7 +138,7 @@ fn members_are_told_if_another_group_has_taken_the_last_place() {
     world.held_proposals = Some(Vec::new());
     let request = world.send(world.beat_of("m"));
     let held = world.held_proposals.take().unwrap();
-    world.beat_in("other", Leave::No).unwrap();
+    world.beat_in("other", Leave::None).unwrap();
 
     for (node, action) in held {
         world.carry_out(node, action);
@@ -156,7 +156,7 @@ fn members_are_told_if_another_group_has_taken_the_last_place() {
 fn classic_members_are_told_if_another_group_has_taken_the_last_place() {
     let mut world = world(1);
     let request = world.joins(crate::classic::tests::rebalances::join("a", false));
-    world.beat_in("other", Leave::No).unwrap();
+    world.beat_in("other", Leave::None).unwrap();
 
     world.pass(Duration::from_secs(2));
 

@@ -286,7 +286,7 @@ fn a_classic_member_that_joins_while_the_group_is_empty_for_a_moment_stays() {
     world.held_proposals = Some(Vec::new());
     world.send(Heartbeat {
         epoch: last.epoch,
-        leave: Leave::ForGood,
+        leave: Leave::Permanent,
         ..world.beat_of("last")
     });
     world.joins(join("a", false, &[]));
@@ -359,7 +359,7 @@ fn a_restarted_coordinator_that_replays_a_conversion_removes_nobody() {
         };
         restarted.take_image(&cx, &mut actions);
     }
-    let removes = |action: &Action| matches!(action, Action::Propose { change, .. } if !change.gone.is_empty());
+    let removes = |action: &Action| matches!(action, Action::Propose { change, .. } if !change.removed_members.is_empty());
     assert!(!actions.iter().any(removes), "{actions:?}");
 }
 

@@ -87,9 +87,9 @@ impl HeartbeatRequest<'_> {
 
     fn check(&self, image: &MetadataImage) -> Result<PartialHeartbeat, RequestError> {
         let leave = match self.epoch {
-            0.. => Leave::No,
-            LEAVE_EPOCH => Leave::ForGood,
-            STATIC_LEAVE_EPOCH => Leave::ForNow,
+            0.. => Leave::None,
+            LEAVE_EPOCH => Leave::Permanent,
+            STATIC_LEAVE_EPOCH => Leave::Temporary,
             epoch => {
                 return Err(invalid(format!(
                     "the member epoch is {epoch}, but must be {STATIC_LEAVE_EPOCH} or more"
@@ -241,7 +241,7 @@ pub(crate) async fn pass_heartbeat(
     // Kafka's clients are never forwarded, so this fails unless this node is the coordinator.
     let (_, shard) = caller.groups().coordinator(&heartbeat.group)?;
 
-    let is_leaving = heartbeat.partial.leave != Leave::No;
+    let is_leaving = heartbeat.partial.leave != Leave::None;
     let members = &session.shared.members;
     let connection = session.connection.number();
     let mut member =

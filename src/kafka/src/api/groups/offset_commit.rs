@@ -251,7 +251,7 @@ pub(crate) async fn in_transaction(
             key = transactions
                 .resolve_offsets(client, &checked_request.group)
                 .await?;
-            offsets.via = Some(session.caller.gateway().me());
+            offsets.receiving_node = Some(session.caller.gateway().me());
         }
         transactions.stage(name, key, offsets).await?;
         Ok(checked_request.with_rejections(rejections))
@@ -342,7 +342,7 @@ async fn check<'a>(
             Some(Committer {
                 member,
                 epoch: GroupEpoch::new(u32::try_from(epoch).unwrap_or(0)),
-                seq: None,
+                sequence: None,
             })
         }
     };

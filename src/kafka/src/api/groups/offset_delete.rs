@@ -95,7 +95,7 @@ fn subscription<'a>(
     let committer = Committer {
         member: member.clone(),
         epoch,
-        seq: None,
+        sequence: None,
     };
     Some((topics, committer))
 }

@@ -70,8 +70,8 @@ async fn respond(
                 "a joining worker must specify its topics".to_owned(),
             ));
         }
-        0.. => Leave::No,
-        LEAVE_EPOCH => Leave::ForGood,
+        0.. => Leave::None,
+        LEAVE_EPOCH => Leave::Permanent,
         epoch => {
             return Err(invalid(format!(
                 "the member epoch is {epoch}, but must be {LEAVE_EPOCH} or more"

@@ -77,7 +77,7 @@ pub(crate) async fn authenticate(
                 (&session.sasl, &login.method),
                 (SaslState::Idle, LoginMethod::Token(_))
             );
-            let lifetime = match login.ends {
+            let lifetime = match login.expires_at {
                 Some(end) if has_token && version >= 1 => {
                     (end.millis() - session.gateway().time().millis()).max(0)
                 }
@@ -147,7 +147,7 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
     }
 
     let has_expired = login
-        .ends
+        .expires_at
         .is_some_and(|end| end <= session.gateway().time());
     let client_id = previous.client_id.clone();
     let may_forward = false;

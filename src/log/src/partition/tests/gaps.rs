@@ -241,7 +241,10 @@ fn a_changed_offset_that_still_rises_differs_from_the_index() {
         |finding: &&Finding| finding.file == Path::new(PATH).join(format!("{:020}.log", 0));
     let found: Vec<_> = findings.iter().filter(of_segment).collect();
     assert_eq!(found.len(), 1, "{found:#?}");
-    assert!(found[0].what.contains("another checksum"), "{found:#?}");
+    assert!(
+        found[0].description.contains("another checksum"),
+        "{found:#?}"
+    );
     let position = found[0].position.unwrap() as usize;
     assert!(position <= batches[0].size() + batches[1].size());
     // This start checks every batch.

@@ -82,7 +82,7 @@ impl PendingImage<'_> {
         let Some(topic) = self.image.topic_by_name(&start.name) else {
             return Ok(());
         };
-        let (seen_count, looked_up) = match start.seen {
+        let (seen_count, looked_up) = match start.expected {
             Some((topic_id, count)) if topic_id == topic.id => (count, &start.partitions[..]),
             _ => (0, &[][..]),
         };

@@ -144,7 +144,7 @@ fn expected_broker(node: NodeId, rack: Option<String>, level: u32) -> Broker {
         epoch: BrokerEpoch::ZERO,
         state: BrokerState::Fenced,
         starting: false,
-        seen: RaftIndex::ZERO,
+        seen_index: RaftIndex::ZERO,
         client: address.clone(),
         internal: address,
         rack,
@@ -154,7 +154,7 @@ fn expected_broker(node: NodeId, rack: Option<String>, level: u32) -> Broker {
         topic_defaults: BTreeMap::new(),
         shared_settings: BTreeMap::new(),
         disk: DiskState::default(),
-        mark: BrokerMark::Stays,
+        mark: BrokerMark::Unmarked,
         recovered_logs: 0,
     }
 }
@@ -179,7 +179,7 @@ impl PendingImage<'_> {
 
             let mut grown = topic.clone();
             grown.partitions = added.end;
-            grown.replicas += assignment
+            grown.replica_count += assignment
                 .iter()
                 .map(|nodes| nodes.len() as u64)
                 .sum::<u64>();
@@ -240,7 +240,7 @@ impl PendingImage<'_> {
                     &candidates,
                     topic.partitions,
                     factor,
-                    topic.created.get(),
+                    topic.created_index.get(),
                     None,
                 );
             }
@@ -257,7 +257,7 @@ impl PendingImage<'_> {
             .values()
             .filter(|broker| !nodes.contains(&broker.node))
         {
-            self.mark_broker(broker.node, BrokerMark::Leaves);
+            self.mark_broker(broker.node, BrokerMark::Leaving);
             self.forget_broker(broker.node, broker.epoch);
         }
         self.track_upgrade();
@@ -275,7 +275,7 @@ impl PendingImage<'_> {
             moving: None,
             moved_at: None,
             damaged_end: None,
-            copies: nodes.clone(),
+            incomplete: nodes.clone(),
             election: Some(ElectionByReport {
                 awaited: nodes,
                 logs: Vec::new(),

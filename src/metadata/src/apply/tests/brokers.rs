@@ -69,9 +69,9 @@ fn replicas_that_may_have_lost_records_in_a_restart_leave_the_isr() {
     assert_eq!(
         isr_after(|again| again.damaged = vec![DamagedReplica {
             partition: P0,
-            had: None,
-            gone: false,
-            found: String::new(),
+            previous_end: None,
+            is_missing: false,
+            description: String::new(),
         }]),
         []
     );

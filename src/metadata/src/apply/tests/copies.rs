@@ -10,7 +10,7 @@ use crate::{Command, Outcome, RegisterBroker, Registration};
 /// Restarts node 2. Its directory has noted that it has seen the log up to `seen`.
 fn start(cluster: &mut Cluster, life: u64, seen: Option<u64>) -> Outcome {
     cluster.run(Command::RegisterBroker(RegisterBroker {
-        seen: seen.map(RaftIndex::new),
+        seen_index: seen.map(RaftIndex::new),
         ..register(2, life, 2, 1)
     }))
 }
@@ -48,7 +48,7 @@ fn an_older_copy_from_the_same_registration_is_refused() {
     let mut cluster = Cluster::of_three();
     let epoch = cluster.epoch(2);
     let seen = RaftIndex::new(cluster.index);
-    let noted = cluster.run(Command::NoteSeen {
+    let noted = cluster.run(Command::ReportSeenIndex {
         node: node(2),
         epoch,
         seen,
@@ -126,7 +126,7 @@ fn a_directory_that_was_absent_for_some_starts_leads_again_without_loss() {
         let partition = cluster.p0();
         assert_eq!(partition.leader, Some(node(1)));
         assert_eq!(partition.unclean_epoch, None);
-        assert!(partition.copies.is_empty() && partition.absent.is_empty());
+        assert!(partition.incomplete.is_empty() && partition.absent.is_empty());
     }
 }
 
@@ -134,7 +134,7 @@ fn a_directory_that_was_absent_for_some_starts_leads_again_without_loss() {
 fn a_returning_directory_that_may_lack_records_is_elected_uncleanly() {
     let after_power_loss = register(1, 3, 1, 2);
     let older_copy = RegisterBroker {
-        seen: Some(RaftIndex::ZERO),
+        seen_index: Some(RaftIndex::ZERO),
         ..register(1, 3, 1, 1)
     };
     for register in [after_power_loss, older_copy] {
@@ -156,5 +156,8 @@ fn an_absent_directory_is_forgotten_once_another_replica_has_led() {
 
     restart_node_1(&mut cluster, register(1, 3, 1, 1));
     let partition = cluster.p0();
-    assert_eq!((partition.leader, partition.copies), (None, vec![node(1)]));
+    assert_eq!(
+        (partition.leader, partition.incomplete),
+        (None, vec![node(1)])
+    );
 }

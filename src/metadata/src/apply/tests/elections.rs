@@ -135,18 +135,18 @@ fn the_last_known_leader_is_elected_uncleanly_if_isr_and_elr_are_empty() {
         let mut again = register(2, 2, 2, 1);
         again.damaged = vec![DamagedReplica {
             partition: P0,
-            had: None,
-            gone: false,
-            found: String::new(),
+            previous_end: None,
+            is_missing: false,
+            description: String::new(),
         }];
         again
     }));
     let mut again = register(1, 3, 1, 1);
     again.damaged = vec![DamagedReplica {
         partition: P0,
-        had: Some(Offset::new(70)),
-        gone: false,
-        found: String::new(),
+        previous_end: Some(Offset::new(70)),
+        is_missing: false,
+        description: String::new(),
     }];
     cluster.run(Command::RegisterBroker(again));
     assert_eq!(cluster.isr_and_elr(), (vec![], vec![]));
@@ -407,7 +407,7 @@ fn a_partition_waits_for_a_member_that_is_shutting_down() {
 
 #[test]
 fn the_last_known_leader_is_not_elected_without_its_log() {
-    let leader_after = |gone: bool| {
+    let leader_after = |is_missing: bool| {
         let mut cluster = Cluster::of_three();
         for id in [2, 3] {
             cluster.fence(id);
@@ -416,9 +416,9 @@ fn the_last_known_leader_is_not_elected_without_its_log() {
         let mut again = register(1, 2, 1, 1);
         again.damaged = vec![DamagedReplica {
             partition: P0,
-            had: None,
-            gone,
-            found: String::new(),
+            previous_end: None,
+            is_missing,
+            description: String::new(),
         }];
         cluster.run(Command::RegisterBroker(again));
         cluster.unfence(1);
@@ -439,9 +439,9 @@ fn the_last_known_leader_is_elected_once_isr_and_elr_are_empty() {
     let mut again = register(1, 2, 1, 1);
     again.damaged = vec![DamagedReplica {
         partition: P0,
-        had: None,
-        gone: false,
-        found: String::new(),
+        previous_end: None,
+        is_missing: false,
+        description: String::new(),
     }];
     cluster.run(Command::RegisterBroker(again));
     cluster.unfence(1);

@@ -79,7 +79,7 @@ fn unknown_fields_and_formats_are_refused() {
 #[test]
 fn an_entry_or_image_of_an_older_build_is_refused() {
     let mut cluster = Cluster::default();
-    let mut entry = cluster.envelope(vec![Command::CountUptime]).encode();
+    let mut entry = cluster.envelope(vec![Command::AdvanceUptime]).encode();
     let mut snapshot = cluster.image.encode();
     entry[0] = 3;
     snapshot[0] = 3;

@@ -59,7 +59,7 @@ pub(crate) fn alter(
 ) -> AlterGroup {
     let version = image.group(&group()).map(|group| group.version());
     AlterGroup {
-        gone: gone.iter().map(|name| member(name)).collect(),
+        removed_members: gone.iter().map(|name| member(name)).collect(),
         members,
         ..AlterGroup::of(group(), image.coordinator(&group()).epoch, version)
     }
@@ -72,13 +72,13 @@ pub(crate) fn commit(
     offset: u64,
 ) -> OffsetCommit {
     OffsetCommit {
-        arrival: None,
+        arrival_order: None,
         group: group(),
         coordinator_epoch: image.coordinator(&group()).epoch,
-        by: by.map(|(name, epoch, seq)| Committer {
+        committer: by.map(|(name, epoch, seq)| Committer {
             member: member(name),
             epoch: GroupEpoch::new(epoch),
-            seq: Some(CommitSeq::new(seq)),
+            sequence: Some(CommitSeq::new(seq)),
         }),
         offsets: vec![OffsetToCommit {
             partition: at,
@@ -131,7 +131,7 @@ impl Cluster {
 
 fn only(outcome: Outcome) -> Option<ErrorCode> {
     match outcome {
-        Outcome::Judged { refused } => refused.first().map(|item| item.code),
+        Outcome::ItemResults { refused } => refused.first().map(|item| item.code),
         other => panic!("{other:?}"),
     }
 }
@@ -317,7 +317,7 @@ fn a_partition_has_one_owner_until_it_is_released() {
     let a: Vec<_> = group.members[&member("a")].assigned().collect();
     assert_eq!(a, [P0]);
     assert_eq!(
-        group.members[&member("b")].owned[&P1].since,
+        group.members[&member("b")].owned[&P1].assigned_epoch,
         GroupEpoch::new(3)
     );
 }
@@ -340,7 +340,10 @@ fn a_member_may_keep_a_partition_that_it_was_to_revoke() {
     }
     let group = cluster.image.consumer_members(&group()).unwrap();
     let owned = group.members[&member("a")].owned[&P0];
-    assert_eq!((owned.since, owned.revoking), (GroupEpoch::new(1), false));
+    assert_eq!(
+        (owned.assigned_epoch, owned.revoking),
+        (GroupEpoch::new(1), false)
+    );
 }
 
 #[test]
@@ -362,7 +365,7 @@ fn a_refused_change_of_a_group_does_not_affect_others() {
     let gone = alter(&cluster.image, vec![], &["x"]);
     let changes = vec![stale, good, unknown, gone];
     let outcome = cluster.run(Command::AlterGroups { changes });
-    let Outcome::Judged { refused } = outcome else {
+    let Outcome::ItemResults { refused } = outcome else {
         panic!("{outcome:?}")
     };
     let codes: Vec<_> = refused.iter().map(|item| (item.group, item.code)).collect();

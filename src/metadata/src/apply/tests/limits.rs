@@ -46,7 +46,7 @@ fn fill(ledger: &mut Ledger, name: &str, capacity: u64) {
 }
 
 fn first_refusal(outcome: Outcome) -> Option<ErrorCode> {
-    let Outcome::Judged { refused } = outcome else {
+    let Outcome::ItemResults { refused } = outcome else {
         panic!("{outcome:?}");
     };
     refused.first().map(|item| item.code)

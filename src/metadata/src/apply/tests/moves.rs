@@ -48,7 +48,7 @@ impl Cluster {
         let refused = Vec::new();
         assert_eq!(
             self.run(Command::AlterReplicas { changes }),
-            Outcome::Judged { refused }
+            Outcome::ItemResults { refused }
         );
     }
 
@@ -132,7 +132,7 @@ fn copies_count_neither_for_the_minimum_nor_for_new_partitions() {
 fn wrong_targets_are_refused_with_the_broker() {
     let mut cluster = Cluster::of_six(3);
     cluster.fence(4);
-    cluster.run(mark(5, BrokerMark::Drains));
+    cluster.run(mark(5, BrokerMark::Draining));
     let refusal = |target: Option<&[u32]>| {
         let change = ReplicaChange {
             keeps_factor: true,
@@ -166,7 +166,7 @@ fn an_unclean_election_takes_a_copy_only_if_a_person_chooses_it() {
     cluster.fence(3);
     cluster.join(3, 2, 33);
     cluster.fence(2);
-    let choose = Command::ElectCopy {
+    let choose = Command::ElectUncleanLeader {
         partition: P0,
         node: node(3),
     };
@@ -178,13 +178,13 @@ fn an_unclean_election_takes_a_copy_only_if_a_person_chooses_it() {
     assert_eq!(cluster.p0().leader, None);
     assert_eq!(cluster.run(choose), Outcome::Done);
     cluster.expect(&[1, 2, 3], &[3], 3, false);
-    assert!(cluster.p0().unclean_epoch.is_some() && cluster.p0().copies.is_empty());
+    assert!(cluster.p0().unclean_epoch.is_some() && cluster.p0().incomplete.is_empty());
 }
 
 #[test]
 fn a_marked_broker_gives_up_its_roles_and_is_forgotten_when_it_is_empty() {
     let mut cluster = Cluster::of_six(3);
-    cluster.run(mark(1, BrokerMark::Leaves));
+    cluster.run(mark(1, BrokerMark::Leaving));
     cluster.expect(&[1, 2, 3], &[1, 2, 3], 2, false);
     cluster.join(1, 2, 1);
     cluster.alter(&[1, 2, 3]);
@@ -201,7 +201,7 @@ fn a_marked_broker_gives_up_its_roles_and_is_forgotten_when_it_is_empty() {
         6,
     ));
     assert_eq!(code(six), Some(ErrorCode::InvalidReplicationFactor));
-    let forget = Command::ForgetBroker {
+    let forget = Command::UnregisterBroker {
         node: node(1),
         epoch: cluster.epoch(1),
     };
@@ -253,9 +253,9 @@ fn a_throttle_reaches_moving_partitions_and_goes_with_its_broker() {
         [P0]
     );
 
-    cluster.run(mark(6, BrokerMark::Leaves));
+    cluster.run(mark(6, BrokerMark::Leaving));
     let broker = cluster.image.broker(nodes(&[6])[0]).unwrap();
-    cluster.run(Command::ForgetBroker {
+    cluster.run(Command::UnregisterBroker {
         node: broker.node,
         epoch: broker.epoch,
     });

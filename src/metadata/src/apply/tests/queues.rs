@@ -58,7 +58,7 @@ pub(crate) fn start(image: &MetadataImage, offset: u64) -> StartQueue {
         },
         topics: vec![TopicStart {
             name: image.topic(TOPIC).unwrap().name.clone(),
-            seen: Some((TOPIC, 1)),
+            expected: Some((TOPIC, 1)),
             partitions: vec![partition],
         }],
     }
@@ -66,7 +66,7 @@ pub(crate) fn start(image: &MetadataImage, offset: u64) -> StartQueue {
 
 fn refusal(cluster: &mut Cluster, command: Command) -> Option<ErrorCode> {
     match cluster.run(command) {
-        Outcome::Judged { refused } => refused.first().map(|item| item.code),
+        Outcome::ItemResults { refused } => refused.first().map(|item| item.code),
         other => panic!("{other:?}"),
     }
 }
@@ -304,7 +304,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
             next: Offset::new(u64::MAX),
             open: open.collect(),
             counts: QueueCounts {
-                held: u64::MAX,
+                held_back: u64::MAX,
                 given_up: u64::MAX,
                 suspects: u64::MAX,
             },
@@ -312,7 +312,7 @@ fn open_records_are_charged_to_the_group_at_their_largest_size() {
         committed.queue = Some(state.into());
         committed.expired = Some(ExpiredRecords {
             count: u64::MAX,
-            until: Offset::new(u64::MAX),
+            log_start: Offset::new(u64::MAX),
             time: Timestamp::from_millis(i64::MIN),
         });
         let size = serde_json::to_vec(&(P0, &committed)).unwrap().len();
@@ -326,7 +326,7 @@ fn only_the_unfinished_records_of_a_queue_expire_unread() {
     let mut cluster = with_queue();
     let mut update = update(&cluster.image, 20, &[3, 5, 12]);
     update.open.changed[0].1.dead = Some(DeadCause::Rejected);
-    update.counts.held = 2;
+    update.counts.held_back = 2;
     assert_eq!(propose(&mut cluster, update), None);
 
     let committed = cluster.image.offsets(&group())[&P0].clone();
@@ -349,7 +349,7 @@ fn expired_records_are_counted_once_and_outlast_updates_and_resets() {
         let reports = vec![ExpiryReport {
             group: group(),
             partition: P0,
-            until: Offset::new(until),
+            log_start: Offset::new(until),
             count,
         }];
         cluster.run(Command::ReportExpiries { reports });

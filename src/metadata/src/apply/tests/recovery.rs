@@ -109,8 +109,8 @@ fn a_recovery_starts_a_new_cluster_without_roles() {
     assert_eq!(image.cluster_id(), Some(recovery(2, &[]).cluster_id));
     assert_eq!(image.former_cluster(OLD_ID).unwrap().last_entry, last_entry);
     assert!(image.brokers().values().all(Broker::is_gone));
-    assert_eq!(image.broker(node(1)).unwrap().mark, BrokerMark::Leaves);
-    assert_eq!(image.broker(node(2)).unwrap().mark, BrokerMark::Stays);
+    assert_eq!(image.broker(node(1)).unwrap().mark, BrokerMark::Leaving);
+    assert_eq!(image.broker(node(2)).unwrap().mark, BrokerMark::Unmarked);
     assert_eq!(image.coordinator(&group()).coordinator, None);
 
     let p0 = cluster.p0();
@@ -145,7 +145,7 @@ fn a_backup_jumps_past_an_earlier_recovery_from_an_older_image() {
     let mut cluster = cluster();
     let older = cluster.image.clone();
     for _ in 0..10 {
-        cluster.run(Command::CountUptime);
+        cluster.run(Command::AdvanceUptime);
     }
     let backup = cluster.image.for_backup();
 
@@ -241,14 +241,14 @@ fn a_recovery_fences_transactional_producers_and_commits_nothing() {
     ];
     assert_eq!(statuses, expected);
     let successor = transactions.by_name(&name("a")).unwrap();
-    assert_eq!(successor.written, 4);
+    assert_eq!(successor.last_committed_number, 4);
     assert!(successor.open.id.transactional_number() >= Some(1 << 30));
 
     let commit = cluster.change(TransactionChange::End(EndTransaction::new(open, true)));
     let expired = TransactionResult::Refused(ErrorCode::InvalidProducerIdMapping);
     assert_eq!(commit, expired);
     let resumed = cluster.change(TransactionChange::Init(InitTransactions {
-        from: Some(open),
+        previous_key: Some(open),
         ..init("a")
     }));
     assert_eq!(
@@ -277,7 +277,7 @@ fn the_most_recent_log_leads_once_all_survivors_have_reported() {
 
     cluster.rejoin_and_report(2, log(Some(4), 100));
     cluster.rejoin(3, 2, 3);
-    let by_hand = cluster.run(Command::ElectCopy {
+    let by_hand = cluster.run(Command::ElectUncleanLeader {
         partition: P0,
         node: node(2),
     });

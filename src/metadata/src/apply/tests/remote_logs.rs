@@ -61,7 +61,7 @@ pub(crate) fn plan(next: u64, ends: &[u64]) -> RemoteChange {
 }
 
 pub(crate) fn done(next: u64, count: usize) -> RemoteChange {
-    RemoteChange::Done {
+    RemoteChange::ConfirmUpload {
         next,
         count,
         missing: None,
@@ -87,7 +87,7 @@ fn message(outcome: Outcome) -> String {
 
 fn is_applied(cluster: &mut Cluster, command: Command) -> bool {
     cluster.run(command)
-        == Outcome::Judged {
+        == Outcome::ItemResults {
             refused: Vec::new(),
         }
 }
@@ -108,7 +108,7 @@ fn with_marker() -> Cluster {
         cluster_id,
         level: 1,
     });
-    cluster.run(Command::AlterStore(StoreChange::NoteMarker { marker: 1 }));
+    cluster.run(Command::AlterStore(StoreChange::SetMarker { marker: 1 }));
     cluster
 }
 
@@ -149,7 +149,7 @@ fn remote_storage_needs_the_marker_on_all_active_nodes() {
 
     cluster.run(report_access(2, Some(1)));
     assert_eq!(cluster.run(settings(&[ENABLE], &[])), Outcome::Done);
-    let new_marker = cluster.run(Command::AlterStore(StoreChange::NoteMarker { marker: 2 }));
+    let new_marker = cluster.run(Command::AlterStore(StoreChange::SetMarker { marker: 2 }));
     assert_eq!(code(new_marker), Some(ErrorCode::InvalidRequest));
 }
 
@@ -252,7 +252,12 @@ fn a_restored_topic_continues_the_stored_objects_with_a_higher_epoch() {
         cluster.image
     );
     assert!(
-        code(cluster.run(Command::AlterStore(StoreChange::ForgetTopic { deletion }))).is_some()
+        code(
+            cluster.run(Command::AlterStore(StoreChange::RemoveDeletedTopic {
+                deletion
+            }))
+        )
+        .is_some()
     );
 
     assert_eq!(
@@ -280,14 +285,16 @@ fn a_deleted_topic_stays_restorable_for_the_grace_and_charged_until_it_is_forgot
 
     let steps = cluster.image.settings().store_grace.as_secs() / ClusterUptime::STEP.as_secs();
     for _ in 0..steps {
-        cluster.run(Command::CountUptime);
+        cluster.run(Command::AdvanceUptime);
     }
     assert!(is_restorable(&cluster));
-    cluster.run(Command::CountUptime);
+    cluster.run(Command::AdvanceUptime);
     assert!(!is_restorable(&cluster));
 
     assert!(cluster.image.topic_accounts.bytes.total() > 0);
-    cluster.run(Command::AlterStore(StoreChange::ForgetTopic { deletion }));
+    cluster.run(Command::AlterStore(StoreChange::RemoveDeletedTopic {
+        deletion,
+    }));
     assert_eq!(cluster.image.topic_accounts.bytes.total(), 0);
     assert!(!cluster.image.store().is_in_use());
 }
@@ -343,10 +350,10 @@ fn a_noted_wait_lasts_until_its_records_are_stored_or_deleted() {
     };
 
     for (remote_change, expected) in [
-        (RemoteChange::NoteWait { next: 2, since }, Some(since)),
+        (RemoteChange::ReportWaiting { next: 2, since }, Some(since)),
         (done(2, 1), None),
-        (RemoteChange::NoteWait { next: 2, since }, None),
-        (RemoteChange::NoteWait { next: 3, since }, Some(since)),
+        (RemoteChange::ReportWaiting { next: 2, since }, None),
+        (RemoteChange::ReportWaiting { next: 3, since }, Some(since)),
         (delete_before(30), Some(since)),
         (delete_before(31), None),
     ] {

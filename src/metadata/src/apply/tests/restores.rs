@@ -49,7 +49,7 @@ fn a_restore_moves_the_replicas_to_the_new_nodes_and_elects_the_first_that_repor
     let events = cluster.events(report(&cluster.image, P0, 7, Some(log(None, 0))));
     let registration = cluster.p0();
     assert_eq!(
-        (registration.leader, registration.copies),
+        (registration.leader, registration.incomplete),
         (Some(node(7)), nodes(&[3]))
     );
     let in_doubt = EventKind::RecordsInDoubt(registration.leader_epoch, Offset::new(20));

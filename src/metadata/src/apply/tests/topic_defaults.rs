@@ -155,7 +155,7 @@ fn a_safe_change_of_the_files_applies_once_all_nodes_have_it() {
         assert_eq!(effective(&cluster).retention_ms, WEEK_MS);
     }
 
-    let mark = BrokerMark::Leaves;
+    let mark = BrokerMark::Leaving;
     apply(
         &mut cluster,
         Command::MarkBroker {
@@ -166,7 +166,7 @@ fn a_safe_change_of_the_files_applies_once_all_nodes_have_it() {
     let epoch = cluster.epoch(4);
     apply(
         &mut cluster,
-        Command::ForgetBroker {
+        Command::UnregisterBroker {
             node: node(4),
             epoch,
         },

@@ -6,7 +6,7 @@ use quorate_auth::Tenant;
 use quorate_types::{ErrorCode, MemberId, Offset, TransactionKey, TransactionalId};
 
 use crate::TransactionChange::{Abort, Begin, End, Init, Stage};
-use crate::TransactionResult::{Done, OffsetsRefused, Refused, Repeated};
+use crate::TransactionResult::{Done, Duplicate, OffsetsRefused, Refused};
 use crate::TransactionStatus::{Aborted, Committed, Open, Unknown};
 use crate::apply::tests::groups::{alter, commit, group, joins};
 use crate::test_cluster::{Cluster, P0, node, register};
@@ -25,7 +25,7 @@ pub(crate) fn init(id: &str) -> InitTransactions {
         name: name(id),
         timeout_ms: 60_000,
         client: "c (h)".to_owned(),
-        from: None,
+        previous_key: None,
         live_index: None,
         node: None,
         tenant: Tenant::Privileged,
@@ -42,8 +42,8 @@ pub(crate) fn offsets(by: Option<(&str, u32)>, offset: u64) -> TransactionOffset
     );
     TransactionOffsets {
         group: group(),
-        by: plain.by,
-        via: None,
+        committer: plain.committer,
+        receiving_node: None,
         offsets: plain.offsets,
         claim: None,
     }
@@ -95,7 +95,7 @@ impl Cluster {
 
     fn settle(&mut self, id: u32) {
         let settled = self.image.applied().index;
-        self.run(Command::NoteSettled {
+        self.run(Command::ReportSettledIndex {
             node: node(id),
             settled,
         });
@@ -157,7 +157,7 @@ fn a_second_instance_fences_the_first_for_good() {
     );
     assert_eq!(
         cluster.change(Init(InitTransactions {
-            from: Some(first),
+            previous_key: Some(first),
             ..init("a")
         })),
         fenced
@@ -165,7 +165,7 @@ fn a_second_instance_fences_the_first_for_good() {
     for _ in 0..2 {
         assert_eq!(
             cluster.begin(InitTransactions {
-                from: Some(second),
+                previous_key: Some(second),
                 ..init("a")
             }),
             second.next()
@@ -205,7 +205,7 @@ fn a_busy_instance_does_not_delay_a_new_one() {
 
     assert_eq!(cluster.end(first, true), Done(first.next()));
     cluster.begin(InitTransactions {
-        from: Some(first.next()),
+        previous_key: Some(first.next()),
         ..init("a")
     });
     let of_node = cluster.begin(InitTransactions {
@@ -271,7 +271,7 @@ fn a_number_commits_once_and_a_fencing_aborts_the_transactions_of_its_node() {
     cluster.fence(1);
     assert_eq!(cluster.status(first.next()), Aborted);
     let repeat = cluster.begin(on(2));
-    assert_eq!(cluster.change(numbered(repeat)), Repeated(repeat.next()));
+    assert_eq!(cluster.change(numbered(repeat)), Duplicate(repeat.next()));
     assert_eq!(
         (cluster.status(first), cluster.status(repeat)),
         (Committed, Aborted)

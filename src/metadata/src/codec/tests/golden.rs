@@ -42,22 +42,22 @@ fn number(command: &Command) -> usize {
         Command::AlterGroups { .. } => 15,
         Command::CommitOffsets { .. } => 16,
         Command::BumpProducerEpoch { .. } => 17,
-        Command::CountUptime => 18,
-        Command::NoteSeen { .. } => 19,
+        Command::AdvanceUptime => 18,
+        Command::ReportSeenIndex { .. } => 19,
         Command::AddPartitions(_) => 20,
         Command::AlterPartitions { .. } => 21,
         Command::ReportDisk { .. } => 22,
         Command::AlterSecurity { .. } => 23,
         Command::RequestedBy { .. } => 24,
         Command::AlterTransactions { .. } => 25,
-        Command::NoteSettled { .. } => 26,
+        Command::ReportSettledIndex { .. } => 26,
         Command::AlterReplicas { .. } => 27,
         Command::BeginCopy { .. } => 28,
-        Command::ElectCopy { .. } => 29,
+        Command::ElectUncleanLeader { .. } => 29,
         Command::ReportLogEnd(_) => 33,
         Command::RecoverPartition { .. } => 34,
         Command::MarkBroker { .. } => 30,
-        Command::ForgetBroker { .. } => 31,
+        Command::UnregisterBroker { .. } => 31,
         Command::AlterCluster { .. } => 32,
         Command::AlterGroupSettings(_) => 35,
         Command::UpdateQueues { .. } => 36,
@@ -168,7 +168,7 @@ fn the_golden_log_has_every_command_done_and_refused() {
         for (command, outcome) in commands.iter().zip(&line.outcomes) {
             match outcome {
                 Outcome::Refused(_) => refused[number(command)] = true,
-                Outcome::Judged { refused: some } if !some.is_empty() => {
+                Outcome::ItemResults { refused: some } if !some.is_empty() => {
                     refused[number(command)] = true;
                 }
                 _ => done[number(command)] = true,
@@ -176,7 +176,7 @@ fn the_golden_log_has_every_command_done_and_refused() {
         }
     }
     assert_eq!(done, [true; COMMANDS], "done, by number()");
-    // `ElectPreferredLeaders`, `CountUptime`, `RequestedBy`, `AlterTransactions` and `ReportExpiries` are never refused as a
+    // `ElectPreferredLeaders`, `AdvanceUptime`, `RequestedBy`, `AlterTransactions` and `ReportExpiries` are never refused as a
     // whole.
     let refusable = (0..COMMANDS).map(|n| ![12, 18, 24, 25, 40].contains(&n));
     assert!(refusable.eq(refused), "refused, by number(): {refused:?}");

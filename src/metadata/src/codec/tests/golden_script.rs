@@ -312,9 +312,9 @@ fn fencing_and_restarts(life: &mut Life) {
     life.start(register(2, 3, 12, 5));
     let damaged = DamagedReplica {
         partition: P0,
-        had: Some(Offset::new(40)),
-        gone: false,
-        found: "a batch is torn".to_owned(),
+        previous_end: Some(Offset::new(40)),
+        is_missing: false,
+        description: "a batch is torn".to_owned(),
     };
     life.start(RegisterBroker {
         damaged: vec![damaged],
@@ -397,7 +397,7 @@ fn groups(life: &mut Life) {
     let changes = vec![delete(&life.image, &[])];
     life.run(Command::AlterGroups { changes });
     alter(life, Vec::new(), &["b"]);
-    life.run(Command::CountUptime);
+    life.run(Command::AdvanceUptime);
     commit(life, None, 4);
     let changes = vec![delete(&life.image, &[])];
     life.run(Command::AlterGroups { changes });
@@ -446,7 +446,7 @@ fn queue(life: &mut Life) {
         dead: Some(DeadCause::Rejected),
     };
     first.counts = QueueCounts {
-        held: 1,
+        held_back: 1,
         given_up: 2,
         suspects: 1,
     };
@@ -461,7 +461,7 @@ fn queue(life: &mut Life) {
     let reports = vec![ExpiryReport {
         group: second.group.clone(),
         partition: second.partition,
-        until: Offset::new(8),
+        log_start: Offset::new(8),
         count: 1,
     }];
     let updates = vec![second];
@@ -497,11 +497,11 @@ fn copies(life: &mut Life) {
     let seen = RaftIndex::new(life.index);
     for epoch in [life.epoch(1), BrokerEpoch::new(1)] {
         let node = node(1);
-        life.run(Command::NoteSeen { node, epoch, seen });
+        life.run(Command::ReportSeenIndex { node, epoch, seen });
     }
     for seen in [RaftIndex::new(2), seen] {
         life.start(RegisterBroker {
-            seen: Some(seen),
+            seen_index: Some(seen),
             ..register(1, 3, 1, 1)
         });
     }
@@ -523,7 +523,7 @@ fn listeners_commits_and_partitions(life: &mut Life) {
         let mut commit = commit(&life.image, None, P0, offset);
         commit.group = GroupId::new("outside").expect("a valid id");
         commit.coordinator_epoch = life.image.coordinator(&commit.group).epoch;
-        commit.arrival = Some(arrival);
+        commit.arrival_order = Some(arrival);
         let commits = vec![commit];
         life.run(Command::CommitOffsets { commits });
     }

@@ -20,7 +20,9 @@ impl CommittedOffset {
         let CommittedPosition::Offset(next) = self.offset else {
             return None;
         };
-        let counted_until = self.expired.map_or(Offset::ZERO, |expired| expired.until);
+        let counted_until = self
+            .expired
+            .map_or(Offset::ZERO, |expired| expired.log_start);
         let start = deleted.start.max(next).max(counted_until);
         (start < deleted.end).then_some(start..deleted.end)
     }
@@ -38,7 +40,7 @@ impl CommittedOffset {
         // The offsets of held-back records are not stored, so they count when the last of them is certainly gone.
         let has_passed_held = range.start < queue.next && queue.next <= range.end;
         let held = if has_passed_held {
-            queue.counts.held
+            queue.counts.held_back
         } else {
             0
         };

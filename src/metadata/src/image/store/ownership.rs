@@ -161,7 +161,7 @@ pub enum OwnershipChange {
         lacks_conditional_writes: bool,
     },
     /// Notes that another cluster has overtaken this one. That holds until the next claim is confirmed.
-    NoteRival(Rival),
+    ReportRival(Rival),
 }
 
 /// What the metadata says about the cluster's claims.
@@ -247,7 +247,7 @@ impl StoreOwnership {
                 self.rival = None;
                 self.lacks_conditional_writes = lacks_conditional_writes;
             }
-            OwnershipChange::NoteRival(rival) => self.rival = Some(rival),
+            OwnershipChange::ReportRival(rival) => self.rival = Some(rival),
         }
         self.version += 1;
         true

@@ -32,13 +32,13 @@ async fn the_committed_offsets_of_a_group_come_in_pages() {
         ..Default::default()
     };
     let page = groups.fetch_offsets(request).await.unwrap().into_inner();
-    assert!(page.more && page.offsets.len() < PARTITIONS as usize);
+    assert!(page.has_more && page.offsets.len() < PARTITIONS as usize);
     let request = v1::DescribeGroupRequest {
         group: "g".to_owned(),
         ..Default::default()
     };
     let page = groups.describe(request).await.unwrap().into_inner();
-    assert!(page.more && page.offsets.len() < PARTITIONS as usize);
+    assert!(page.has_more && page.offsets.len() < PARTITIONS as usize);
 
     let offsets = client.committed_offsets("g").await.unwrap();
     let numbers: Vec<i64> = offsets.iter().map(|committed| committed.offset).collect();

@@ -93,8 +93,8 @@ impl Subscribed {
                 self.has.retain(|number| !gone.contains(number));
                 if !auto_commit {
                     let partitions = revoked.partitions;
-                    let give_up = v1::subscribe_request::GiveUp { partitions };
-                    self.send(ClientMessage::GiveUp(give_up)).await;
+                    let release = v1::subscribe_request::Release { partitions };
+                    self.send(ClientMessage::Release(release)).await;
                 }
             }
             ServerMessage::Lost(lost) => {

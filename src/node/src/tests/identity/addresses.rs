@@ -85,7 +85,7 @@ async fn nodes_that_took_each_others_addresses_recover_when_the_names_are_correc
     let findings = describe(&nodes[0].1).await.findings;
     let is_reported = findings
         .iter()
-        .any(|it| it.what.contains("leads to another process"));
+        .any(|it| it.summary.contains("leads to another process"));
     assert!(is_reported, "{findings:?}");
 
     for (index, name) in names.iter().enumerate() {

@@ -170,7 +170,7 @@ fn print_text(bench: &str, settings: &Value, report: &Report) -> Outcome {
     print_latencies(bench, report, row)?;
 
     if let Some(behind) = report.behind_ms {
-        let waited_ms = report.waited_for_room_ms;
+        let waited_ms = report.buffer_wait_ms;
         let mut text = format!("up to {behind:.1} ms behind schedule");
         if waited_ms > 0.0 {
             text += &format!(", {waited_ms:.0} ms spent waiting for buffer space");
@@ -275,7 +275,7 @@ fn print_failover(failover: &FailoverReport, row: impl Fn(&str, String) -> Outco
         ),
     };
     row("check", verdict)?;
-    for violation in &failover.violations_seen {
+    for violation in &failover.first_violations {
         row("", violation.clone())?;
     }
     Ok(())

@@ -22,24 +22,24 @@ pub(crate) fn state_name(state: v1::BrokerState) -> &'static str {
 
 pub(crate) fn mark_name(mark: v1::BrokerMark) -> &'static str {
     match mark {
-        v1::BrokerMark::Stays => "stays",
-        v1::BrokerMark::Drains => "drains",
-        v1::BrokerMark::Leaves => "leaves",
+        v1::BrokerMark::Unmarked => "unmarked",
+        v1::BrokerMark::Draining => "draining",
+        v1::BrokerMark::Leaving => "leaving",
     }
 }
 
 /// The mark as it reads after "the node is". JSON output uses [`mark_name`].
 pub(crate) fn mark_text(mark: v1::BrokerMark) -> &'static str {
     match mark {
-        v1::BrokerMark::Stays => "staying",
-        v1::BrokerMark::Drains => "draining",
-        v1::BrokerMark::Leaves => "being removed",
+        v1::BrokerMark::Unmarked => "staying",
+        v1::BrokerMark::Draining => "draining",
+        v1::BrokerMark::Leaving => "being removed",
     }
 }
 
 pub(crate) fn state_and_mark(broker: &v1::BrokerDescription) -> String {
     match (state_name(broker.state()), broker.mark()) {
-        (state, v1::BrokerMark::Stays) => state.to_owned(),
+        (state, v1::BrokerMark::Unmarked) => state.to_owned(),
         (state, mark) => format!("{state}, {}", mark_text(mark)),
     }
 }

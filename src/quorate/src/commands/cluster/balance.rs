@@ -82,7 +82,7 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
         let brokers = balance.brokers.iter().map(|broker| json!({"node_id": broker.node_id, "amounts": by_name(&broker.amounts), "deviations": by_name(&broker.deviations)}));
         return output::json(&json!({
             "brokers": brokers.collect::<Vec<_>>(),
-            "pause": balance.pause,
+            "pause": balance.pause_reason,
             "reasons": balance.reasons,
             "moves": move_list.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
         }));
@@ -93,7 +93,7 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
         "\nPercentages are shares of the cluster's total. Nodes report their load every 30 s, and\n\
          moves in progress are counted as if they had finished.\n",
     )?;
-    for reason in balance.pause.iter().chain(&balance.reasons) {
+    for reason in balance.pause_reason.iter().chain(&balance.reasons) {
         output::line(reason)?;
     }
     moves::print(&move_list)

@@ -23,10 +23,10 @@ fn print(global: &Global, incident: &v1::Incident) -> Outcome {
         return output::json_line(&json!({
             "first_index": incident.first_index,
             "last_index": incident.last_index,
-            "began_ms": incident.began_ms,
-            "what": incident.what,
+            "started_ms": incident.started_ms,
+            "summary": incident.summary,
             "details": incident.details,
-            "bad": incident.bad,
+            "is_failure": incident.is_failure,
             "events": incident.events,
             "node_id": incident.node_id,
             "topic": incident.topic,
@@ -34,8 +34,8 @@ fn print(global: &Global, incident: &v1::Incident) -> Outcome {
         }));
     }
 
-    let time = rfc3339(Timestamp::from_millis(incident.began_ms));
-    output::line(format!("{time}  {}. {}", incident.what, incident.details).trim_end())
+    let time = rfc3339(Timestamp::from_millis(incident.started_ms));
+    output::line(format!("{time}  {}. {}", incident.summary, incident.details).trim_end())
 }
 
 /// Prints the incidents in the responding node's history and, with `follow`, new ones as they occur. A later poll may
@@ -68,7 +68,7 @@ pub(crate) async fn run(global: &Global, client: &Client, follow: bool) -> Outco
     event_counts.extend(
         history
             .into_iter()
-            .map(|incident| ((incident.first_index, incident.what), PRINTED)),
+            .map(|incident| ((incident.first_index, incident.summary), PRINTED)),
     );
 
     let mut ticker = interval(POLL_INTERVAL);
@@ -79,7 +79,7 @@ pub(crate) async fn run(global: &Global, client: &Client, follow: bool) -> Outco
             .iter()
             .filter(|incident| Some(incident.first_index) >= last_index)
         {
-            let key = (incident.first_index, incident.what.clone());
+            let key = (incident.first_index, incident.summary.clone());
             let previous_count = event_counts.insert(key.clone(), incident.events);
             let has_stopped_growing = previous_count == Some(incident.events);
             if previous_count == Some(PRINTED) || has_stopped_growing {

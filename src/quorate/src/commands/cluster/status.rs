@@ -109,9 +109,9 @@ fn disks(cluster: &v1::DescribeClusterResponse) -> impl Iterator<Item = (u32, &v
 fn finding_as_json(finding: &v1::Finding) -> Value {
     json!({
         "critical": finding.critical,
-        "what": finding.what,
+        "summary": finding.summary,
         "since_ms": finding.since_ms,
-        "why": finding.why,
+        "details": finding.details,
         "advice": finding.advice,
         "node_id": finding.node_id,
         "topic": finding.topic,
@@ -125,7 +125,7 @@ fn print_json(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
         "cluster_id": cluster.cluster_id,
         "controller": cluster.controller,
         "outage": quorum.and_then(|quorum| quorum.outage.as_ref()).or(cluster.outage.as_ref()),
-        "lists_differ": quorum.and_then(|quorum| quorum.lists_differ.as_ref()),
+        "controller_list_warning": quorum.and_then(|quorum| quorum.controller_list_warning.as_ref()),
         "warnings": cluster.warnings,
         "feature_level": cluster.feature_level,
         "failure_detection": cluster.failure_detection,
@@ -219,8 +219,8 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
 fn print_finding(finding: &v1::Finding) -> Outcome {
     let start = finding.since_ms.map(Timestamp::from_millis);
     let since = start.map_or_else(String::new, |time| format!(" (since {})", rfc3339(time)));
-    output::line(format!("\n{}{since}", finding.what))?;
-    for sentences in [&finding.why, &finding.advice] {
+    output::line(format!("\n{}{since}", finding.summary))?;
+    for sentences in [&finding.details, &finding.advice] {
         if !sentences.is_empty() {
             output::line(format!("  {sentences}"))?;
         }

@@ -67,7 +67,7 @@ fn print(global: &Global, quorum: &v1::QuorumDescription) -> Outcome {
             "voters": voters.keys().collect::<Vec<_>>(),
             "tolerated_failures": tolerated_failures,
             "controllers": controllers,
-            "lists_differ": quorum.lists_differ,
+            "controller_list_warning": quorum.controller_list_warning,
         }));
     }
 
@@ -77,7 +77,7 @@ fn print(global: &Global, quorum: &v1::QuorumDescription) -> Outcome {
          start nodes with --controllers {controllers}",
         ids.join(",")
     ))?;
-    if let Some(warning) = &quorum.lists_differ {
+    if let Some(warning) = &quorum.controller_list_warning {
         output::notice(warning);
     }
     Ok(())

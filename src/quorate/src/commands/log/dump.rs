@@ -224,8 +224,8 @@ impl PartitionDump<'_> {
                     }
                     let object = json!({
                         "position": position,
-                        "until": until,
-                        "what": error.to_string(),
+                        "end": until,
+                        "description": error.to_string(),
                     });
                     self.out.put("damage", object, || {
                         format!("    damaged from position {position} to {until}: {error}")
@@ -346,7 +346,7 @@ impl<'a> LogPrinter<'a> {
 
     fn object_damage(&mut self, damage: &ObjectDamage) -> Outcome {
         let Range { start, end } = damage.bytes;
-        let object = json!({"position": start, "until": end, "what": damage.what});
+        let object = json!({"position": start, "end": end, "description": damage.what});
         self.put("damage", object, || {
             format!(
                 "    damaged from position {start} to {end}: {}",
@@ -366,7 +366,7 @@ impl<'a> LogPrinter<'a> {
         let records = match batch.records() {
             Ok(records) => records,
             Err(error) => {
-                let object = json!({"position": position, "what": error.to_string()});
+                let object = json!({"position": position, "description": error.to_string()});
                 return self.put("damage", object, || format!("      records: {error}"));
             }
         };

@@ -65,7 +65,7 @@ pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> 
                     "term": entry.term,
                     "bytes": entry.bytes,
                     "entry": entry.kind,
-                    "what": entry.what,
+                    "description": entry.what,
                 });
                 printer.put("entry", object, || {
                     format!(
@@ -83,7 +83,7 @@ pub(crate) fn print(offline: &Offline, entries: bool, printer: &mut Printer) -> 
 
     if !findings.is_clean() {
         let what = format!("some files are damaged: `quorate log verify {root}` names them");
-        printer.put("damage", json!({"what": what}), || what.clone())?;
+        printer.put("damage", json!({"description": what}), || what.clone())?;
     }
     Ok(())
 }

@@ -173,7 +173,7 @@ pub(super) fn run_on_object(object: &ObjectFile, path: &Path, format: OutputForm
         position: Some(damage.bytes.start),
         offset: damage.offset,
         severity: Severity::Corruption,
-        what: damage.what,
+        description: damage.what,
     });
     let findings: Vec<Finding> = findings.collect();
 
@@ -237,7 +237,7 @@ fn as_json(finding: &Finding) -> Value {
         "position": finding.position,
         "offset": finding.offset.map(|offset| offset.get()),
         "severity": finding.severity.name(),
-        "what": finding.what,
+        "description": finding.description,
     })
 }
 
@@ -249,5 +249,9 @@ fn as_text(finding: &Finding) -> String {
     if let Some(offset) = finding.offset {
         location.push_str(&format!(", offset {offset}"));
     }
-    format!("{}: {location}: {}", finding.severity.name(), finding.what)
+    format!(
+        "{}: {location}: {}",
+        finding.severity.name(),
+        finding.description
+    )
 }

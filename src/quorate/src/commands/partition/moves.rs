@@ -31,13 +31,13 @@ pub(crate) fn as_json(partition_move: &v1::PartitionMove) -> Value {
     json!({
         "topic": partition_move.topic,
         "partition": partition_move.partition,
-        "before": partition_move.before,
+        "original": partition_move.original,
         "target": partition_move.target,
         "reason": partition_move.reason,
         "since_ms": partition_move.since_ms,
         "bytes": partition_move.bytes,
         "copied_bytes": partition_move.copied_bytes,
-        "waits": partition_move.waits,
+        "wait_reason": partition_move.wait_reason,
     })
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn print(move_list: &v1::ListMovesResponse) -> Outcome {
         Column::words("MOVE", |entry| {
             format!(
                 "{} → {}",
-                output::list(&entry.before),
+                output::list(&entry.original),
                 output::list(&entry.target)
             )
         }),
@@ -92,7 +92,7 @@ pub(crate) fn print(move_list: &v1::ListMovesResponse) -> Outcome {
         }),
         Column::words("REASON", |entry| entry.reason.clone()),
         Column::words("BLOCKED BECAUSE", |entry| {
-            output::or_dash(entry.waits.as_ref())
+            output::or_dash(entry.wait_reason.as_ref())
         }),
     ];
     output::line(output::table(&columns, &move_list.moves))
@@ -114,7 +114,7 @@ pub(crate) fn progress(move_list: &v1::ListMovesResponse) -> String {
     let blocker = move_list
         .moves
         .first()
-        .and_then(|entry| entry.waits.as_ref());
+        .and_then(|entry| entry.wait_reason.as_ref());
     let pause_note = blocker.map(|reason| format!("; copying is paused because {reason}"));
     format!(
         "{count}: {copied} of {total} copied{}",

@@ -201,13 +201,13 @@ pub(crate) async fn set_factor(
 fn print(results: &[v1::Reassignment], options: MoveOptions) -> Outcome {
     for result in results {
         let name = format!("{}-{}", result.topic, result.partition);
-        let before = output::list(&result.before);
+        let before = output::list(&result.original);
         let target = output::list(&result.target);
         output::line(match &result.error {
             Some(code) => format!("{name}  refused: {} ({code})", result.message),
             None if before == target => format!("{name}  stays on {target}"),
-            None if result.target.len() < result.before.len() => {
-                let old = result.before.len();
+            None if result.target.len() < result.original.len() => {
+                let old = result.original.len();
                 let new = result.target.len();
                 format!("{name}  {before} → {target}  (fewer replicas: {new} instead of {old})")
             }
@@ -229,7 +229,7 @@ async fn report(
 ) -> Outcome {
     let as_json = |result: &v1::Reassignment| {
         let message = result.error.as_ref().map(|_| &result.message);
-        json!({"topic": result.topic, "partition": result.partition, "before": result.before, "target": result.target, "error": result.error, "message": message})
+        json!({"topic": result.topic, "partition": result.partition, "original": result.original, "target": result.target, "error": result.error, "message": message})
     };
     match global.output {
         OutputFormat::Json => output::json(&results.iter().map(as_json).collect::<Vec<_>>())?,

@@ -261,7 +261,7 @@ pub(crate) fn create(args: &CertCreateArgs) -> Result<Vec<FolderState>, Failure>
 
 fn print_folders(global: &Global, folders: &[FolderState]) -> Outcome {
     if global.output == OutputFormat::Json {
-        let row = |state: &FolderState| json!({ "folder": state.folder, "role": role_name(state.role), "new": state.is_new, "ends_ms": state.ends.millis() });
+        let row = |state: &FolderState| json!({ "folder": state.folder, "role": role_name(state.role), "new": state.is_new, "expires_ms": state.ends.millis() });
         return output::json(&folders.iter().map(row).collect::<Vec<_>>());
     }
 
@@ -298,7 +298,7 @@ fn show(global: &Global, path: &Path) -> Outcome {
             };
             rows.push(json!({
                 "file": file, "name": certificate.name, "subject": certificate.subject.to_string(), "role": role, "hosts": certificate.hosts, "domain": certificate.domain, "issuer": certificate.issuer,
-                "begins_ms": certificate.begins.millis(), "ends_ms": certificate.ends.millis(), "fingerprint": certificate.fingerprint,
+                "valid_from_ms": certificate.begins.millis(), "expires_ms": certificate.ends.millis(), "fingerprint": certificate.fingerprint,
             }));
             if global.output == OutputFormat::Text {
                 let begins = day(certificate.begins.millis());

@@ -43,8 +43,8 @@ fn findings(screen: &Screen) -> Vec<Line<'_>> {
             Color::Yellow
         };
         lines.push(Line::from(vec![
-            Span::from(finding.what.as_str()).fg(color).bold(),
-            Span::from(format!("  {} {}", finding.why, finding.advice)),
+            Span::from(finding.summary.as_str()).fg(color).bold(),
+            Span::from(format!("  {} {}", finding.details, finding.advice)),
         ]));
     }
     if findings.len() > MAX_FINDINGS {

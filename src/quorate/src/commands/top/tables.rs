@@ -82,8 +82,8 @@ fn group(group: &v1::GroupSummary, latest: &Latest) -> Row {
 }
 
 fn incident(incident: &v1::Incident) -> Row {
-    let time = rfc3339(Timestamp::from_millis(incident.began_ms));
-    let cells = vec![time, incident.what.clone(), incident.details.clone()];
+    let time = rfc3339(Timestamp::from_millis(incident.started_ms));
+    let cells = vec![time, incident.summary.clone(), incident.details.clone()];
     row(&incident.first_index.to_string(), cells)
 }
 
@@ -181,7 +181,7 @@ pub(super) async fn details(
             incident.map_or_else(String::new, |incident| {
                 format!(
                     "{}\n\n{}\n\n{} events",
-                    incident.what, incident.details, incident.events
+                    incident.summary, incident.details, incident.events
                 )
             })
         }

@@ -294,7 +294,7 @@ fn a_follower_is_listed_as_a_copy_before_it_drops_its_records() {
     assert_eq!(cluster.values(3), ["old"]);
     (cluster.lose_proposals, cluster.kept_acks) = (false, Some(Vec::new()));
     cluster.pass(SECOND * 2);
-    assert_eq!(cluster.partition().copies, [node(3)]);
+    assert_eq!(cluster.partition().incomplete, [node(3)]);
     assert_eq!(cluster.replica(3).log().generation(), 1);
 }
 
@@ -309,7 +309,7 @@ fn a_copy_that_resets_its_log_after_its_election_reports_the_whole_loss() {
     cluster.pass(SECOND);
     cluster.start(3, 2);
     cluster.run();
-    assert_eq!(cluster.partition().copies, [node(3)]);
+    assert_eq!(cluster.partition().incomplete, [node(3)]);
 
     // Node 3 subscribes again, but handles the leader's `OutOfRange` only after the election.
     cluster.now += SECOND;
@@ -318,7 +318,7 @@ fn a_copy_that_resets_its_log_after_its_election_reports_the_whole_loss() {
     cluster.run();
     end(&mut cluster, 2);
     end(&mut cluster, 1);
-    cluster.apply(Command::ElectCopy {
+    cluster.apply(Command::ElectUncleanLeader {
         partition: ID,
         node: node(3),
     });

@@ -64,7 +64,7 @@ impl Call {
                 };
                 self.commits.push(pending);
             }
-            ClientMessage::GiveUp(give_up) => {
+            ClientMessage::Release(give_up) => {
                 for partition in
                     existing_partitions(&self.caller, &self.caller.metadata(), &give_up.partitions)?
                 {

@@ -85,7 +85,7 @@ pub(in crate::subscribe) async fn run(
         // End the call only after the member has left, so that its end confirms the leave to the client.
         CallEnd::Leave => {
             call.finish_responses(&out).await;
-            call.leave(v1::Leave::ForGood).await;
+            call.leave(v1::Leave::Permanent).await;
         }
         CallEnd::RequestsClosed => {
             call.finish_responses(&out).await;

@@ -29,7 +29,7 @@ fn change_isr(life: &mut Life, isr: &[u32]) {
 
 pub(super) fn moves_and_marks(life: &mut Life) {
     // Refused, because there is no such broker.
-    life.run(mark(9, BrokerMark::Drains));
+    life.run(mark(9, BrokerMark::Draining));
     life.restart_all(16);
     super::reports::election_by_report(life);
     life.start(register(4, 16, 4, 1));
@@ -47,13 +47,13 @@ pub(super) fn moves_and_marks(life: &mut Life) {
     }));
     moves(life);
     copies(life);
-    life.run(mark(4, BrokerMark::Leaves));
+    life.run(mark(4, BrokerMark::Leaving));
     for id in [1, 4] {
         let node = node(id);
         let epoch = life.epoch(id);
-        life.run(Command::ForgetBroker { node, epoch });
+        life.run(Command::UnregisterBroker { node, epoch });
     }
-    life.run(mark(3, BrokerMark::Drains));
+    life.run(mark(3, BrokerMark::Draining));
 }
 
 fn moves(life: &mut Life) {
@@ -66,10 +66,10 @@ fn moves(life: &mut Life) {
     let cancel = Command::AlterReplicas {
         changes: vec![ReplicaChange::asked(ID, None)],
     };
-    life.run(to(&[2, 3], MoveReason::Asked));
+    life.run(to(&[2, 3], MoveReason::Requested));
     life.run(cancel.clone());
     life.run(cancel);
-    life.run(mark(4, BrokerMark::Drains));
+    life.run(mark(4, BrokerMark::Draining));
     life.run(to(&[2, 1], MoveReason::Drain(node(4))));
     change_isr(life, &[1, 2, 4]);
     life.run(to(&[2, 3], MoveReason::Balance));
@@ -96,7 +96,7 @@ fn copies(life: &mut Life) {
             epoch,
             cause,
         });
-        life.run(Command::ElectCopy {
+        life.run(Command::ElectUncleanLeader {
             partition,
             node: chosen,
         });

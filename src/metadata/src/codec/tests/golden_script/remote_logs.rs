@@ -10,7 +10,7 @@ use crate::{
 };
 
 pub(super) fn remote_logs(life: &mut Life) {
-    life.run(Command::AlterStore(StoreChange::NoteMarker { marker: 1 }));
+    life.run(Command::AlterStore(StoreChange::SetMarker { marker: 1 }));
     for node in life.image.brokers().clone().keys() {
         life.unfence(node.get());
         life.run(report_access(node.get(), Some(1)));
@@ -24,7 +24,7 @@ pub(super) fn remote_logs(life: &mut Life) {
     let confirm = OwnershipChange::Confirm {
         lacks_conditional_writes: true,
     };
-    let rival = OwnershipChange::NoteRival(Rival::SameId);
+    let rival = OwnershipChange::ReportRival(Rival::SameId);
     // The second one is refused, because it is based on an earlier version.
     for (version, change) in [(0, propose), (0, rival), (1, confirm), (2, rival)] {
         life.run(Command::AlterStore(StoreChange::AlterOwnership {
@@ -49,14 +49,14 @@ pub(super) fn remote_logs(life: &mut Life) {
     };
     let missing = Some((Offset::new(10), Offset::new(12)));
     for remote_change in [
-        RemoteChange::NoteWait {
+        RemoteChange::ReportWaiting {
             next: 0,
             since: Timestamp::from_millis(1_000),
         },
         plan(0, &[10, 20, 30, 40]),
         done(0, 1),
         done(0, 1),
-        RemoteChange::Done {
+        RemoteChange::ConfirmUpload {
             next: 1,
             count: 2,
             missing,
@@ -73,8 +73,8 @@ pub(super) fn remote_logs(life: &mut Life) {
             first: 1,
             dropped_bytes: 1_000,
         },
-        RemoteChange::NoteDeleted { bytes: 1_000 },
-        RemoteChange::ForgetRuns { first: 1 },
+        RemoteChange::ConfirmDeletion { bytes: 1_000 },
+        RemoteChange::RemoveRuns { first: 1 },
         RemoteChange::BeginRun { next: 3 },
         RemoteChange::Skip(SkippedObjects {
             numbers: 1..2,
@@ -94,7 +94,9 @@ pub(super) fn remote_logs(life: &mut Life) {
         .expect("a deleted topic")
         .0;
     // The first of these is refused because the topic can be restored, and the last because it has been.
-    life.run(Command::AlterStore(StoreChange::ForgetTopic { deletion }));
+    life.run(Command::AlterStore(StoreChange::RemoveDeletedTopic {
+        deletion,
+    }));
     life.run(restore(deletion, "restored"));
     life.run(restore(deletion, "twice"));
 

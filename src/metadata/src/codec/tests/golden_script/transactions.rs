@@ -53,19 +53,19 @@ pub(super) fn transactions(life: &mut Life) {
     ]));
     for id in 1..=3 {
         let settled = life.image.applied().index;
-        life.run(Command::NoteSettled {
+        life.run(Command::ReportSettledIndex {
             node: node(id),
             settled,
         });
     }
     life.fence(2);
-    life.run(Command::NoteSettled {
+    life.run(Command::ReportSettledIndex {
         node: node(1),
         settled: RaftIndex::new(1),
     });
     let timed_out = open(life, "a");
     let again = InitTransactions {
-        from: Some(timed_out.next()),
+        previous_key: Some(timed_out.next()),
         ..init("a")
     };
     life.run(alter(vec![

@@ -262,7 +262,7 @@ impl GrpcWorker {
         self.send(WorkMessage::Accept(outcome));
         loop {
             match self.next().await {
-                WorkEvent::Answer(answer) => return assert_eq!(answer.error, None),
+                WorkEvent::Confirmation(answer) => return assert_eq!(answer.error, None),
                 WorkEvent::Deliveries(next) => self.deliveries.push_back(next.deliveries[0].id),
                 event => panic!("{event:?} instead of an answer"),
             }
