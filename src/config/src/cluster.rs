@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_types::{format_bytes, format_duration, parse_bytes, parse_duration};
+
 use crate::throttles::Throttle;
 use crate::topic_setting::{InvalidSetting, TopicSetting};
-use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// Determines which replica moves the cluster starts automatically (OPS-18).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_types::{parse_bytes, parse_duration};
+
 use crate::key::{SettingDefinition, SettingKind, SettingValue};
-use crate::units::{parse_bytes, parse_duration};
 
 /// A setting whose default is a fraction of another setting.
 struct Derived {

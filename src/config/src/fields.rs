@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_types::{Compression, Durability, Endpoint, NodeId, TimestampType};
+use quorate_types::{
+    Compression, Durability, Endpoint, NodeId, TimestampType, parse_bytes, parse_duration,
+};
 
 use crate::kafka_listener::KafkaListener;
 use crate::key::parse_controllers;
-use crate::units::{parse_bytes, parse_duration};
 
 /// Declares a table of settings, and a struct with a field for each. The doc comment of a field is the setting's help
 /// text. The fields in the braces after the struct's name are not settings, and start with their default values.

@@ -5,12 +5,11 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use quorate_types::{Endpoint, NodeId};
+use quorate_types::{Endpoint, NodeId, format_bytes, format_duration, parse_bytes, parse_duration};
 
 use crate::address::parse_advertised;
 use crate::kafka_listener;
 use crate::store_location;
-use crate::units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// The type of a setting's value, with its range.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -20,7 +20,6 @@ mod tests;
 mod throttles;
 mod topic;
 mod topic_setting;
-mod units;
 
 pub use cluster::{BalanceMode, ClusterSettings};
 pub use fields::{CleanupPolicy, ConsoleMode, Millionths};
@@ -38,4 +37,3 @@ pub use throttles::Throttle;
 pub use topic::defaults::{EffectiveSetting, REMOTE_STORAGE, SettingSource, TopicDefaults};
 pub use topic::{MAX_BATCH_BYTES, Retention, TOPIC_SETTINGS, TopicSettings, convert_units};
 pub use topic_setting::{InvalidSetting, TopicSetting, TopicValue, list_items};
-pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};

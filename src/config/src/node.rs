@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_types::{Endpoint, NodeId};
+use quorate_types::{Endpoint, NodeId, parse_duration};
 
 use crate::fields::{HOST_NAME, RawValues};
 use crate::kafka_listener::NO_LISTENER;
 use crate::key::{SettingDefinition, SettingValue};
 use crate::keys::NodeSettings;
 use crate::layers::{ConfigError, Layers, Resolved};
-use crate::units::parse_duration;
 
 /// The connection limit of the port for other nodes. Each node opens only a few.
 pub const INTERNAL_CONNECTIONS: usize = 1_024;

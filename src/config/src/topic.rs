@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use quorate_types::{Compression, Durability, TimestampType};
+use quorate_types::{Compression, Durability, TimestampType, parse_bytes, parse_duration};
 
 use crate::fields::{CleanupPolicy, Millionths, settings};
 use crate::other_settings::{
@@ -19,7 +19,6 @@ use crate::other_settings::{
 use crate::topic_setting::{
     INT_MAX, InvalidSetting, LONG_MAX, NEVER, TopicSetting, TopicValue, key, list_items,
 };
-use crate::units::{parse_bytes, parse_duration};
 
 const CODECS: [&str; 6] = ["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"];
 /// The largest batch that nodes replicate, regardless of `max.message.bytes`.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use chrono::{DateTime, Utc};
 use maud::{Markup, html};
 use quorate_types::words::{duration, sentence, with_commas};
 use quorate_types::{ByteSize, ErrorCode, Timestamp};
@@ -73,7 +73,7 @@ pub(crate) fn time(timestamp: Timestamp) -> Markup {
         return html! { (timestamp.millis()) " ms" };
     };
 
-    let exact = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+    let exact = timestamp.to_rfc3339();
     let is_today = time.date_naive() == Utc::now().date_naive();
     let text = time.format(if is_today { "%H:%M:%S" } else { "%-d %b %H:%M" });
     html! { time datetime=(exact) title=(exact) { (text) } }

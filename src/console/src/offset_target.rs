@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime, SecondsFormat};
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_config::parse_duration;
 use quorate_gateway::Caller;
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::{GroupId, Offset, PartitionId, Timestamp};
@@ -18,13 +16,6 @@ use crate::form::FormError;
 
 /// The maximum number of concurrent offset lookups by timestamp.
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
-/// The accepted formats of times without a time zone, which are interpreted as UTC.
-const TIME_FORMATS: [&str; 4] = [
-    "%Y-%m-%d %H:%M",
-    "%Y-%m-%d %H:%M:%S",
-    "%Y-%m-%dT%H:%M",
-    "%Y-%m-%dT%H:%M:%S",
-];
 
 /// A position in a log, which is resolved separately for each partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,29 +27,6 @@ pub(crate) enum OffsetTarget {
     Offset(Offset),
     /// This many records after the committed offset.
     Shift(i64),
-}
-
-/// Parses an absolute time, or an age such as `3h`.
-fn parse_time(text: &str, now: Timestamp) -> Option<Timestamp> {
-    if let Ok(duration) = parse_duration(text) {
-        let ago = i64::try_from(duration.as_millis()).ok()?;
-        return Some(Timestamp::from_millis(
-            now.millis().saturating_sub(ago).max(0),
-        ));
-    }
-
-    let zoned = DateTime::parse_from_rfc3339(text).ok();
-    let naive = || {
-        let mut formats = TIME_FORMATS.iter();
-        formats.find_map(|format| NaiveDateTime::parse_from_str(text, format).ok())
-    };
-    let midnight = || text.parse::<NaiveDate>().ok()?.and_hms_opt(0, 0, 0);
-
-    let millis = match zoned {
-        Some(time) => time.timestamp_millis(),
-        None => naive().or_else(midnight)?.and_utc().timestamp_millis(),
-    };
-    Some(Timestamp::from_millis(millis))
 }
 
 impl OffsetTarget {
@@ -74,7 +42,7 @@ impl OffsetTarget {
         match form.get("to") {
             Some("earliest") => Ok(Self::Earliest),
             Some("latest") => Ok(Self::Latest),
-            Some("time") => parse_time(value, Timestamp::now()).map(Self::Time).ok_or(invalid(
+            Some("time") => Timestamp::parse(value, Timestamp::now()).map(Self::Time).ok_or(invalid(
                 "enter a time in UTC, such as 2026-01-31 12:00, or an age, such as 3h or 7d",
             )),
             Some("offset") => {
@@ -93,9 +61,7 @@ impl OffsetTarget {
     pub(crate) fn value(self) -> String {
         match self {
             Self::Earliest | Self::Latest => String::new(),
-            Self::Time(time) => DateTime::from_timestamp_millis(time.millis())
-                .map(|utc| utc.to_rfc3339_opts(SecondsFormat::Millis, true))
-                .unwrap_or_default(),
+            Self::Time(time) => time.to_rfc3339(),
             Self::Offset(offset) => offset.to_string(),
             Self::Shift(shift) => shift.to_string(),
         }
@@ -207,23 +173,6 @@ pub(crate) async fn offset_changes(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_time_may_be_written_in_several_ways() {
-        let now = Timestamp::from_millis(1_769_860_800_000);
-        let time = |text| parse_time(text, now).map(Timestamp::millis);
-        for text in [
-            "2026-01-31T12:00:00Z",
-            "2026-01-31 12:00",
-            "2026-01-31T13:00:00+01:00",
-            "0s",
-        ] {
-            assert_eq!(time(text), Some(now.millis()), "{text}");
-        }
-        assert_eq!(time("3h"), Some(now.millis() - 10_800_000));
-        assert_eq!(time("2026-01-31"), Some(now.millis() - 43_200_000));
-        assert_eq!(time("yesterday"), None);
-    }
 
     #[test]
     fn a_target_is_read_again_from_its_own_value() {

@@ -150,7 +150,7 @@ fn move_blocked_reason(
             // The new replica has copied everything in a burst, and delays its last acknowledgment to keep its average
             // rate within `move-bytes`.
             Some(copy) if copy.bytes > 0 && copy.bytes >= loads.size(id, registration) => {
-                let limit = quorate_config::format_bytes(image.settings().move_bytes);
+                let limit = quorate_types::format_bytes(image.settings().move_bytes);
                 Some(format!("node {node} is throttled by move-bytes={limit}"))
             }
             Some(_) => throttle_reason(Throttle::Leader, leader),

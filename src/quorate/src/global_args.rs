@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use quorate_client::{Client, ClientError, ClientOptions, Credentials};
-use quorate_config::parse_duration;
-use quorate_types::Endpoint;
+use quorate_types::{Endpoint, parse_duration};
 
 pub const COMMON_HEADING: &str = "Common options";
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use chrono::{DateTime, NaiveDate};
 use quorate_config::convert_units;
+use quorate_record::{Filter, FilterError};
 use quorate_types::{Offset, Timestamp};
 
 /// The formats of a time, for errors and hints.
@@ -22,34 +22,16 @@ pub enum Start {
     Time(Timestamp),
 }
 
-/// Parses `beginning`, `end` (or Kafka's `earliest`, `latest`), an offset, an RFC 3339 time, a date
-/// (00:00 UTC) or `@` with milliseconds since 1970.
+/// Parses `beginning`, `end` (or Kafka's `earliest`, `latest`), an offset, or a time as in [`Timestamp::parse`].
 pub fn start(text: &str) -> Result<Start, String> {
     let invalid = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}");
     match text {
-        "beginning" | "earliest" => return Ok(Start::Beginning),
-        "end" | "latest" => return Ok(Start::End),
-        _ => {}
+        "beginning" | "earliest" => Ok(Start::Beginning),
+        "end" | "latest" => Ok(Start::End),
+        // A plain number is an offset here, so milliseconds need their `@`.
+        _ if text.parse::<i64>().is_ok() => offset(text).map(Start::At).map_err(|_| invalid()),
+        _ => time(text).map(Start::Time).map_err(|_| invalid()),
     }
-
-    if let Some(digits) = text.strip_prefix('@') {
-        let millis = digits.parse().map_err(|_| invalid())?;
-        return Ok(Start::Time(Timestamp::from_millis(millis)));
-    }
-    if text.bytes().all(|byte| byte.is_ascii_digit())
-        && let Ok(offset) = text.parse::<i64>()
-    {
-        return Ok(Start::At(Offset::new(offset.unsigned_abs())));
-    }
-
-    let date = text.parse::<NaiveDate>().ok();
-    let time = match date.and_then(|day| day.and_hms_opt(0, 0, 0)) {
-        Some(midnight) => midnight.and_utc().timestamp_millis(),
-        None => DateTime::parse_from_rfc3339(text)
-            .map_err(|_| invalid())?
-            .timestamp_millis(),
-    };
-    Ok(Start::Time(Timestamp::from_millis(time)))
 }
 
 /// Rejects `--topic`, with a message that says how to pass the topic.
@@ -69,17 +51,13 @@ pub fn offset(text: &str) -> Result<Offset, String> {
     }
 }
 
-/// Parses milliseconds since 1970, an RFC 3339 time or a date.
 pub fn time(text: &str) -> Result<Timestamp, String> {
-    if let Ok(millis) = text.parse() {
-        return Ok(Timestamp::from_millis(millis));
-    }
-    match start(text) {
-        Ok(Start::Time(time)) => Ok(time),
-        _ => Err(format!(
-            "must be milliseconds since 1970 or a time; {TIME_FORMATS}"
-        )),
-    }
+    Timestamp::parse(text, Timestamp::now())
+        .ok_or_else(|| format!("must be milliseconds since 1970 or a time; {TIME_FORMATS}"))
+}
+
+pub fn filter(text: &str) -> Result<Filter, FilterError> {
+    Filter::parse(text, Timestamp::now())
 }
 
 /// Rejects `--data-dir`, with a message that says how to pass the directory.
@@ -114,17 +92,9 @@ fn pair(text: &str, example: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Formats a timestamp as RFC 3339 in UTC, with milliseconds.
-pub fn rfc3339(timestamp: Timestamp) -> String {
-    match DateTime::from_timestamp_millis(timestamp.millis()) {
-        Some(time) => time.to_rfc3339_opts(chrono::SecondsFormat::Millis, true),
-        None => format!("{} ms", timestamp.millis()),
-    }
-}
-
 /// Parses a producer's delivery timeout, 1 s to 24 h.
 pub(crate) fn delivery_timeout(text: &str) -> Result<Duration, String> {
-    let time = quorate_config::parse_duration(text)?;
+    let time = quorate_types::parse_duration(text)?;
     if (Duration::from_secs(1)..=Duration::from_secs(24 * 3_600)).contains(&time) {
         Ok(time)
     } else {
@@ -185,13 +155,5 @@ mod tests {
         assert!(time("beginning").is_err());
         assert_eq!(offset("7"), Ok(Offset::new(7)));
         assert!(offset("-7").is_err() && offset("").is_err());
-    }
-
-    #[test]
-    fn a_formatted_time_is_parsed_to_the_same_time() {
-        let shown = rfc3339(Timestamp::from_millis(1_769_860_800_123));
-        assert_eq!(shown, "2026-01-31T12:00:00.123Z");
-        let read = Start::Time(Timestamp::from_millis(1_769_860_800_123));
-        assert_eq!(start(&shown), Ok(read));
     }
 }

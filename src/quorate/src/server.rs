@@ -8,9 +8,9 @@ use std::io::Read;
 use std::pin::pin;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use quorate_config::{ConfigError, KEYS, Layers, NodeSettings, Resolved, format_bytes};
+use quorate_config::{ConfigError, KEYS, Layers, NodeSettings, Resolved};
 use quorate_node::{Node, NodeError, NodeTools};
-use quorate_types::Endpoint;
+use quorate_types::{Endpoint, format_bytes};
 use serde_json::{Map, Value, json};
 use tracing::{info, warn};
 

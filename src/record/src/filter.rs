@@ -13,8 +13,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
-use chrono::{DateTime, NaiveDate};
-use quorate_types::PartitionId;
+use quorate_types::{PartitionId, Timestamp};
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
@@ -211,21 +210,12 @@ impl Field {
     }
 }
 
-/// Parses `2026-12-21`, `2026-12-21T14:00:00Z` or a plain number into milliseconds since 1970.
-fn parse_time(text: &str) -> Option<i64> {
-    let midnight = || {
-        NaiveDate::parse_from_str(text, "%Y-%m-%d")
-            .ok()?
-            .and_hms_opt(0, 0, 0)
-    };
-    let exact = DateTime::parse_from_rfc3339(text)
-        .ok()
-        .map(|time| time.timestamp_millis());
-    let day = || midnight().map(|time| time.and_utc().timestamp_millis());
-    text.parse().ok().or(exact).or_else(day)
-}
-
-fn parse_test(field: &Field, operator: &str, literal: &str) -> Result<Test, FilterError> {
+fn parse_test(
+    field: &Field,
+    operator: &str,
+    literal: &str,
+    now: Timestamp,
+) -> Result<Test, FilterError> {
     use Ordering::{Equal, Greater, Less};
 
     let (accepted, if_missing): (&[Ordering], bool) = match operator {
@@ -246,8 +236,8 @@ fn parse_test(field: &Field, operator: &str, literal: &str) -> Result<Test, Filt
         }
     };
 
-    let literal = match (field, parse_time(literal)) {
-        (Field::Time, Some(time)) => time.to_string(),
+    let literal = match (field, Timestamp::parse(literal, now)) {
+        (Field::Time, Some(time)) => time.millis().to_string(),
         (Field::Time, None) => {
             return fail(format!(
                 "{literal} is not a time; use a time such as 2026-12-21T14:00:00Z"
@@ -269,6 +259,7 @@ struct Parser {
     tokens: std::iter::Peekable<std::vec::IntoIter<Token>>,
     depth: usize,
     paths: Vec<String>,
+    now: Timestamp,
 }
 
 impl Parser {
@@ -344,7 +335,7 @@ impl Parser {
         if matches!(field, Field::Json(_)) && !self.paths.contains(&text) {
             self.paths.push(text);
         }
-        let test = parse_test(&field, operator, &literal)?;
+        let test = parse_test(&field, operator, &literal, self.now)?;
         Ok(Condition::Field(field, test))
     }
 }
@@ -476,11 +467,11 @@ fn compare(value: &str, literal: &str) -> Option<Ordering> {
 }
 
 impl Filter {
-    /// Parses a filter. An empty string matches every record.
+    /// Parses a filter. An empty string matches every record. An age such as `3h` is counted back from `now`.
     ///
     /// # Errors
     /// [`FilterError`] with a message for the user.
-    pub fn parse(text: &str) -> Result<Self, FilterError> {
+    pub fn parse(text: &str, now: Timestamp) -> Result<Self, FilterError> {
         if text.len() > MAX_LENGTH {
             return fail(format!("a filter can have at most {MAX_LENGTH} bytes"));
         }
@@ -503,6 +494,7 @@ impl Filter {
         }
 
         let mut parser = Parser {
+            now,
             tokens: tokens.into_iter().peekable(),
             depth: 0,
             paths: Vec::new(),
@@ -557,6 +549,10 @@ mod tests {
 
     use super::*;
 
+    fn parse(text: &str) -> Result<Filter, FilterError> {
+        Filter::parse(text, Timestamp::default())
+    }
+
     fn record() -> Record {
         let value = r#"{"status":"paid","total":498.97,"lines":[{"sku":"A-2201"}],"gift":false,"id":1234567890123456789,"number":7}"#;
         Record {
@@ -577,9 +573,9 @@ mod tests {
     #[test]
     fn expensive_patterns_are_refused_and_huge_json_is_not_parsed() {
         let many = |count| vec!["key ~ a"; count].join(" or ");
-        assert!(Filter::parse(&many(MAX_PATTERNS)).is_ok());
-        assert!(Filter::parse(&many(MAX_PATTERNS + 1)).is_err());
-        assert!(Filter::parse(&format!("key ~ {}", "a".repeat(1_025))).is_err());
+        assert!(parse(&many(MAX_PATTERNS)).is_ok());
+        assert!(parse(&many(MAX_PATTERNS + 1)).is_err());
+        assert!(parse(&format!("key ~ {}", "a".repeat(1_025))).is_err());
 
         let list = |items| Record {
             value: Some(format!("[{}]", vec!["0"; items].join(",")).into()),
@@ -590,7 +586,7 @@ mod tests {
     }
 
     fn matches(filter: &str) -> bool {
-        let parsed = Filter::parse(filter).unwrap_or_else(|error| panic!("{filter}: {error}"));
+        let parsed = parse(filter).unwrap_or_else(|error| panic!("{filter}: {error}"));
         parsed.matches(PartitionId::new(3), &record())
     }
 
@@ -646,16 +642,16 @@ mod tests {
             ("time > soon", "not a time"),
             ("a = 1 and", "is incomplete"),
         ] {
-            let error = Filter::parse(filter).unwrap_err().to_string();
+            let error = parse(filter).unwrap_err().to_string();
             assert!(error.contains(why), "{filter}: {error}");
         }
-        assert!(Filter::parse(&"(".repeat(100)).is_err());
-        assert!(Filter::parse(&"a".repeat(5_000)).is_err());
+        assert!(parse(&"(".repeat(100)).is_err());
+        assert!(parse(&"a".repeat(5_000)).is_err());
     }
 
     #[test]
     fn the_named_paths_become_columns() {
-        let filter = Filter::parse("status = paid and lines[0].sku ~ A or status = x").unwrap();
+        let filter = parse("status = paid and lines[0].sku ~ A or status = x").unwrap();
         assert_eq!(filter.paths(), ["status", "lines[0].sku"]);
         assert_eq!(
             Filter::values_at(filter.paths(), &record()),

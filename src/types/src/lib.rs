@@ -16,7 +16,9 @@ mod modes;
 mod names;
 mod numbers;
 mod request_error;
+mod time;
 mod transactions;
+mod units;
 pub mod words;
 
 pub use bugs::{Bug, BugGuard, is_injected};
@@ -36,6 +38,7 @@ pub use numbers::{
 };
 pub use request_error::{CurrentLeader, LostRange, RequestError};
 pub use transactions::{Isolation, ProducerOwner, TransactionKey};
+pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// The record header that delays a record's first delivery in a queue. Its value is a time in milliseconds since the Unix
 /// epoch, as decimal text (Q9).

@@ -128,7 +128,7 @@ impl SecureCluster {
         let log = fs::read_to_string(self.processes.log_path(NodeId::new(1)).unwrap()).unwrap();
         let (_, rest) = log.split_once("memory_limit=").unwrap();
         let size = rest.split_whitespace().next().unwrap();
-        quorate_config::parse_bytes(size).unwrap() >> 20
+        quorate_types::parse_bytes(size).unwrap() >> 20
     }
 
     /// The highest resident memory of each node since the last call.

@@ -13,8 +13,8 @@ use quorate_auth::Operation;
 use quorate_gateway::TopicKey;
 use quorate_metadata::Topic;
 use quorate_record::Filter;
-use quorate_types::PartitionId;
 use quorate_types::words::{counted, sentence, with_commas};
+use quorate_types::{PartitionId, Timestamp};
 use tokio::time::{Instant, sleep};
 
 use super::topic_frame::{TopicTab, frame};
@@ -88,7 +88,7 @@ pub(crate) async fn page(
     let topic = topics.find_cached(TopicKey::Name(name));
     let topic = topic.map_err(|error| NotFound(error_sentence(error.code, &error.message)))?;
     let query = parse_query(&topic, url);
-    let filter = Filter::parse(&query.filter);
+    let filter = Filter::parse(&query.filter, Timestamp::now());
     let columns = filter
         .as_ref()
         .map(|filter| query.columns_with(filter))

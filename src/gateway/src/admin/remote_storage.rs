@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
-use quorate_config::{REMOTE_STORAGE, format_duration};
+use quorate_config::REMOTE_STORAGE;
 use quorate_macros::boxed;
 use quorate_metadata::{Command, DeletionId, MetadataImage, RestoreTopic, Topic};
-use quorate_types::{ErrorCode, RequestError, Timestamp, TopicId, TopicName};
+use quorate_types::{ErrorCode, RequestError, Timestamp, TopicId, TopicName, format_duration};
 use uuid::Uuid;
 
 use crate::caller::Topics;

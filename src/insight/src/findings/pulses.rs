@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_config::format_duration;
 use quorate_liveness::{PulseReport, PulseTiming, Pulses, SessionOnly};
+use quorate_types::format_duration;
 
 use super::{Evidence, Severity};
 use crate::incidents::Subject;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use futures::future::join;
 use quorate_client::Client;
-use quorate_config::format_duration;
 use quorate_proto::v1;
+use quorate_types::format_duration;
 use serde_json::{Value, json};
 
 use crate::client::{client, client_failure, notice_outage};

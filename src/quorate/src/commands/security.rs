@@ -22,7 +22,6 @@ use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::confirm::confirm_change;
 use crate::output::{self, Column, counted};
-use crate::parse::rfc3339;
 
 type SecurityDescription = v1::DescribeSecurityResponse;
 
@@ -77,7 +76,8 @@ pub(crate) async fn alter(
 
 /// Formats the date of a timestamp, in UTC.
 pub(crate) fn day(millis: i64) -> String {
-    rfc3339(Timestamp::from_millis(millis))
+    Timestamp::from_millis(millis)
+        .to_rfc3339()
         .chars()
         .take_while(|letter| *letter != 'T')
         .collect()
@@ -226,7 +226,7 @@ fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
         [
             principal.clone(),
             host.clone(),
-            rfc3339(Timestamp::from_millis(last)),
+            Timestamp::from_millis(last).to_rfc3339(),
             why.clone(),
         ]
     })

@@ -4,12 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use maud::{Markup, html};
-use quorate_config::{
-    ConsoleMode, SettingSource, TopicSetting, TopicSettings, TopicValue, format_bytes,
-    format_duration, parse_bytes, parse_duration,
-};
+use quorate_config::{ConsoleMode, SettingSource, TopicSetting, TopicSettings, TopicValue};
 use quorate_metadata::Topic;
 use quorate_types::words::sentence;
+use quorate_types::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 use super::{Change, confirm, find, hidden, post, static_page, topic_fields};
 use crate::address::PageUrl;

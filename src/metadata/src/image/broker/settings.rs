@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_config::{TopicDefaults, TopicSetting, parse_duration};
-use quorate_types::NodeId;
+use quorate_config::{TopicDefaults, TopicSetting};
+use quorate_types::{NodeId, parse_duration};
 
 use crate::image::MetadataImage;
 use crate::image::broker::Broker;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_config::parse_duration as duration;
+use quorate_types::parse_duration as duration;
 
 use crate::commands::produce::args::{AcksArg, CompressionArg};
 use crate::completion::topics;

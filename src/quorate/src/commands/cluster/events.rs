@@ -14,7 +14,6 @@ use crate::client::{client, client_failure};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output;
-use crate::parse::rfc3339;
 
 /// The command fails if no node responds for this long.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,7 +58,7 @@ impl PrintedEvents {
 fn print(global: &Global, event: &v1::ClusterEvent) -> Outcome {
     match global.output {
         OutputFormat::Text => {
-            let time = rfc3339(Timestamp::from_millis(event.time_ms));
+            let time = Timestamp::from_millis(event.time_ms).to_rfc3339();
             output::line(format!("{time}  {}", event.text))
         }
         OutputFormat::Json => output::json_line(&as_json(event)),

@@ -13,7 +13,6 @@ use crate::client::client_failure;
 use crate::failure::Outcome;
 use crate::global_args::{Global, OutputFormat};
 use crate::output;
-use crate::parse::rfc3339;
 
 /// The polling interval of `--follow`. An incident is printed once it has gained no events between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -34,7 +33,7 @@ fn print(global: &Global, incident: &v1::Incident) -> Outcome {
         }));
     }
 
-    let time = rfc3339(Timestamp::from_millis(incident.started_ms));
+    let time = Timestamp::from_millis(incident.started_ms).to_rfc3339();
     output::line(format!("{time}  {}. {}", incident.summary, incident.details).trim_end())
 }
 

@@ -10,7 +10,6 @@ use super::upgrade::next_level;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output;
-use crate::parse::rfc3339;
 
 /// The numbers of brokers and partitions in each state.
 struct StatusCounts {
@@ -218,7 +217,9 @@ fn print_text(cluster: &v1::DescribeClusterResponse, counts: &StatusCounts) -> O
 /// Prints what is wrong, since when, why, and what to do.
 fn print_finding(finding: &v1::Finding) -> Outcome {
     let start = finding.since_ms.map(Timestamp::from_millis);
-    let since = start.map_or_else(String::new, |time| format!(" (since {})", rfc3339(time)));
+    let since = start.map_or_else(String::new, |time| {
+        format!(" (since {})", time.to_rfc3339())
+    });
     output::line(format!("\n{}{since}", finding.summary))?;
     for sentences in [&finding.details, &finding.advice] {
         if !sentences.is_empty() {

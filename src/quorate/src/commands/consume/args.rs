@@ -5,7 +5,7 @@ use quorate_record::Filter;
 use quorate_types::Isolation;
 
 use crate::completion::{consumer_groups, queues, topics};
-use crate::parse::{Start, start};
+use crate::parse::{Start, filter, start};
 
 /// `quorate consume`.
 #[derive(Debug, Args)]
@@ -28,7 +28,7 @@ use crate::parse::{Start, start};
     end           only records written from now on (alias: latest)\n  \
     42            this offset in every partition\n  \
     a time        the first record at or after 2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC)\n                \
-    or @1795614975844 (milliseconds since 1970)\n\n\
+    or @1795614975844 (milliseconds since 1970), or within an age such as 3h\n\n\
     Output formats (--format):\n  \
     json          one JSON object per line\n  \
     raw           the raw bytes of each value, without separators\n  \
@@ -62,7 +62,7 @@ pub struct ConsumeArgs {
 
     /// Print only records that match a filter, such as 'status = paid and total > 400', or that
     /// contain the given text
-    #[arg(long = "where", value_parser = Filter::parse, default_value = "", hide_default_value = true,
+    #[arg(long = "where", value_parser = filter, default_value = "", hide_default_value = true,
         conflicts_with = "group", value_name = "FILTER")]
     pub filter: Filter,
 

@@ -7,8 +7,6 @@ use quorate_record::Record;
 use quorate_record::record_as_json;
 use quorate_types::Offset;
 
-use crate::parse::rfc3339;
-
 /// The format in which records are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -280,7 +278,7 @@ fn write_field(
         Field::Partition => write!(out, "{}", printed.partition),
         Field::DeliveryCount => write!(out, "{}", printed.delivery_count.unwrap_or(1)),
         Field::Offset => write!(out, "{}", record.offset),
-        Field::Timestamp => out.write_all(rfc3339(record.timestamp).as_bytes()),
+        Field::Timestamp => out.write_all(record.timestamp.to_rfc3339().as_bytes()),
         Field::TimestampMs => write!(out, "{}", record.timestamp.millis()),
         Field::Key => out.write_all(record.key.as_deref().unwrap_or(null.as_bytes())),
         Field::Value => out.write_all(record.value.as_deref().unwrap_or(null.as_bytes())),

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_config::{GROUP_SETTINGS, parse_duration};
-use quorate_types::{Offset, Timestamp};
+use quorate_config::GROUP_SETTINGS;
+use quorate_types::{Offset, Timestamp, parse_duration};
 
 use crate::completion::{groups, topics};
 use crate::parse::{config_pair, offset, time};
@@ -141,7 +141,7 @@ pub struct ResetTo {
     pub to_latest: bool,
 
     /// Reset to the first record at or after this time, or to the end if there is none. Accepts
-    /// 2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC) or milliseconds since 1970
+    /// 2026-01-31T12:00:00Z, 2026-01-31 (00:00 UTC), milliseconds since 1970, or an age such as 3h
     #[arg(long, value_parser = time, value_name = "TIME")]
     pub to_timestamp: Option<Timestamp>,
 

@@ -1,7 +1,6 @@
 //! `quorate group reset-offsets`: changes the committed offsets of a group without members.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Client, OffsetToCommit};
@@ -215,7 +214,7 @@ async fn new_offset(
         ..
     } = args.to;
     let name = format!("{topic}-{partition}");
-    let time = to_timestamp.or_else(|| by_duration.map(|ago| before_now(SystemTime::now(), ago)));
+    let time = to_timestamp.or_else(|| by_duration.map(|ago| Timestamp::now().earlier_by(ago)));
     let target = if let Some(offset) = to_offset {
         i128::from(offset.get())
     } else if let Some(shift) = shift_by {
@@ -246,13 +245,6 @@ async fn new_offset(
         ));
     }
     Ok((before, after))
-}
-
-/// The time `ago` before now, but not before 1970.
-fn before_now(now: SystemTime, ago: Duration) -> Timestamp {
-    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let millis = since.saturating_sub(ago).as_millis();
-    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
 }
 
 fn print_changes(global: &Global, args: &ResetArgs, changes: &[OffsetChange]) -> Outcome {
@@ -300,12 +292,5 @@ mod tests {
         for (wanted, nearest) in [(-5, 10), (9, 10), (15, 15), (20, 20), (1 << 70, 20)] {
             assert_eq!(log.nearest(wanted).get(), nearest);
         }
-    }
-
-    #[test]
-    fn a_time_ago_is_never_before_1970() {
-        let now = UNIX_EPOCH + Duration::from_secs(100);
-        let ago = |seconds| before_now(now, Duration::from_secs(seconds)).millis();
-        assert_eq!((ago(0), ago(30), ago(1_000)), (100_000, 70_000, 0));
     }
 }

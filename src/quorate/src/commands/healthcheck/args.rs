@@ -23,6 +23,6 @@ pub struct HealthcheckArgs {
     pub wait: bool,
 
     /// How long to wait in total, such as 500ms [default: 3s, or no limit with --wait]
-    #[arg(long, value_name = "TIME", value_parser = quorate_config::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_types::parse_duration)]
     pub timeout: Option<Duration>,
 }

@@ -22,7 +22,6 @@ use crate::commands::log::printer::Printer;
 use crate::failure::{Failure, Outcome};
 use crate::global_args::OutputFormat;
 use crate::output::counted;
-use crate::parse::rfc3339;
 
 pub(crate) fn run(offline: &Offline, args: &DumpArgs, format: OutputFormat) -> Outcome {
     let to_failure = |error: &dyn std::fmt::Display| {
@@ -430,8 +429,8 @@ impl<'a> LogPrinter<'a> {
                 header.record_count,
                 header.leader_epoch,
                 header.compression,
-                rfc3339(header.base_timestamp),
-                rfc3339(header.max_timestamp),
+                header.base_timestamp.to_rfc3339(),
+                header.max_timestamp.to_rfc3339(),
                 header.size,
                 header.crc,
                 if crc_ok { "ok" } else { "WRONG" },
@@ -441,7 +440,7 @@ impl<'a> LogPrinter<'a> {
 }
 
 fn record_text(record: &Record) -> String {
-    let time = rfc3339(record.timestamp);
+    let time = record.timestamp.to_rfc3339();
     let key = bytes_text(record.key.as_deref());
     let value = bytes_text(record.value.as_deref());
     let mut line = format!(

@@ -7,7 +7,6 @@ use quorate_proto::v1;
 use quorate_types::Timestamp;
 
 use crate::output::{self, Column};
-use crate::parse::rfc3339;
 
 /// Returns the part of the state that `topic describe` also shows.
 pub(crate) fn description_of(state: &v1::PartitionState) -> v1::PartitionDescription {
@@ -34,7 +33,7 @@ fn obstacle(replica: &v1::ReplicaState) -> String {
     let (time, cause) = since.map_or_else(
         || (String::new(), String::new()),
         |event| {
-            let time = rfc3339(Timestamp::from_millis(event.time_ms));
+            let time = Timestamp::from_millis(event.time_ms).to_rfc3339();
             (format!(" (since {time})"), format!(": {}", event.cause))
         },
     );
@@ -105,7 +104,7 @@ pub(crate) fn explain(state: &v1::PartitionState) -> String {
 
     let columns: [Column<v1::ClusterEvent>; 3] = [
         Column::words("TIME", |event| {
-            rfc3339(Timestamp::from_millis(event.time_ms))
+            Timestamp::from_millis(event.time_ms).to_rfc3339()
         }),
         Column::words("EVENT", event_text),
         Column::words("CAUSE", |event| event.cause.clone()),

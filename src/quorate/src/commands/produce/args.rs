@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
-use quorate_config::parse_duration;
 use quorate_record::Compression;
-use quorate_types::{Acks, Offset};
+use quorate_types::{Acks, Offset, parse_duration};
 
 use crate::completion::topics;
 use crate::parse::{delivery_timeout, header_pair, offset};

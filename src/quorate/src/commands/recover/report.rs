@@ -11,7 +11,6 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::output;
-use crate::parse::rfc3339;
 
 pub(super) fn failure(node: NodeId, error: &RecoverError) -> Failure {
     let what = match error {
@@ -31,7 +30,7 @@ pub(super) fn describe_age(backup: &Backup) -> String {
     format!(
         "The backup is from {} ({} old). All later changes to topics, offsets, users, ACLs and revocations are undone: \
          deleted users and ACLs are back, and revoked certificates are valid again. Repeat those changes.",
-        rfc3339(backup.taken_at),
+        backup.taken_at.to_rfc3339(),
         duration(age)
     )
 }

@@ -19,7 +19,6 @@ use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::confirm::confirm_change;
 use crate::output::{self, Column};
-use crate::parse::rfc3339;
 
 /// One metadata backup in the store.
 #[derive(Serialize)]
@@ -102,7 +101,7 @@ async fn print_clusters(global: &Global, store: &RecoveryStore) -> Result<bool, 
                 .filter(|id| Some(*id) != copy_of);
             rows.push(StoredImageRow {
                 cluster_id: cluster.to_string(),
-                taken_at: rfc3339(taken_at),
+                taken_at: taken_at.to_rfc3339(),
                 topics: image.topics().len(),
                 nodes: image.brokers().keys().copied().collect(),
                 replaces: replaces.map(|id| id.to_string()),
@@ -239,7 +238,7 @@ fn restored_partitions(image: &MetadataImage) -> Vec<RestoredPartition> {
                     start: log.start,
                     end: log.max_local_start(),
                     newest_record: (log.start < log.end())
-                        .then(|| rfc3339(log.stored.max_timestamp)),
+                        .then(|| log.stored.max_timestamp.to_rfc3339()),
                 }),
         );
     }

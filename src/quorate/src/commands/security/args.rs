@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use quorate_config::parse_bytes;
+use quorate_types::parse_bytes;
 
 /// `quorate cert`.
 #[derive(Debug, Subcommand)]

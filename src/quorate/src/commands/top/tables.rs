@@ -4,9 +4,8 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_config::format_duration;
 use quorate_proto::v1;
-use quorate_types::{ByteSize, Timestamp};
+use quorate_types::{ByteSize, Timestamp, format_duration};
 
 use super::snapshot::{Snapshot, View};
 use crate::commands::broker::status::{address, state_and_mark};
@@ -14,7 +13,6 @@ use crate::commands::group::{members_text, partitions_text, state_name as group_
 use crate::commands::latest::Latest;
 use crate::commands::partition::partition_table;
 use crate::output::or_dash;
-use crate::parse::rfc3339;
 
 /// A row with the name under which it can be opened.
 pub(super) struct Row {
@@ -82,7 +80,7 @@ fn group(group: &v1::GroupSummary, latest: &Latest) -> Row {
 }
 
 fn incident(incident: &v1::Incident) -> Row {
-    let time = rfc3339(Timestamp::from_millis(incident.started_ms));
+    let time = Timestamp::from_millis(incident.started_ms).to_rfc3339();
     let cells = vec![time, incident.summary.clone(), incident.details.clone()];
     row(&incident.first_index.to_string(), cells)
 }
