@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_gateway::Caller;
+use quorate_group::OffsetTarget;
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::{GroupId, Offset, PartitionId, Timestamp};
 
@@ -17,54 +18,40 @@ use crate::form::FormError;
 /// The maximum number of concurrent offset lookups by timestamp.
 const MAX_CONCURRENT_LOOKUPS: usize = 32;
 
-/// A position in a log, which is resolved separately for each partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OffsetTarget {
-    Earliest,
-    Latest,
-    /// The first record at or after this time, or the end if there is none.
-    Time(Timestamp),
-    Offset(Offset),
-    /// This many records after the committed offset.
-    Shift(i64),
+/// Parses the form fields `to` and `value`.
+///
+/// # Errors
+/// Fails if either field is invalid.
+pub(crate) fn parse_target(form: &PageUrl) -> Result<OffsetTarget, FormError> {
+    let value = form.get("value").unwrap_or_default().trim();
+    let number = value.replace(',', "");
+    let invalid = |reason| FormError::at("value", reason);
+
+    match form.get("to") {
+        Some("earliest") => Ok(OffsetTarget::Earliest),
+        Some("latest") => Ok(OffsetTarget::Latest),
+        Some("time") => Timestamp::parse(value, Timestamp::now()).map(OffsetTarget::Time).ok_or(invalid(
+            "enter a time in UTC, such as 2026-01-31 12:00, or an age, such as 3h or 7d",
+        )),
+        Some("offset") => {
+            let offset = number.parse().map(Offset::new).map(OffsetTarget::Offset);
+            offset.map_err(|_| invalid("enter an offset as a whole number, 0 or greater"))
+        }
+        Some("shift") => number.parse().map(OffsetTarget::Shift).map_err(|_| {
+            invalid("enter the number of records to skip, or a negative number such as -100 to move back")
+        }),
+        _ => Err(FormError::at("to", "choose one of the options")),
+    }
 }
 
-impl OffsetTarget {
-    /// Parses the form fields `to` and `value`.
-    ///
-    /// # Errors
-    /// Fails if either field is invalid.
-    pub(crate) fn from_form(form: &PageUrl) -> Result<Self, FormError> {
-        let value = form.get("value").unwrap_or_default().trim();
-        let number = value.replace(',', "");
-        let invalid = |reason| FormError::at("value", reason);
-
-        match form.get("to") {
-            Some("earliest") => Ok(Self::Earliest),
-            Some("latest") => Ok(Self::Latest),
-            Some("time") => Timestamp::parse(value, Timestamp::now()).map(Self::Time).ok_or(invalid(
-                "enter a time in UTC, such as 2026-01-31 12:00, or an age, such as 3h or 7d",
-            )),
-            Some("offset") => {
-                let offset = number.parse().map(Offset::new).map(Self::Offset);
-                offset.map_err(|_| invalid("enter an offset as a whole number, 0 or greater"))
-            }
-            Some("shift") => number.parse().map(Self::Shift).map_err(|_| {
-                invalid("enter the number of records to skip, or a negative number such as -100 to move back")
-            }),
-            _ => Err(FormError::at("to", "choose one of the options")),
-        }
-    }
-
-    /// Formats the target for the form field `value`. An age becomes an absolute time, so that the action uses the
-    /// same target as its preview.
-    pub(crate) fn value(self) -> String {
-        match self {
-            Self::Earliest | Self::Latest => String::new(),
-            Self::Time(time) => time.to_rfc3339(),
-            Self::Offset(offset) => offset.to_string(),
-            Self::Shift(shift) => shift.to_string(),
-        }
+/// Formats the target for the form field `value`. An age becomes an absolute time, so that the action uses the
+/// same target as its preview.
+pub(crate) fn format_target(target: OffsetTarget) -> String {
+    match target {
+        OffsetTarget::Earliest | OffsetTarget::Latest => String::new(),
+        OffsetTarget::Time(time) => time.to_rfc3339(),
+        OffsetTarget::Offset(offset) => offset.to_string(),
+        OffsetTarget::Shift(shift) => shift.to_string(),
     }
 }
 
@@ -137,27 +124,18 @@ pub(crate) async fn offset_changes(
             };
             let log = log.ok_or_else(no_response)?;
 
-            let from = committed
+            let committed = committed
                 .get(&partition)
-                .map_or(log.start, |position| position.next_in(&log));
-            let offset = match target {
-                OffsetTarget::Earliest => log.start,
-                OffsetTarget::Latest => log.end,
-                OffsetTarget::Offset(offset) => offset,
-                OffsetTarget::Shift(shift) => Offset::new(from.get().saturating_add_signed(shift)),
-                OffsetTarget::Time(time) => {
-                    let metadata = caller
-                        .topics()
-                        .find_cached_partition(topic.clone(), partition)?;
-                    caller
-                        .logs()
-                        .offset_at(&metadata, time)
-                        .await?
-                        .unwrap_or(log.end)
-                }
+                .map(|position| position.next_in(&log));
+            let offset_at = |time| async move {
+                let metadata = caller
+                    .topics()
+                    .find_cached_partition(topic.clone(), partition)?;
+                caller.logs().offset_at(&metadata, time).await
             };
-
-            let to = offset.clamp(log.start, log.end.max(log.start));
+            let from = committed.unwrap_or(log.start);
+            let resolved = target.resolve(log, committed, offset_at).await?;
+            let to = resolved.map_or(from, |resolved| resolved.offset);
             Ok(OffsetChange {
                 partition,
                 from,
@@ -176,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_target_is_read_again_from_its_own_value() {
-        let read = |query: &str| OffsetTarget::from_form(&PageUrl::parse(query));
+        let read = |query: &str| parse_target(&PageUrl::parse(query));
         for query in [
             "?to=earliest",
             "?to=offset&value=1,000",
@@ -184,7 +162,7 @@ mod tests {
             "?to=time&value=3h",
         ] {
             let target = read(query).unwrap();
-            let form = PageUrl::parse(query).with("value", Some(&target.value()));
+            let form = PageUrl::parse(query).with("value", Some(&format_target(target)));
             assert_eq!(read(&form), Ok(target));
         }
         for (query, field) in [

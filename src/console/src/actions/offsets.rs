@@ -9,7 +9,7 @@ use super::{CHANGED, check_confirmation, group, topic, topic_path};
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::form::FormError;
-use crate::offset_target::{OffsetTarget, committed_offsets, offset_changes, selected_partitions};
+use crate::offset_target::{committed_offsets, offset_changes, parse_target, selected_partitions};
 
 /// The maximum number of partitions whose records are deleted concurrently.
 const MAX_CONCURRENT_DELETIONS: usize = 32;
@@ -26,7 +26,7 @@ pub(super) async fn reset_offsets(console: &Console, form: &PageUrl) -> Result<S
     }
 
     let committed = committed_offsets(&image, &id, &topic);
-    let target = OffsetTarget::from_form(form)?;
+    let target = parse_target(form)?;
     let partitions = selected_partitions(form, &topic)?;
     let changes = offset_changes(caller, &topic, target, partitions, &committed).await?;
 
@@ -45,7 +45,7 @@ pub(super) async fn delete_records(console: &Console, form: &PageUrl) -> Result<
     let topic = topic(console, form).await?;
     check_confirmation(form, topic.name.as_str())?;
 
-    let target = OffsetTarget::from_form(form)?;
+    let target = parse_target(form)?;
     let partitions = selected_partitions(form, &topic)?;
     let changes = offset_changes(
         console.caller(),

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use maud::{Markup, html};
+use quorate_group::OffsetTarget;
 use quorate_metadata::{CommittedPosition, MetadataImage, Topic};
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{GroupId, PartitionId};
@@ -14,7 +15,8 @@ use crate::console::Console;
 use crate::form::{Form, FormError};
 use crate::layout::{Page, Tab, heading, truncated};
 use crate::offset_target::{
-    OffsetChange, OffsetTarget, committed_offsets, offset_changes, selected_partitions,
+    OffsetChange, committed_offsets, format_target, offset_changes, parse_target,
+    selected_partitions,
 };
 use crate::pages::NotFound;
 use crate::pages::topic_frame::{TopicTab, frame};
@@ -64,7 +66,7 @@ fn target_form(form: &Form, label: &str, choices: &[Choice], fields: &Markup) ->
 fn target_fields(form: &Form, target: OffsetTarget) -> Markup {
     html! {
         (hidden("to", form.get("to").unwrap_or_default()))
-        (hidden("value", &target.value()))
+        (hidden("value", &format_target(target)))
         (hidden("partition", form.get("partition").unwrap_or_default()))
     }
 }
@@ -102,7 +104,7 @@ async fn preview(
     form.get("to")?;
 
     let resolve = async {
-        let target = OffsetTarget::from_form(form.values())?;
+        let target = parse_target(form.values())?;
         let partitions = selected_partitions(form.values(), topic)?;
         let changes =
             offset_changes(console.caller(), topic, target, partitions, committed).await?;
@@ -164,7 +166,7 @@ pub(super) async fn reset(console: &Console, name: &str, form: &Form) -> Result<
             target_form(&form, "Reset to", &RESETS, &fields)
         }
         Some(Ok((target, changes))) => {
-            let value = target.value();
+            let value = format_target(target);
             let flag = match target {
                 OffsetTarget::Earliest => "--to-earliest".to_owned(),
                 OffsetTarget::Latest => "--to-latest".to_owned(),

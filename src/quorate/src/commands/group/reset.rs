@@ -1,9 +1,11 @@
 //! `quorate group reset-offsets`: changes the committed offsets of a group without members.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_client::{Client, OffsetToCommit};
+use quorate_group::{OffsetTarget, ResolvedTarget};
 use quorate_proto::v1;
 use quorate_proto::v1::list_offsets_request::{Earliest, Latest, Position};
 use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp};
@@ -29,30 +31,34 @@ struct OffsetChange {
 
 type CommittedOffsets = BTreeMap<(String, PartitionId), v1::CommittedOffset>;
 
-/// The readable offsets of a partition; `end` is exclusive.
-#[derive(Debug, Clone, Copy)]
-struct LogRange {
-    start: Offset,
-    end: Offset,
+/// Returns the committed offset. A committed `Earliest` or `Latest` position resolves to that end of the log.
+fn committed_in(log: &Range<Offset>, committed: &v1::CommittedOffset) -> Option<Offset> {
+    // The `position` getter returns a default if the field is not set, so check the field first.
+    match committed.position.map(|_| committed.position()) {
+        Some(v1::Position::Earliest) => Some(log.start),
+        Some(v1::Position::Latest) => Some(log.end),
+        None => Offset::from_signed(committed.offset).ok(),
+    }
 }
 
-impl LogRange {
-    /// Returns the committed offset. A committed `Earliest` or `Latest` position resolves to that end of the log.
-    fn resolve(self, committed: &v1::CommittedOffset) -> Option<Offset> {
-        // The `position` getter returns a default if the field is not set, so check the field first.
-        match committed.position.map(|_| committed.position()) {
-            Some(v1::Position::Earliest) => Some(self.start),
-            Some(v1::Position::Latest) => Some(self.end),
-            None => Offset::from_signed(committed.offset).ok(),
-        }
-    }
-
-    /// Clamps an offset to the log.
-    fn nearest(self, offset: i128) -> Offset {
-        let start = i128::from(self.start.get());
-        let end = i128::from(self.end.get());
-        let offset = offset.clamp(start, end.max(start));
-        Offset::new(u64::try_from(offset).unwrap_or_default())
+/// The target that the flags name for a partition with this committed offset.
+fn target(to: &ResetTo, committed: Option<Offset>) -> OffsetTarget {
+    if let Some(offset) = to.to_offset {
+        OffsetTarget::Offset(offset)
+    } else if let Some(shift) = to.shift_by {
+        OffsetTarget::Shift(shift)
+    } else if let Some(time) = to.to_timestamp {
+        OffsetTarget::Time(time)
+    } else if let Some(age) = to.by_duration {
+        OffsetTarget::Time(Timestamp::now().earlier_by(age))
+    } else if to.to_current
+        && let Some(offset) = committed
+    {
+        OffsetTarget::Offset(offset)
+    } else if to.to_earliest {
+        OffsetTarget::Earliest
+    } else {
+        OffsetTarget::Latest
     }
 }
 
@@ -196,55 +202,28 @@ async fn new_offset(
             .map_err(|error| client_failure(format!("cannot read {topic}-{partition}"), &error))
     };
 
-    let log = LogRange {
-        start: find(Position::Earliest(Earliest {}))
-            .await?
-            .unwrap_or_default(),
-        end: find(Position::Latest(Latest {})).await?.unwrap_or_default(),
-    };
-    let before = committed.and_then(|position| log.resolve(position));
+    let start = find(Position::Earliest(Earliest {}))
+        .await?
+        .unwrap_or_default();
+    let end = find(Position::Latest(Latest {})).await?.unwrap_or_default();
+    let before = committed.and_then(|committed| committed_in(&(start..end), committed));
 
-    let ResetTo {
-        to_offset,
-        to_earliest,
-        to_timestamp,
-        by_duration,
-        to_current,
-        shift_by,
-        ..
-    } = args.to;
     let name = format!("{topic}-{partition}");
-    let time = to_timestamp.or_else(|| by_duration.map(|ago| Timestamp::now().earlier_by(ago)));
-    let target = if let Some(offset) = to_offset {
-        i128::from(offset.get())
-    } else if let Some(shift) = shift_by {
-        let Some(start) = before else {
-            let reason = format!(
-                "{name} has no committed offset, so --shift-by has no offset to start from"
-            );
-            return Err(Failure::new(error_headline(args), reason)
-                .hint("use --partition to select only partitions that have a committed offset"));
-        };
-        i128::from(start.get()) + i128::from(shift)
-    } else if to_current && let Some(current) = before {
-        i128::from(current.get())
-    } else if let Some(time) = time {
-        let offset = find(Position::TimestampMs(time.millis())).await?;
-        i128::from(offset.unwrap_or(log.end).get())
-    } else if to_earliest {
-        i128::from(log.start.get())
-    } else {
-        i128::from(log.end.get())
+    let offset_at = |time: Timestamp| find(Position::TimestampMs(time.millis()));
+    let resolution = target(&args.to, before).resolve(start..end, before, offset_at);
+    let Some(ResolvedTarget { requested, offset }) = resolution.await? else {
+        let reason =
+            format!("{name} has no committed offset, so --shift-by has no offset to start from");
+        return Err(Failure::new(error_headline(args), reason)
+            .hint("use --partition to select only partitions that have a committed offset"));
     };
 
-    let after = log.nearest(target);
-    if i128::from(after.get()) != target {
-        let LogRange { start, end } = log;
+    if i128::from(offset.get()) != requested {
         output::notice(format!(
-            "{name}: offset {target} is outside the log ({start} to {end}); using {after} instead"
+            "{name}: offset {requested} is outside the log ({start} to {end}); using {offset} instead"
         ));
     }
-    Ok((before, after))
+    Ok((before, offset))
 }
 
 fn print_changes(global: &Global, args: &ResetArgs, changes: &[OffsetChange]) -> Outcome {
@@ -275,22 +254,6 @@ fn print_changes(global: &Global, args: &ResetArgs, changes: &[OffsetChange]) ->
             };
             output::line(format!("committed offsets of group {} {verb}:", args.group))?;
             output::line(output::table(&columns, changes))
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_offset_outside_of_the_log_is_moved_to_its_nearer_end() {
-        let log = LogRange {
-            start: Offset::new(10),
-            end: Offset::new(20),
-        };
-        for (wanted, nearest) in [(-5, 10), (9, 10), (15, 15), (20, 20), (1 << 70, 20)] {
-            assert_eq!(log.nearest(wanted).get(), nearest);
         }
     }
 }
