@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, error, info, info_span, warn};
+use tracing::{Instrument, debug, error, error_span, info, info_span, warn};
 
 use crate::agreement::{Difference, ImageChecker, Verdict};
 use crate::handle::{ControllerHandle, HeartbeatReply, Message};
@@ -315,7 +315,7 @@ impl Controller {
             Action::Propose { node, command } => {
                 let quorum = self.quorum.clone();
                 let is_failing = Arc::clone(&self.is_failing);
-                tokio::spawn(async move {
+                let proposal = async move {
                     let outcome = quorum
                         .propose_in_term(term, vec![command], PROPOSE_TIMEOUT)
                         .await;
@@ -333,7 +333,11 @@ impl Controller {
                     }
 
                     let _ = results.send(TaskResult::Proposed(node));
-                });
+                };
+                tokio::spawn(
+                    proposal
+                        .instrument(error_span!("proposal", %term, node = node.map(NodeId::get))),
+                );
             }
         }
     }

@@ -222,6 +222,14 @@ impl MetadataImage {
         self.topics.get(&id)
     }
 
+    /// A partition's name for people, such as `orders-3`. If the topic does not exist, its ID replaces its name.
+    pub fn partition_name(&self, id: &TopicPartition) -> String {
+        match self.topic(id.topic_id) {
+            Some(topic) => format!("{}-{}", topic.name, id.partition),
+            None => id.to_string(),
+        }
+    }
+
     /// The IDs of all topics, by name. Unlike [`Self::topics`], this changes only when a topic is created or deleted.
     pub fn topic_ids(&self) -> &OrdMap<TopicName, TopicId> {
         &self.topic_ids

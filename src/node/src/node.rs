@@ -29,7 +29,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
+use tracing::{Instrument, Span, error, info, info_span, warn};
 
 use crate::configs::{broker_config, console, gateway_config, grpc_config, quorum_config};
 use crate::error::NodeError;
@@ -296,35 +296,37 @@ impl Node {
         tls_manager: TlsManager,
         store: Option<Store>,
     ) {
-        let tasks = &mut self.background_tasks;
-        let cancel = &self.cancel;
         let quorum = &self.quorum.handle;
+        let mut spawn = |span: Span, task: BoxFuture<'static, ()>| {
+            let task = self.cancel.child_token().run_until_cancelled_owned(task);
+            self.background_tasks.spawn(task.map(drop).instrument(span));
+        };
 
         let planner = run_planner(quorum.clone(), peers, self.grpc.last_plan().clone());
-        spawn_until_cancelled(tasks, cancel, planner);
-        spawn_until_cancelled(tasks, cancel, run_transaction_timeouts(quorum.clone()));
+        spawn(info_span!("planner"), planner.boxed());
+        let timeouts = run_transaction_timeouts(quorum.clone());
+        spawn(info_span!("transaction-timeouts"), timeouts.boxed());
         if let Some(store) = store {
-            spawn_until_cancelled(tasks, cancel, run_store_duties(quorum.clone(), store));
+            let duties = run_store_duties(quorum.clone(), store);
+            spawn(info_span!("store-duties"), duties.boxed());
         }
 
         if let Some(metrics) = &self.tools.metrics {
-            spawn_until_cancelled(tasks, cancel, metrics.clone().upkeep());
-            spawn_until_cancelled(tasks, cancel, count_events(quorum.clone()));
+            spawn(info_span!("metrics"), metrics.clone().upkeep().boxed());
+            spawn(info_span!("metrics"), count_events(quorum.clone()).boxed());
         }
-        spawn_until_cancelled(tasks, cancel, insight.record_history());
+        spawn(info_span!("history"), insight.record_history().boxed());
 
         let renewals = tls_manager.run(quorum.clone(), gateway.clone());
-        spawn_until_cancelled(tasks, cancel, renewals);
-        spawn_until_cancelled(tasks, cancel, sweep_logins(gateway));
+        spawn(info_span!("certificates"), renewals.boxed());
+        spawn(info_span!("logins"), sweep_logins(gateway).boxed());
 
         let warnings = warn_of_shared_addresses(quorum.clone(), self.settings.node_id);
-        spawn_until_cancelled(tasks, cancel, warnings);
+        spawn(info_span!("addresses"), warnings.boxed());
         let directory = Arc::clone(&self.directory);
-        tasks.spawn(persist_cluster_id(
-            quorum.clone(),
-            directory,
-            cancel.child_token(),
-        ));
+        let persist = persist_cluster_id(quorum.clone(), directory, self.cancel.child_token());
+        self.background_tasks
+            .spawn(persist.instrument(info_span!("cluster-id")));
     }
 
     /// Checks whether this node is ready to serve clients as a member of the cluster.
@@ -534,17 +536,6 @@ async fn open_directory(settings: &NodeSettings) -> Result<DataDirectory, NodeEr
     directory.space().set_reserve(settings.disk_reserve);
     directory.remove_deleted_after(settings.delete_grace);
     Ok(directory)
-}
-
-fn spawn_until_cancelled(
-    tasks: &mut JoinSet<()>,
-    cancel: &CancellationToken,
-    task: impl Future<Output = ()> + Send + 'static,
-) {
-    let cancel = cancel.child_token();
-    tasks.spawn(async move {
-        cancel.run_until_cancelled(task).await;
-    });
 }
 
 fn readiness_of(broker: Broker) -> Readiness {

@@ -11,6 +11,7 @@ use quorate_types::ClusterId;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, info_span};
 
 use crate::config::{QuorumConfig, QuorumError};
 use crate::core::{Core, follow_raft, send_heartbeats};
@@ -156,19 +157,32 @@ fn check_same_cluster(
 /// Starts the tasks that run until the member is stopped.
 fn spawn_tasks(core: &Arc<Core>) -> Vec<JoinHandle<()>> {
     vec![
-        tokio::spawn(follow_raft(core.clone())),
-        tokio::spawn(send_heartbeats(core.clone())),
-        tokio::spawn(membership::join_quorum(core.clone())),
-        tokio::spawn(leader_duties::run_leader_duties(core.clone())),
-        tokio::spawn(membership::find_members(core.clone())),
-        tokio::spawn(older_copy::replace_older_copy(core.clone())),
-        tokio::spawn(removal::stop_when_removed(core.clone())),
-        tokio::spawn(former_clusters::stop_when_recovered(core.clone())),
-        tokio::spawn(failover::watch_leader(core.clone())),
-        tokio::spawn(outage::explain_outages(core.clone())),
-        tokio::spawn(pulse_exchange::exchange_pulses(core.clone())),
-        tokio::spawn(controller_lists::warn_of_differing_lists(core.clone())),
+        spawn("follow-raft", follow_raft(core.clone())),
+        spawn("raft-heartbeats", send_heartbeats(core.clone())),
+        spawn("join", membership::join_quorum(core.clone())),
+        spawn(
+            "leader-duties",
+            leader_duties::run_leader_duties(core.clone()),
+        ),
+        spawn("find-members", membership::find_members(core.clone())),
+        spawn("older-copy", older_copy::replace_older_copy(core.clone())),
+        spawn("removal", removal::stop_when_removed(core.clone())),
+        spawn(
+            "recovery",
+            former_clusters::stop_when_recovered(core.clone()),
+        ),
+        spawn("failover", failover::watch_leader(core.clone())),
+        spawn("outages", outage::explain_outages(core.clone())),
+        spawn("pulses", pulse_exchange::exchange_pulses(core.clone())),
+        spawn(
+            "controller-lists",
+            controller_lists::warn_of_differing_lists(core.clone()),
+        ),
     ]
+}
+
+fn spawn(name: &str, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    tokio::spawn(task.instrument(info_span!("quorum", task = name)))
 }
 
 impl Quorum {

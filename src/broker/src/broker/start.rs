@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::{io, thread};
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use quorate_log::{DataDirectory, TailBudget};
 use quorate_metadata::{DamagedReplica, RegisterBroker};
@@ -14,7 +15,7 @@ use quorate_types::BrokerEpoch;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, Span, info_span};
 
 use super::readiness::watch_catch_up;
 use super::{Broker, BrokerConfig, BrokerInner};
@@ -157,10 +158,10 @@ impl Broker {
         );
         let (catching_up, catch_up) = watch_catch_up(&quorum, directory.incarnation());
         let tasks = vec![
-            spawn_until_cancelled(cancel.clone(), catch_up),
-            spawn_until_cancelled(cancel.clone(), watch_disk_space),
-            spawn_until_cancelled(cancel.clone(), log_stalls),
-            spawn_until_cancelled(cancel.clone(), expiries.run()),
+            spawn_until_cancelled(&cancel, info_span!("catch-up"), catch_up),
+            spawn_until_cancelled(&cancel, info_span!("disk-space"), watch_disk_space),
+            spawn_until_cancelled(&cancel, info_span!("stalls"), log_stalls),
+            spawn_until_cancelled(&cancel, info_span!("expired-offsets"), expiries.run()),
             tokio::spawn(run_groups.instrument(info_span!("groups"))),
             tokio::spawn(run_lifecycle.instrument(info_span!("lifecycle"))),
             tokio::spawn(metadata.instrument(info_span!("metadata"))),
@@ -245,25 +246,26 @@ impl Broker {
         );
         let claims = renew_claims(store.clone(), quorum(), inner.directory.host_id());
         let evict_blocks = Arc::clone(&inner.remote_cache).evict_idle_blocks();
+        let access = watch_access(store, quorum(), inner.incarnation);
 
-        let cancel = || inner.cancel.clone();
+        let cancel = &inner.cancel;
         inner.tasks.lock().extend([
-            spawn_until_cancelled(cancel(), leaders.run(new_leaders)),
-            spawn_until_cancelled(cancel(), watch_access(store, quorum(), inner.incarnation)),
-            spawn_until_cancelled(cancel(), claims),
-            spawn_until_cancelled(cancel(), free_space),
-            spawn_until_cancelled(cancel(), evict_blocks),
+            spawn_until_cancelled(cancel, Span::none(), leaders.run(new_leaders)),
+            spawn_until_cancelled(cancel, info_span!("store-access"), access),
+            spawn_until_cancelled(cancel, info_span!("store-claims"), claims),
+            spawn_until_cancelled(cancel, info_span!("local-retention"), free_space),
+            spawn_until_cancelled(cancel, info_span!("remote-cache"), evict_blocks),
         ]);
     }
 }
 
 fn spawn_until_cancelled(
-    cancel: CancellationToken,
+    cancel: &CancellationToken,
+    span: Span,
     task: impl Future<Output = ()> + Send + 'static,
 ) -> tokio::task::JoinHandle<()> {
-    tokio::spawn(async move {
-        cancel.run_until_cancelled(task).await;
-    })
+    let task = cancel.clone().run_until_cancelled_owned(task);
+    tokio::spawn(task.map(drop).instrument(span))
 }
 
 /// Delivers the damaged replicas once the logs are recovered.

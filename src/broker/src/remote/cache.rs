@@ -311,7 +311,9 @@ impl RemoteCache {
         {
             let offsets = offsets.start.max(log_start)..offsets.end;
             let error = error.to_string();
-            error!(partition = %source.partition, from = %offsets.start, to = %offsets.end, error, "records cannot be read");
+            let topic = &source.log.current_run().folder.topic;
+            let partition = format!("{topic}-{}", source.partition.partition);
+            error!(partition, from = %offsets.start, to = %offsets.end, error, "records cannot be read");
             progress.lock().unreadable = Some((offset, UnreadableObject { error, offsets }));
         }
     }

@@ -21,7 +21,7 @@ use quorate_types::{NodeId, TopicPartition};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::{debug, warn};
+use tracing::{Instrument, debug, error_span, warn};
 
 use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
@@ -115,8 +115,11 @@ impl RemoteLeaders {
         loop {
             tokio::select! {
                 Some(leader) = new_leaders.recv() => {
-                    last_image.get_or_insert_with(|| self.parts.quorum.image());
-                    tasks.spawn(Arc::clone(&self).lead(leader));
+                    let image = self.parts.quorum.image();
+                    let partition = image.partition_name(&leader.partition);
+                    let span = error_span!("remote-log", %partition, leader_epoch = %leader.epoch);
+                    last_image.get_or_insert(image);
+                    tasks.spawn(Arc::clone(&self).lead(leader).instrument(span));
                 }
                 Some(result) = tasks.join_next() => {
                     if let Err(error) = result && error.is_panic() {
@@ -328,7 +331,6 @@ impl LeaderHost<'_> {
         result: Result<Option<Duration>, RemoteError>,
         work: &str,
     ) {
-        let partition = self.leader.partition;
         let deadline = match result {
             Ok(deadline) => deadline,
             Err(error) => {
@@ -336,9 +338,9 @@ impl LeaderHost<'_> {
                 if schedule.failures == FAILURES_TO_WARN
                     && !matches!(error, RemoteError::NotApplied)
                 {
-                    warn!(%partition, %error, "cannot {work}; retrying");
+                    warn!(%error, "cannot {work}; retrying");
                 } else {
-                    debug!(%partition, %error, "cannot {work}; retrying");
+                    debug!(%error, "cannot {work}; retrying");
                 }
                 // A change of the settings may mean that the store is back.
                 tokio::select! {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_types::Offset;
+use tracing::error_span;
 
 use crate::compaction::clean::Compacted;
 use crate::error::{LogError, at};
@@ -97,6 +98,7 @@ impl<D: Dir> PartitionLog<D> {
         options: LogOptions,
         cx: RecoveryContext,
     ) -> Result<(Self, RecoveryReport), LogError> {
+        let _span = error_span!("recovery", log = path).entered();
         dir.create_dir(path).map_err(at(path))?;
 
         let stored_state = StoredState::read(&*dir, path)?;

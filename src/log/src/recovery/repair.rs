@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_record::{Batch, LeaderEpochCache};
 use quorate_types::Offset;
-use tracing::{debug, warn};
+use tracing::{debug, error_span, warn};
 
 use crate::compaction::clean::Compacted;
 use crate::error::{LogError, ReadError};
@@ -169,6 +169,7 @@ impl<D: Dir> RepairTicket<D> {
         self,
         mut copy: impl FnMut(Range<Offset>) -> Result<Copied, String>,
     ) -> Result<Repaired, String> {
+        let _span = error_span!("repair", log = self.rewriter.folder).entered();
         let shared = &self.rewriter.shared;
         shared.is_repair_waiting.store(true, Ordering::Release);
         let _rewrite_guard = shared.rewriting.lock();

@@ -270,7 +270,10 @@ impl Uploader {
                 Ok(missing) => self.written.push((run, plan.number, missing)),
                 Err(RemoteError::NameTaken(_)) if plan.number == remote.next => {
                     let next = remote.next;
-                    warn!(partition = %state.partition, object = next, "the store has a foreign object under a planned name, so the upload continues under other names");
+                    warn!(
+                        object = next,
+                        "the store has a foreign object under a planned name, so the upload continues under other names"
+                    );
                     return state.propose(host, RemoteChange::BeginRun { next }).await;
                 }
                 Err(error) => result = result.and(Err(error)),
