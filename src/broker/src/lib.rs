@@ -29,7 +29,7 @@ pub use calls::{
     PartitionTransaction, ProduceCall, RemoteLogDescription, SizeLimit,
 };
 pub use disk::scrubber::ScrubConfig;
-pub use error::BrokerError;
+pub use error::{BrokerError, NotReady};
 pub use fetch::budget::FetchBudget;
 pub use groups::Groups;
 pub use groups::offset_commits::{CommitCall, RefusedOffsets};

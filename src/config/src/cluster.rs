@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_types::{format_bytes, format_duration, parse_bytes, parse_duration};
+use quorate_types::{InvalidValue, format_bytes, format_duration, parse_bytes, parse_duration};
 
 use crate::throttles::Throttle;
 use crate::topic_setting::{InvalidSetting, TopicSetting};
@@ -78,7 +78,7 @@ impl ClusterSettings {
     ///
     /// # Errors
     /// A message that names all settings.
-    pub fn check_name(key: &str) -> Result<(), String> {
+    pub fn check_name(key: &str) -> Result<(), InvalidValue> {
         let names = Self::default().describe().map(|(name, ..)| name);
         if names.contains(&key) || Throttle::from_key(key).is_some() {
             return Ok(());
@@ -88,27 +88,27 @@ impl ClusterSettings {
             TopicSetting::find_by_broker_name(key).map_or("retention.ms", |setting| setting.name);
         Err(format!(
             "unknown cluster setting: choose one of {names}, or a topic setting such as {topic_setting}"
-        ))
+        ).into())
     }
 
-    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+    fn set(&mut self, key: &str, value: &str) -> Result<(), InvalidValue> {
         match key {
             Self::MOVE_BYTES => {
                 self.move_bytes = parse_bytes(value)?;
                 if self.move_bytes == 0 {
-                    return Err("must be at least 1".to_owned());
+                    return Err("must be at least 1".into());
                 }
             }
             "replace-after" => {
                 self.replace_after = parse_duration(value)?;
                 if self.replace_after < Duration::from_secs(1) {
-                    return Err("must be at least 1s".to_owned());
+                    return Err("must be at least 1s".into());
                 }
             }
             "store-interval" => {
                 self.store_interval = parse_duration(value)?;
                 if self.store_interval < Duration::from_secs(1) {
-                    return Err("must be at least 1s".to_owned());
+                    return Err("must be at least 1s".into());
                 }
             }
             "store-grace" if value == "0" => self.store_grace = Duration::ZERO,

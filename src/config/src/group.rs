@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_types::{Isolation, TopicName};
+use quorate_types::{InvalidValue, Isolation, TopicName};
 
 use crate::fields::{RawValues, settings};
 use crate::group::values::{BackoffMode, QueueStart};
@@ -244,14 +244,14 @@ impl GroupSettings {
         config: &BTreeMap<String, String>,
         set: &BTreeMap<String, String>,
         unset: &[String],
-    ) -> Result<BTreeMap<String, String>, InvalidSetting> {
+    ) -> Result<BTreeMap<String, InvalidValue>, InvalidSetting> {
         let mut config = config.clone();
         for key in unset {
             if GroupSetting::find(key).is_none() {
                 return Err(InvalidSetting::new(key, "", unknown_setting_reason()));
             }
             if let Some(value) = set.get(key) {
-                let reason = "cannot be both set and unset".to_owned();
+                let reason = "cannot be both set and unset";
                 return Err(InvalidSetting::new(key, value, reason));
             }
             config.remove(key);
@@ -280,15 +280,12 @@ impl GroupSettings {
 }
 
 /// Validates the settings whose type is text, but that do not accept any text.
-fn check_text(key: &str, value: &str) -> Result<(), String> {
+fn check_text(key: &str, value: &str) -> Result<(), InvalidValue> {
     match key {
         QUEUE_START if QueueStart::parse(value).is_none() => Err(
-            "must be latest, earliest, or by_duration: followed by a duration such as PT1H"
-                .to_owned(),
+            "must be latest, earliest, or by_duration: followed by a duration such as PT1H".into(),
         ),
-        DEAD_LETTER_TOPIC if !value.is_empty() => TopicName::new(value)
-            .map(drop)
-            .map_err(|error| error.to_string()),
+        DEAD_LETTER_TOPIC if !value.is_empty() => Ok(TopicName::new(value).map(drop)?),
         _ => Ok(()),
     }
 }

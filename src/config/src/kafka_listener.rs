@@ -1,6 +1,6 @@
 //! Parses the `kafka-listen` setting, a list of listeners in the form `[NAME=]BIND[@ADVERTISED],…`.
 
-use quorate_types::Endpoint;
+use quorate_types::{Endpoint, InvalidValue};
 
 use crate::address::parse_advertised;
 
@@ -30,7 +30,7 @@ struct ListenerSpec<'a> {
     advertise: Option<Endpoint>,
 }
 
-fn parse(text: &str) -> Result<Vec<ListenerSpec<'_>>, String> {
+fn parse(text: &str) -> Result<Vec<ListenerSpec<'_>>, InvalidValue> {
     let mut listeners: Vec<ListenerSpec<'_>> = Vec::new();
     for part in text.split(',').map(str::trim) {
         let (name, addresses) = part.split_once('=').unwrap_or((DEFAULT_NAME, part));
@@ -43,18 +43,20 @@ fn parse(text: &str) -> Result<Vec<ListenerSpec<'_>>, String> {
         if name.is_empty() || !name.chars().all(is_allowed) {
             return Err(format!(
                 "{name:?} is not a valid listener name; use only letters, digits, - and _"
-            ));
+            )
+            .into());
         }
         if listeners.iter().any(|other| other.name == name) {
             return Err(format!(
                 "two listeners have the name {name}; give each a unique name, as in \
                  host=0.0.0.0:9092@127.0.0.1:9092,containers=0.0.0.0:19092@quorate-1:19092"
-            ));
+            )
+            .into());
         }
 
         listeners.push(ListenerSpec {
             name,
-            listen: listen.parse().map_err(|why| format!("{why}"))?,
+            listen: listen.parse()?,
             advertise,
         });
     }
@@ -62,7 +64,7 @@ fn parse(text: &str) -> Result<Vec<ListenerSpec<'_>>, String> {
 }
 
 /// Validates a list of listeners and returns it in canonical form.
-pub(crate) fn check(text: &str) -> Result<String, String> {
+pub(crate) fn check(text: &str) -> Result<String, InvalidValue> {
     if text == NO_LISTENER {
         return Ok(text.to_owned());
     }

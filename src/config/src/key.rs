@@ -5,7 +5,9 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use quorate_types::{Endpoint, NodeId, format_bytes, format_duration, parse_bytes, parse_duration};
+use quorate_types::{
+    Endpoint, InvalidValue, NodeId, format_bytes, format_duration, parse_bytes, parse_duration,
+};
 
 use crate::address::parse_advertised;
 use crate::kafka_listener;
@@ -76,30 +78,27 @@ impl SettingDefinition {
     ///
     /// # Errors
     /// A message that says which values are valid.
-    pub fn check(&self, value: &str) -> Result<String, String> {
+    pub fn check(&self, value: &str) -> Result<String, InvalidValue> {
         self.kind.check(value)
     }
 }
 
 impl SettingKind {
-    fn check(&self, value: &str) -> Result<String, String> {
+    fn check(&self, value: &str) -> Result<String, InvalidValue> {
         let within = |range: &RangeInclusive<u64>, number: u64| {
             if range.contains(&number) {
                 Ok(self.format(number))
             } else {
-                Err(format!("must be from {}", self.describe_range(range)))
+                Err(format!("must be from {}", self.describe_range(range)).into())
             }
         };
 
         match self {
             Self::Node => match parse_node_id(value) {
                 Some(node) => Ok(node.to_string()),
-                None => Err(format!("must be a whole number from 0 to {}", i32::MAX)),
+                None => Err(format!("must be a whole number from 0 to {}", i32::MAX).into()),
             },
-            Self::Listener => match value.parse::<Endpoint>() {
-                Ok(endpoint) => Ok(endpoint.to_string()),
-                Err(why) => Err(why.to_string()),
-            },
+            Self::Listener => Ok(value.parse::<Endpoint>()?.to_string()),
             Self::Endpoint => parse_advertised(value).map(|endpoint| endpoint.to_string()),
             Self::KafkaListeners => kafka_listener::check(value),
             Self::Controllers => {
@@ -110,11 +109,11 @@ impl SettingKind {
                 Ok(items.collect::<Vec<_>>().join(","))
             }
             Self::Store => store_location::check(value),
-            Self::Path | Self::Text if value.is_empty() => Err("must not be empty".to_owned()),
+            Self::Path | Self::Text if value.is_empty() => Err("must not be empty".into()),
             Self::Path | Self::Text => Ok(value.to_owned()),
             Self::Levels => check_levels(value).map(|()| value.to_owned()),
             Self::Word(words) if words.contains(&value) => Ok(value.to_owned()),
-            Self::Word(words) => Err(format!("must be {}", words.join(" or "))),
+            Self::Word(words) => Err(format!("must be {}", words.join(" or ")).into()),
             Self::Duration(range) => {
                 let duration = parse_duration(value)?;
                 let number = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
@@ -126,7 +125,8 @@ impl SettingKind {
                 Err(_) => Err(format!(
                     "must be a whole number, from {}",
                     self.describe_range(range)
-                )),
+                )
+                .into()),
             },
         }
     }
@@ -189,7 +189,7 @@ impl fmt::Display for SettingKind {
 
 /// Accepts `info` and `info,quorate_broker=debug`. Rejects a misspelled level, which the log filter would mistake for
 /// the name of a module.
-fn check_levels(text: &str) -> Result<(), String> {
+fn check_levels(text: &str) -> Result<(), InvalidValue> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     for part in text.split(',') {
         let (name, level) = part.split_once('=').unwrap_or(("all", part));
@@ -201,7 +201,8 @@ fn check_levels(text: &str) -> Result<(), String> {
             return Err(format!(
                 "{part:?} is not a log level; use {}, or module=level as in quorate_broker=debug",
                 LEVELS.join(", ")
-            ));
+            )
+            .into());
         }
     }
     Ok(())
@@ -217,7 +218,7 @@ fn parse_node_id(text: &str) -> Option<NodeId> {
 ///
 /// # Errors
 /// A message that says what is wrong with the list.
-pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> {
+pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, InvalidValue> {
     let mut controllers: Vec<(NodeId, Endpoint)> = Vec::new();
     for part in text.split(',').map(str::trim) {
         let malformed =
@@ -230,18 +231,18 @@ pub fn parse_controllers(text: &str) -> Result<Vec<(NodeId, Endpoint)>, String> 
             .iter()
             .any(|(other_node, other_endpoint)| *other_node == node || *other_endpoint == endpoint)
         {
-            return Err(format!(
-                "{part:?}: this node ID or address appears in the list twice"
-            ));
+            return Err(
+                format!("{part:?}: this node ID or address appears in the list twice").into(),
+            );
         }
         controllers.push((node, endpoint));
     }
 
     if ![1, 3, 5].contains(&controllers.len()) {
         let count = controllers.len();
-        return Err(format!(
-            "the list has {count} controllers, but a quorum must have 1, 3 or 5"
-        ));
+        return Err(
+            format!("the list has {count} controllers, but a quorum must have 1, 3 or 5").into(),
+        );
     }
     Ok(controllers)
 }

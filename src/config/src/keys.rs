@@ -239,15 +239,15 @@ mod tests {
     fn the_error_for_an_invalid_value_names_the_valid_ones() {
         let check = |name: &str, value: &str| SettingDefinition::find(name).unwrap().check(value);
         assert_eq!(
-            check("produce-timeout", "10h").unwrap_err(),
+            check("produce-timeout", "10h").unwrap_err().to_string(),
             "must be from 10ms to 5m"
         );
         assert_eq!(
-            check("max-requests", "many").unwrap_err(),
+            check("max-requests", "many").unwrap_err().to_string(),
             "must be a whole number, from 1 to 1000000"
         );
         assert_eq!(
-            check("log-format", "xml").unwrap_err(),
+            check("log-format", "xml").unwrap_err().to_string(),
             "must be text or json"
         );
         for levels in ["debug", "warn,quorate_broker=debug,h2::proto=off"] {
@@ -271,11 +271,13 @@ mod tests {
         ] {
             for every in ["0.0.0.0:7070", "[::]:7070"] {
                 assert_eq!(check(listens, every).as_deref(), Ok(every));
-                let why = check(reached, every).unwrap_err();
+                let why = check(reached, every).unwrap_err().to_string();
                 assert!(why.contains("wildcard address"), "{why}");
             }
         }
-        let why = check("advertise", "PLAINTEXT://a:7070").unwrap_err();
+        let why = check("advertise", "PLAINTEXT://a:7070")
+            .unwrap_err()
+            .to_string();
         assert!(why.contains("PLAINTEXT://"), "{why}");
     }
 
@@ -293,7 +295,7 @@ mod tests {
             ("1@a:7071,2@b,3@c:7071", "node 2: \"b\" has no port"),
             ("1@0.0.0.0:7071", "node 1: 0.0.0.0 is a wildcard address"),
         ] {
-            let why = parse_controllers(wrong).unwrap_err();
+            let why = parse_controllers(wrong).unwrap_err().to_string();
             assert!(why.contains(says), "{wrong:?}: {why}");
         }
     }

@@ -160,7 +160,7 @@ impl Layers {
         };
         let value = key
             .check(value)
-            .map_err(|why| ConfigError::value(&place, name, value, &why))?;
+            .map_err(|why| ConfigError::value(&place, name, value, &why.to_string()))?;
 
         self.figment = self.figment.merge(SingleSetting {
             name: name.to_owned(),

@@ -93,7 +93,7 @@ fn check_order(node: &BTreeMap<&'static str, SettingValue>) -> Result<(), Config
         else {
             continue;
         };
-        if parse_duration(&first_setting.value) >= parse_duration(&second_setting.value) {
+        if parse_duration(&first_setting.value).ok() >= parse_duration(&second_setting.value).ok() {
             return Err(ConfigError {
                 place: format!(
                     "{first} ({}), {second} ({})",

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_types::InvalidValue;
+
 use crate::throttles::Throttle;
 use crate::topic_setting::TopicValue::{Bool, Bytes, Count, Millis, Replicas, Signed, Text};
 use crate::topic_setting::{INT_MAX, LONG_MAX, NEVER, TopicSetting, TopicValue, key};
@@ -71,7 +73,7 @@ pub(crate) fn check_supported(
     config: &BTreeMap<String, String>,
     key: &str,
     value: &str,
-) -> Result<(), String> {
+) -> Result<(), InvalidValue> {
     let skips_sync = config
         .get("durability")
         .is_some_and(|mode| mode == "page-cache");
@@ -81,12 +83,12 @@ pub(crate) fn check_supported(
 
     match (key, value) {
         ("remote.log.copy.disable", "true") if uploads => {
-            Err("uploads cannot be paused; omit this setting".to_owned())
+            Err("uploads cannot be paused; omit this setting".into())
         }
         ("flush.messages", "1") | ("flush.ms", "0") if skips_sync => Err(
             "requires an fsync for every record, which durability=page-cache disables; remove \
              one of the two settings"
-                .to_owned(),
+                .into(),
         ),
         _ => Ok(()),
     }

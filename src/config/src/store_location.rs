@@ -1,25 +1,24 @@
 //! Validates the `store` setting (TS-1). Its value is logged and shown to clients, so it must not contain credentials.
 
+use quorate_types::InvalidValue;
+
 const FORMS: &str = "s3://BUCKET, s3://BUCKET/PREFIX or the path of a directory";
 
 /// Validates a location. The result has no trailing slash, and is an absolute path unless it names a bucket.
-pub(crate) fn check(value: &str) -> Result<String, String> {
+pub(crate) fn check(value: &str) -> Result<String, InvalidValue> {
     let value = value.trim();
     match value.split_once("://") {
         _ if value.contains(char::is_control) => {
-            Err("must not contain a line break or another control character".to_owned())
+            Err("must not contain a line break or another control character".into())
         }
-        Some((_, rest)) if rest.contains(['@', '?']) => Err(
-            "must not contain credentials or options; set the environment variables AWS_ACCESS_KEY_ID, \
-             AWS_SECRET_ACCESS_KEY and AWS_REGION instead"
-                .to_owned(),
-        ),
+        Some((_, rest)) if rest.contains(['@', '?']) => Err("must not contain credentials or options; set the environment variables AWS_ACCESS_KEY_ID, \
+             AWS_SECRET_ACCESS_KEY and AWS_REGION instead".into()),
         Some(("s3", rest)) => check_bucket(rest.trim_end_matches('/')),
         Some(("http" | "https", _)) => Err(format!(
             "must be {FORMS}; the address of an S3 server belongs in the environment variable AWS_ENDPOINT_URL"
-        )),
-        Some(_) => Err(format!("must be {FORMS}")),
-        None if value.is_empty() || value.starts_with("s3:") => Err(format!("must be {FORMS}")),
+        ).into()),
+        Some(_) => Err(format!("must be {FORMS}").into()),
+        None if value.is_empty() || value.starts_with("s3:") => Err(format!("must be {FORMS}").into()),
         None => {
             let path = std::path::absolute(value).map_err(|error| error.to_string())?;
             Ok(path.components().as_path().display().to_string())
@@ -28,20 +27,17 @@ pub(crate) fn check(value: &str) -> Result<String, String> {
 }
 
 /// Validates `BUCKET` or `BUCKET/PREFIX`.
-fn check_bucket(path: &str) -> Result<String, String> {
+fn check_bucket(path: &str) -> Result<String, InvalidValue> {
     let mut parts = path.split('/');
     let bucket = parts.next().unwrap_or_default();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
     if bucket.is_empty() || !bucket.chars().all(is_allowed) {
-        return Err(
-            "s3:// must be followed by the name of a bucket; the address of an S3 server belongs in the environment \
-             variable AWS_ENDPOINT_URL"
-                .to_owned(),
-        );
+        return Err("s3:// must be followed by the name of a bucket; the address of an S3 server belongs in the environment \
+             variable AWS_ENDPOINT_URL".into());
     }
 
     if parts.any(|part| matches!(part, "" | "." | "..")) {
-        return Err("the prefix must not contain `//`, or `.` or `..` between slashes".to_owned());
+        return Err("the prefix must not contain `//`, or `.` or `..` between slashes".into());
     }
     Ok(format!("s3://{path}"))
 }

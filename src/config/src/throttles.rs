@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_types::{NodeId, PartitionId};
+use quorate_types::{InvalidValue, NodeId, PartitionId};
 
 /// One of the rates that Kafka's tools set on brokers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,11 +85,11 @@ impl Throttle {
     }
 
     /// Checks a rate, and returns the reason if it is invalid.
-    pub(crate) fn check_rate(value: &str) -> Result<(), String> {
+    pub(crate) fn check_rate(value: &str) -> Result<(), InvalidValue> {
         match value.parse::<i64>() {
             // Limit the length, because the string is stored and could have any number of leading zeros.
             Ok(0..) if value.len() <= 20 => Ok(()),
-            _ => Err("must be a number of bytes per second, 0 or more".to_owned()),
+            _ => Err("must be a number of bytes per second, 0 or more".into()),
         }
     }
 

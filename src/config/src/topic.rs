@@ -9,7 +9,9 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use quorate_types::{Compression, Durability, TimestampType, parse_bytes, parse_duration};
+use quorate_types::{
+    Compression, Durability, InvalidValue, TimestampType, parse_bytes, parse_duration,
+};
 
 use crate::fields::{CleanupPolicy, Millionths, settings};
 use crate::other_settings::{
@@ -298,7 +300,11 @@ impl TopicSettings {
     }
 
     /// Checks one setting of `config`, and returns the reason if it is invalid.
-    fn check(config: &BTreeMap<String, String>, key: &str, value: &str) -> Result<(), String> {
+    fn check(
+        config: &BTreeMap<String, String>,
+        key: &str,
+        value: &str,
+    ) -> Result<(), InvalidValue> {
         let setting = TopicSetting::find(key).ok_or_else(Self::unknown_setting_reason)?;
         setting.kind.check(value)?;
         check_supported(config, key, value)
@@ -311,7 +317,7 @@ impl TopicSettings {
     /// the change is applied.
     pub fn normalize(
         mut config: BTreeMap<String, String>,
-    ) -> Result<BTreeMap<String, String>, InvalidSetting> {
+    ) -> Result<BTreeMap<String, InvalidValue>, InvalidSetting> {
         for (key, value) in &mut config {
             let Some(setting) = TopicSetting::find(key) else {
                 continue;

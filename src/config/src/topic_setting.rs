@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
+use quorate_types::InvalidValue;
+
 /// The largest value of Kafka's type `int`.
 pub(crate) const INT_MAX: u64 = i32::MAX as u64;
 /// The largest value of Kafka's type `long`.
@@ -24,7 +26,7 @@ pub struct InvalidSetting {
 
 impl InvalidSetting {
     /// Creates the error. A long key or value is truncated, because the message must fit into a Kafka protocol string.
-    pub(crate) fn new(key: &str, value: &str, reason: String) -> Self {
+    pub(crate) fn new(key: &str, value: &str, reason: impl ToString) -> Self {
         const MAX_CHARACTERS: usize = 200;
         let shortened = |text: &str| match text.char_indices().nth(MAX_CHARACTERS) {
             Some((end, _)) => format!("{}...", &text[..end]),
@@ -34,7 +36,7 @@ impl InvalidSetting {
         Self {
             key: shortened(key),
             value: shortened(value),
-            reason,
+            reason: reason.to_string(),
         }
     }
 }
@@ -137,13 +139,14 @@ impl TopicValue {
     ///
     /// # Errors
     /// A message that says which values are valid.
-    pub(crate) fn check(&self, value: &str) -> Result<(), String> {
+    pub(crate) fn check(&self, value: &str) -> Result<(), InvalidValue> {
         let within = |range: &RangeInclusive<u64>, unit: &str| match value.parse::<u64>() {
             Ok(number) if range.contains(&number) => Ok(()),
-            _ => Err(format!("must be a number{unit} {}", format_range(range))),
+            _ => Err(format!("must be a number{unit} {}", format_range(range)).into()),
         };
         let within_or_no_limit = |unit: &str| {
-            within(&(0..=LONG_MAX), unit).map_err(|why| format!("{why}, or -1 for no limit"))
+            within(&(0..=LONG_MAX), unit)
+                .map_err(|why: InvalidValue| format!("{why}, or -1 for no limit").into())
         };
 
         match self {
@@ -156,18 +159,18 @@ impl TopicValue {
             Self::Millis(range) => within(range, " of milliseconds (1 hour is 3600000)"),
             Self::Signed(range) => match value.parse::<i64>() {
                 Ok(number) if range.contains(&number) => Ok(()),
-                _ => Err(format!("must be a number {}", format_range(range))),
+                _ => Err(format!("must be a number {}", format_range(range)).into()),
             },
             Self::Ratio => match value.parse::<f64>() {
                 Ok(number) if (0.0..=1.0).contains(&number) => Ok(()),
-                _ => Err("must be a number from 0 to 1".to_owned()),
+                _ => Err("must be a number from 0 to 1".into()),
             },
             Self::Level(range) => match value.parse::<i32>() {
                 Ok(level) if level == -1 || range.contains(&level) => Ok(()),
-                _ => Err(format!("must be a level {}", format_range(range))),
+                _ => Err(format!("must be a level {}", format_range(range)).into()),
             },
             Self::Bool if matches!(value, "true" | "false") => Ok(()),
-            Self::Bool => Err("must be true or false".to_owned()),
+            Self::Bool => Err("must be true or false".into()),
             Self::Word(words) if words.contains(&value) => Ok(()),
             Self::Word(words) => {
                 let (last, rest) = words.split_last().unwrap_or((&"", &[]));
@@ -182,14 +185,14 @@ impl TopicValue {
                     }
                     _ => "",
                 };
-                Err(format!("must be {} or {last}{hint}", others.join(", ")))
+                Err(format!("must be {} or {last}{hint}", others.join(", ")).into())
             }
             Self::Text => Ok(()),
             Self::Replicas if value == "*" || list_items(value).into_iter().all(is_replica) => {
                 Ok(())
             }
             Self::Replicas => {
-                Err("must be *, or a list of partition:broker such as 0:1,0:2".to_owned())
+                Err("must be *, or a list of partition:broker such as 0:1,0:2".into())
             }
         }
     }

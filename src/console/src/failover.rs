@@ -22,6 +22,8 @@ use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use crate::form::FormError;
+
 /// How long to wait for `quorate dev` to perform an action and respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -96,14 +98,16 @@ impl FailoverWatch {
     ///
     /// # Errors
     /// Returns the reason why the action was not performed.
-    pub(crate) async fn control(&self, action: &str) -> Result<(), String> {
+    pub(crate) async fn control(&self, action: &str) -> Result<(), FormError> {
         let Some(socket) = &self.dev_socket else {
-            return Err("this action is available only in the console of `quorate dev`".to_owned());
+            return Err("this action is available only in the console of `quorate dev`".into());
         };
         match send_to_dev(socket, action).await {
             Ok(response) if response.is_empty() => Ok(()),
-            Ok(reason) => Err(reason),
-            Err(error) => Err(format!("`quorate dev` is not responding: {error}")),
+            Ok(reason) => Err(reason.as_str().into()),
+            Err(error) => Err(format!("`quorate dev` is not responding: {error}")
+                .as_str()
+                .into()),
         }
     }
 
@@ -117,16 +121,16 @@ impl FailoverWatch {
         client: Result<Client, ClientError>,
         insight: &Insight,
         topic: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), FormError> {
         if self.dev_socket.is_some() {
             return self.control(&format!("write {topic}")).await;
         }
 
-        let client = client.map_err(|error| error.to_string())?;
+        let client = client.map_err(|error| FormError::from(&*error.to_string()))?;
         let probe = WriteProbe::start(&client, topic).await;
 
         let mut local = self.local.lock().await;
-        local.probe = Some(probe.map_err(|error| error.to_string())?);
+        local.probe = Some(probe.map_err(|error| FormError::from(&*error.to_string()))?);
         local.writer = Some(caller.login().principal.clone());
         local.last_incident = insight.incidents().lock().newest();
         Ok(())
@@ -141,7 +145,7 @@ impl FailoverWatch {
     ///
     /// # Errors
     /// Returns the reason why `quorate dev` did not stop them.
-    pub(crate) async fn stop_writing(&self) -> Result<(), String> {
+    pub(crate) async fn stop_writing(&self) -> Result<(), FormError> {
         if self.dev_socket.is_some() {
             return self.control("stop-writing").await;
         }

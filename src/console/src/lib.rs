@@ -35,6 +35,7 @@ use axum::routing::{get, post};
 use futures::future::BoxFuture;
 use futures::stream;
 use quorate_auth::{Operation, Resource, Tenant};
+use quorate_broker::NotReady;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_net::{Peer, SharedLimit, SharedPermit};
@@ -48,7 +49,7 @@ pub use crate::failover::{FailoverReport, ProcessState, send_to_dev};
 pub use crate::metrics::{Metrics, install as install_metrics};
 
 /// A readiness check. It succeeds if the node participates in the cluster, and otherwise returns the reason.
-pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
+pub type Readiness = Arc<dyn Fn() -> Result<(), NotReady> + Send + Sync>;
 
 /// Renders the metrics that are computed for each scrape instead of being recorded, in the Prometheus text format.
 pub type ComputedMetrics = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
@@ -184,11 +185,11 @@ fn body_with_permit(text: Bytes, permit: SharedPermit) -> Body {
     Body::from_stream(chunks)
 }
 
-fn health(state: Result<(), String>) -> (StatusCode, Json<Value>) {
+fn health(state: Result<(), NotReady>) -> (StatusCode, Json<Value>) {
     match state {
         Ok(()) => (StatusCode::OK, Json(json!({ "status": "ok" }))),
         Err(reason) => {
-            let body = json!({ "status": "unavailable", "reason": reason });
+            let body = json!({ "status": "unavailable", "reason": reason.to_string() });
             (StatusCode::SERVICE_UNAVAILABLE, Json(body))
         }
     }
@@ -203,9 +204,12 @@ mod tests {
 
     #[test]
     fn what_is_not_ready_says_why() {
-        let (status, Json(body)) = health(Err("fenced".to_owned()));
+        let (status, Json(body)) = health(Err(NotReady::Fenced(None)));
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(body["reason"], "fenced");
+        assert_eq!(
+            body["reason"],
+            "fenced: the controller has not admitted this node"
+        );
         assert_eq!(health(Ok(())).0, StatusCode::OK);
     }
 

@@ -8,7 +8,7 @@ use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Fetched, Holder};
 use quorate_gateway::{Caller, PartitionMetadata};
 use quorate_net::WorkQueue;
-use quorate_record::{Batch, Record};
+use quorate_record::{Batch, BatchError, Record};
 use quorate_types::{ErrorCode, Isolation, Offset, RequestError};
 use tokio::time::{Instant, sleep};
 
@@ -30,6 +30,17 @@ static DECOMPRESSIONS: LazyLock<WorkQueue> = LazyLock::new(|| WorkQueue::new(4))
 /// Batches, each with a flag that is set if its transaction was aborted.
 pub(crate) type Batches = Vec<(Batch, bool)>;
 
+/// Why records cannot be shown.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error("{}", .0.message)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
 /// Fetches batches from `offset`, up to the last stable offset. Also returns the offset at which to continue, which is
 /// above `offset` unless there are no more records.
 ///
@@ -40,7 +51,7 @@ pub(crate) async fn fetch(
     partition: &PartitionMetadata,
     offset: Offset,
     with_aborted: bool,
-) -> Result<(Batches, Offset), String> {
+) -> Result<(Batches, Offset), ReadError> {
     let (committed, end) = fetch_as(caller, partition, offset, Isolation::Committed).await?;
     if !with_aborted {
         return Ok((
@@ -68,7 +79,7 @@ async fn fetch_as(
     partition: &PartitionMetadata,
     offset: Offset,
     isolation: Isolation,
-) -> Result<(Vec<Batch>, Offset), String> {
+) -> Result<(Vec<Batch>, Offset), ReadError> {
     let position = FetchPosition {
         offset,
         isolation,
@@ -76,10 +87,9 @@ async fn fetch_as(
         ..FetchPosition::default()
     };
     let call = fetch_loaded(caller, partition, position);
-    let outcome = within_quota(caller, call).await.and_then(|result| result);
-    let fetched = outcome.map_err(|error| error.message)?;
+    let fetched = within_quota(caller, call).await??;
 
-    let batches = Batch::split(fetched.bytes).map_err(|error| error.to_string())?;
+    let batches = Batch::split(fetched.bytes)?;
     Ok((batches, fetched.next))
 }
 
@@ -124,7 +134,7 @@ pub(crate) async fn read_batch(
     caller: &Caller,
     partition: &PartitionMetadata,
     offset: Offset,
-) -> Result<Option<Batch>, String> {
+) -> Result<Option<Batch>, ReadError> {
     if !caller
         .topics()
         .for_operation(Operation::Read)
@@ -141,11 +151,11 @@ pub(crate) async fn read_batch(
     };
     let fetched = match fetch_loaded(caller, partition, position).await {
         Ok(fetched) => fetched,
-        Err(error) if error.code.is_retriable() => return Err(error.message),
+        Err(error) if error.code.is_retriable() => return Err(error.into()),
         Err(_) => return Ok(None),
     };
 
-    let batches = Batch::split(fetched.bytes).map_err(|error| error.to_string())?;
+    let batches = Batch::split(fetched.bytes)?;
     Ok(batches
         .into_iter()
         .next()
@@ -160,10 +170,8 @@ pub(crate) async fn read_batch(
 pub(crate) async fn decompress<T: Send + 'static>(
     caller: &Caller,
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
-    let outcome = within_quota(caller, DECOMPRESSIONS.run(work)).await;
-    let result = outcome.map_err(|error| error.message)?;
-    result.map_err(|error| error.to_string())
+) -> Result<T, ReadError> {
+    Ok(within_quota(caller, DECOMPRESSIONS.run(work)).await??)
 }
 
 /// Decompresses a batch and returns the records at the given offsets.

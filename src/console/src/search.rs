@@ -23,7 +23,7 @@ use quorate_record::{Batch, Filter, Record};
 use quorate_types::{Offset, PartitionId, Timestamp};
 use tokio::time::{Instant, sleep};
 
-use crate::records::{Batches, MAX_DECOMPRESSED, decompress, fetch};
+use crate::records::{Batches, MAX_DECOMPRESSED, ReadError, decompress, fetch};
 
 /// The maximum numbers of concurrent searches, and of pages that follow a topic. Each principal gets a share (SEC-31).
 const MAX_RUNNING: usize = 4;
@@ -353,7 +353,7 @@ struct Scanner {
 
 impl Scanner {
     /// Scans at least one of the remaining batches, and continues for up to [`TIME_SLICE`].
-    fn scan_time_slice(mut self) -> Result<Self, String> {
+    fn scan_time_slice(mut self) -> Result<Self, ReadError> {
         let start = Instant::now();
         while let Some((batch, is_aborted)) = self.batches.next() {
             self.scan_batch(&batch, is_aborted)?;
@@ -364,14 +364,12 @@ impl Scanner {
         Ok(self)
     }
 
-    fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<(), String> {
+    fn scan_batch(&mut self, batch: &Batch, is_aborted: bool) -> Result<(), ReadError> {
         let scan = &mut self.scan;
-        let records = batch
-            .iter(MAX_DECOMPRESSED)
-            .map_err(|error| error.to_string())?;
+        let records = batch.iter(MAX_DECOMPRESSED)?;
 
         for result in records {
-            let record = result.map_err(|error| error.to_string())?;
+            let record = result?;
             if !self.offsets.contains(&record.offset) {
                 continue;
             }
@@ -579,7 +577,7 @@ impl Search {
         partition: &PartitionMetadata,
         from: Offset,
         until: Offset,
-    ) -> Result<Option<Timestamp>, String> {
+    ) -> Result<Option<Timestamp>, ReadError> {
         let mut offset = from;
         let mut first = None;
         let mut last = None;
@@ -615,7 +613,7 @@ impl Search {
         batches: Batches,
         partition: PartitionId,
         offsets: Range<Offset>,
-    ) -> Result<ScanResult, String> {
+    ) -> Result<ScanResult, ReadError> {
         let mut scanner = Scanner {
             batches: batches.into_iter(),
             partition,

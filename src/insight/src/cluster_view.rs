@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use quorate_broker::NotReady;
 use quorate_metadata::{Broker, BrokerState, ClusterEvent, MetadataImage, Registration};
 use quorate_quorum::{MissingNodes, QuorumDescription};
 use quorate_types::NodeId;
@@ -33,7 +34,7 @@ impl Insight {
     ///
     /// # Errors
     /// The reason why it does not.
-    pub fn ready(&self) -> Result<(), String> {
+    pub fn ready(&self) -> Result<(), NotReady> {
         self.state.broker.ready()
     }
 

@@ -55,7 +55,7 @@ impl Insight {
             started: self.started(),
             memory: resident_memory(),
             clock_offset_ms: broker.clock_offset_ms(),
-            not_ready: broker.ready().err(),
+            not_ready: broker.ready().err().map(|error| error.to_string()),
             storage: space.map(|disk| Storage {
                 logs: broker.total_log_size(),
                 tiered_logs: broker.tiered_log_size(),

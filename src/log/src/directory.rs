@@ -73,7 +73,7 @@ impl DataDirectory {
 
         fs::create_dir_all(root)
             .map_err(|error| directory_error(format!("cannot be created: {error}")))?;
-        let lock = lock(root).map_err(directory_error)?;
+        let lock = lock(root)?;
 
         let files = OsDir::new(root);
         let space = Arc::clone(files.space());
@@ -307,18 +307,22 @@ impl DataDirectory {
     }
 }
 
-fn lock(root: &Path) -> Result<Flock<File>, String> {
+fn lock(root: &Path) -> Result<Flock<File>, LogError> {
+    let directory_error = |reason| LogError::Directory {
+        path: root.display().to_string(),
+        reason,
+    };
     let path = root.join(LOCK);
     let file = OpenOptions::new()
         .create(true)
         .truncate(false)
         .write(true)
         .open(&path)
-        .map_err(|error| format!("cannot be written: {error}"))?;
+        .map_err(|error| directory_error(format!("cannot be written: {error}")))?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, error)| {
-        format!(
+        directory_error(format!(
             "is used by another process ({error}); stop that process or choose another directory"
-        )
+        ))
     })
 }
 

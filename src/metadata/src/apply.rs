@@ -28,7 +28,7 @@ mod transactions;
 
 use std::collections::BTreeSet;
 
-use quorate_types::{Bug, ErrorCode, Timestamp, TopicPartition, is_injected};
+use quorate_types::{Bug, ErrorCode, Incarnation, Timestamp, TopicPartition, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::codec::{self, CodecError};
@@ -278,7 +278,12 @@ impl MetadataImage {
 
         let mut window = match self.origin_window(envelope) {
             Ok(window) => window,
-            Err(message) => return refuse(ErrorCode::StaleProposal, message),
+            Err(newer) => {
+                let node = envelope.origin.node;
+                let message =
+                    format!("node {node} has restarted and is now running as incarnation {newer}");
+                return refuse(ErrorCode::StaleProposal, message);
+            }
         };
 
         match window.look_up(envelope.sequence) {
@@ -306,16 +311,15 @@ impl MetadataImage {
     /// The recent proposals of the envelope's origin. A restarted process starts with an empty window.
     ///
     /// # Errors
-    /// A message if a newer process with the same data directory has already had a proposal applied.
-    fn origin_window(&self, envelope: &Envelope) -> Result<OriginWindow, String> {
+    /// The incarnation of a newer process with the same data directory, if it has already had a proposal applied.
+    fn origin_window(&self, envelope: &Envelope) -> Result<OriginWindow, Incarnation> {
         let origin = envelope.origin;
         let incarnation = origin.incarnation;
         match self.origins.get(&(origin.node, origin.directory)) {
             Some(window) if window.incarnation == incarnation => Ok(window.clone()),
-            Some(window) if window.incarnation.start >= incarnation.start => Err(format!(
-                "node {} has restarted and is now running as incarnation {}",
-                origin.node, window.incarnation
-            )),
+            Some(window) if window.incarnation.start >= incarnation.start => {
+                Err(window.incarnation)
+            }
             _ => Ok(OriginWindow::new(incarnation)),
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::{counter, describe_counter};
-use quorate_broker::{Broker, BrokerError, ShutdownOutcome};
+use quorate_broker::{Broker, BrokerError, NotReady, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
 use quorate_controller::{LivenessTiming, run_planner, run_store_duties, run_transaction_timeouts};
@@ -333,7 +333,7 @@ impl Node {
     ///
     /// # Errors
     /// The reason why it is not ready.
-    pub fn ready(&self) -> Result<(), String> {
+    pub fn ready(&self) -> Result<(), NotReady> {
         self.broker.ready()
     }
 
@@ -488,7 +488,8 @@ impl Node {
         let time_left = deadline.saturating_duration_since(Instant::now());
         let not_closed = |part, reason| NodeError::NotClosed { part, reason };
         let result = self.broker.stop(time_left).await;
-        let clean_epoch = result.map_err(|why| not_closed("the partitions' logs", why))?;
+        let clean_epoch =
+            result.map_err(|error| not_closed("the partitions' logs", error.to_string()))?;
 
         let directory = self.directory;
         let write_marker = tokio::task::spawn_blocking(move || {

@@ -53,6 +53,12 @@ pub(crate) struct Running {
     pub(crate) quorum: QuorumHandle,
 }
 
+impl Running {
+    pub(crate) fn ready(&self) -> Result<(), String> {
+        self.broker.ready().map_err(|error| error.to_string())
+    }
+}
+
 /// A free port, and the listener that keeps it reserved.
 pub(crate) fn reserve_port(host: &str) -> (std::net::TcpListener, Endpoint) {
     let port = quorate_net::free_ports(host, 1).unwrap();
@@ -425,7 +431,7 @@ async fn creating_logs_for_longer_than_a_session_fences_no_node() {
         settings.broker_session_timeout = SESSION;
     };
     let running = start_with(&plan, root.path(), slow).await;
-    eventually("an active node", async || running[0].broker.ready()).await;
+    eventually("an active node", async || running[0].ready()).await;
     let times_fenced = || {
         let events = running[0].quorum.events();
         let fenced = events

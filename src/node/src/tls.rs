@@ -2,6 +2,7 @@
 //! metadata, and probes which other nodes accept TLS.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub(crate) struct TlsManager {
 }
 
 /// When a node was probed, and why TLS to it failed if it did.
-type ProbeOutcome = (Instant, Result<(), String>);
+type ProbeOutcome = (Instant, io::Result<()>);
 
 impl TlsManager {
     /// Loads the node's credentials. If `tls-dir` is set, or the default directory contains files, this waits until the
@@ -181,11 +182,7 @@ impl TlsManager {
 
         let targets = others.filter(|broker| !is_fresh(&broker.node));
         join_all(targets.map(async |broker| {
-            let outcome = self
-                .tls
-                .probe(&broker.internal)
-                .await
-                .map_err(|error| error.to_string());
+            let outcome = self.tls.probe(&broker.internal).await;
             self.probes
                 .lock()
                 .insert(broker.node, (Instant::now(), outcome));
@@ -247,7 +244,7 @@ impl TlsManager {
             let probes = self.probes.lock();
             let others = image.brokers().keys().filter(|node| **node != self.me);
             let failure = |node: &NodeId| match probes.get(node) {
-                Some((_, outcome)) => Some((*node, outcome.clone().err()?)),
+                Some((_, outcome)) => Some((*node, outcome.as_ref().err()?.to_string())),
                 None => Some((*node, "no connection has been attempted yet".to_owned())),
             };
             report.unreached = others.filter_map(failure).collect();

@@ -10,6 +10,7 @@ use std::{panic, thread};
 
 use quorate_config::SettingDefinition;
 use quorate_node::LogControl;
+use quorate_types::InvalidValue;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry, fmt, reload};
@@ -37,7 +38,11 @@ impl Logging {
     ///
     /// # Errors
     /// Fails if `levels` is invalid.
-    pub(crate) fn start(writer: &LogWriter, levels: &str, json: bool) -> Result<Self, String> {
+    pub(crate) fn start(
+        writer: &LogWriter,
+        levels: &str,
+        json: bool,
+    ) -> Result<Self, InvalidValue> {
         let (filter, handle) = reload::Layer::new(parse(levels)?);
         let log_writer = writer.clone();
         let layer = fmt::layer().with_writer(move || log_writer.clone());
@@ -95,7 +100,7 @@ impl Logging {
                 tracing::warn!(levels, "log levels changed");
             }
             let current_levels = handle.with_current(ToString::to_string);
-            current_levels.map_err(|error| error.to_string())
+            Ok(current_levels.map_err(|error| error.to_string())?)
         })
     }
 }
@@ -142,8 +147,10 @@ fn with_quiet_modules(levels: &str) -> String {
     result
 }
 
-fn parse(levels: &str) -> Result<EnvFilter, String> {
-    let invalid = |reason: &dyn std::fmt::Display| format!("log-level = {levels:?}: {reason}");
+fn parse(levels: &str) -> Result<EnvFilter, InvalidValue> {
+    let invalid = |reason: &dyn std::fmt::Display| {
+        InvalidValue::from(format!("log-level = {levels:?}: {reason}"))
+    };
     // Validate first, because `EnvFilter` would take a misspelled level for the name of a module.
     let key = SettingDefinition::find("log-level").expect("it is a setting");
     key.check(levels).map_err(|reason| invalid(&reason))?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use quorate_types::Endpoint;
+use quorate_types::{Endpoint, InvalidValue};
 
 use crate::failure::Failure;
 use crate::global_args::Global;
@@ -28,7 +28,7 @@ enum NamedCluster {
 }
 
 /// Parses the file's text, and returns the addresses and the credentials directory of the cluster `name`.
-fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), String> {
+fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), InvalidValue> {
     let clusters: BTreeMap<String, NamedCluster> =
         toml::from_str(text).map_err(|error| error.to_string())?;
     let Some(entry) = clusters.get(name) else {
@@ -36,7 +36,8 @@ fn find(text: &str, name: &str) -> Result<(Vec<Endpoint>, Option<String>), Strin
         return Err(format!(
             "there is no cluster named {name}; the file defines {}",
             names.join(", ")
-        ));
+        )
+        .into());
     };
 
     let (nodes, folder) = match entry {

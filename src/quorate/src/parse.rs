@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_config::convert_units;
 use quorate_record::{Filter, FilterError};
-use quorate_types::{Offset, Timestamp};
+use quorate_types::{InvalidValue, Offset, Timestamp};
 
 /// The formats of a time, for errors and hints.
 pub const TIME_FORMATS: &str = "write a time as 2026-01-31T12:00:00Z, 2026-01-31 or @1795614975844";
@@ -23,8 +23,8 @@ pub enum Start {
 }
 
 /// Parses `beginning`, `end` (or Kafka's `earliest`, `latest`), an offset, or a time as in [`Timestamp::parse`].
-pub fn start(text: &str) -> Result<Start, String> {
-    let invalid = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}");
+pub fn start(text: &str) -> Result<Start, InvalidValue> {
+    let invalid = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}").into();
     match text {
         "beginning" | "earliest" => Ok(Start::Beginning),
         "end" | "latest" => Ok(Start::End),
@@ -35,25 +35,25 @@ pub fn start(text: &str) -> Result<Start, String> {
 }
 
 /// Rejects `--topic`, with a message that says how to pass the topic.
-pub fn no_topic_flag(_: &str) -> Result<String, String> {
-    Err("pass the topic name as an argument, without a flag".to_owned())
+pub fn no_topic_flag(_: &str) -> Result<String, InvalidValue> {
+    Err("pass the topic name as an argument, without a flag".into())
 }
 
 /// Rejects `topic alter --partitions`, which Kafka's tool accepts.
-pub fn no_partitions_flag(_: &str) -> Result<u32, String> {
-    Err("to add partitions, use `quorate topic add-partitions NAME N`".to_owned())
+pub fn no_partitions_flag(_: &str) -> Result<u32, InvalidValue> {
+    Err("to add partitions, use `quorate topic add-partitions NAME N`".into())
 }
 
-pub fn offset(text: &str) -> Result<Offset, String> {
+pub fn offset(text: &str) -> Result<Offset, InvalidValue> {
     match text.parse::<i64>() {
         Ok(offset) if offset >= 0 => Ok(Offset::new(offset.unsigned_abs())),
-        _ => Err("must be an offset of 0 or more".to_owned()),
+        _ => Err("must be an offset of 0 or more".into()),
     }
 }
 
-pub fn time(text: &str) -> Result<Timestamp, String> {
+pub fn time(text: &str) -> Result<Timestamp, InvalidValue> {
     Timestamp::parse(text, Timestamp::now())
-        .ok_or_else(|| format!("must be milliseconds since 1970 or a time; {TIME_FORMATS}"))
+        .ok_or_else(|| format!("must be milliseconds since 1970 or a time; {TIME_FORMATS}").into())
 }
 
 pub fn filter(text: &str) -> Result<Filter, FilterError> {
@@ -61,44 +61,44 @@ pub fn filter(text: &str) -> Result<Filter, FilterError> {
 }
 
 /// Rejects `--data-dir`, with a message that says how to pass the directory.
-pub fn no_directory_flag(_: &str) -> Result<String, String> {
-    Err("pass the directory as an argument, without a flag".to_owned())
+pub fn no_directory_flag(_: &str) -> Result<String, InvalidValue> {
+    Err("pass the directory as an argument, without a flag".into())
 }
 
 /// Parses a topic or group setting, `key=value`. A duration or size with a unit is converted to the milliseconds or bytes
 /// that the cluster expects. Other values are left for the cluster to validate.
-pub fn config_pair(text: &str) -> Result<(String, String), String> {
+pub fn config_pair(text: &str) -> Result<(String, String), InvalidValue> {
     let (key, value) = pair(text, "min.insync.replicas=2")?;
     let value = convert_units(&key, value);
     Ok((key, value))
 }
 
 /// Parses a setting of the cluster, `key=value`. The default of a topic setting may have a unit.
-pub fn setting_pair(text: &str) -> Result<(String, String), String> {
+pub fn setting_pair(text: &str) -> Result<(String, String), InvalidValue> {
     let (key, value) = pair(text, "balance=repair")?;
     let value = convert_units(&key, value);
     Ok((key, value))
 }
 
 /// Parses a record header, `key=value`.
-pub fn header_pair(text: &str) -> Result<(String, String), String> {
+pub fn header_pair(text: &str) -> Result<(String, String), InvalidValue> {
     pair(text, "source=web")
 }
 
-fn pair(text: &str, example: &str) -> Result<(String, String), String> {
+fn pair(text: &str, example: &str) -> Result<(String, String), InvalidValue> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("must have the form key=value, such as {example}")),
+        _ => Err(format!("must have the form key=value, such as {example}").into()),
     }
 }
 
 /// Parses a producer's delivery timeout, 1 s to 24 h.
-pub(crate) fn delivery_timeout(text: &str) -> Result<Duration, String> {
+pub(crate) fn delivery_timeout(text: &str) -> Result<Duration, InvalidValue> {
     let time = quorate_types::parse_duration(text)?;
     if (Duration::from_secs(1)..=Duration::from_secs(24 * 3_600)).contains(&time) {
         Ok(time)
     } else {
-        Err("must be from 1s to 24h".to_owned())
+        Err("must be from 1s to 24h".into())
     }
 }
 

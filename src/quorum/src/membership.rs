@@ -309,7 +309,7 @@ fn tls_hint(core: &Core, silent: &str) -> &'static str {
 async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
     let members = match first_members(core, answers) {
         Ok(members) => members,
-        Err(why) => return why,
+        Err(error) => return error.to_string(),
     };
     let mut controllers = core.config.controllers.iter();
     if controllers.any(|(node, _)| *node < core.config.node) {
@@ -324,27 +324,35 @@ async fn try_create_quorum(core: &Core, answers: &ControllerAnswers) -> String {
     "the new quorum is electing its leader".to_owned()
 }
 
-/// The members of a new quorum, or the reason why it cannot be created yet.
+/// Why a listed controller keeps a new quorum from being created (M4).
+#[derive(Debug, thiserror::Error)]
+enum BootstrapBlocked {
+    #[error("{0}")]
+    Unresponsive(String),
+    #[error("node {2} responded at {1} instead of controller {0}")]
+    WrongNode(NodeId, Endpoint, NodeId),
+    #[error("controller {0} at {1} already has a log or a vote")]
+    NotPristine(NodeId, Endpoint),
+}
+
+/// The members of a new quorum.
 fn first_members(
     core: &Core,
     answers: &ControllerAnswers,
-) -> Result<BTreeMap<RaftId, Peer>, String> {
+) -> Result<BTreeMap<RaftId, Peer>, BootstrapBlocked> {
     let mut members = BTreeMap::new();
     for (node, endpoint, answer) in answers {
         let Some(identity) = answer else {
             let why = format!("controller {node} at {endpoint} is not responding");
-            return Err(format!("{why}{}", tls_hint(core, &why)));
+            let hint = tls_hint(core, &why);
+            return Err(BootstrapBlocked::Unresponsive(format!("{why}{hint}")));
         };
         if identity.id.node != *node {
             let other = identity.id.node;
-            return Err(format!(
-                "node {other} responded at {endpoint} instead of controller {node}"
-            ));
+            return Err(BootstrapBlocked::WrongNode(*node, endpoint.clone(), other));
         }
         if !identity.is_pristine {
-            return Err(format!(
-                "controller {node} at {endpoint} already has a log or a vote"
-            ));
+            return Err(BootstrapBlocked::NotPristine(*node, endpoint.clone()));
         }
         members.insert(identity.id, core.config.peer_at(endpoint));
     }

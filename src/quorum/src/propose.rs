@@ -228,7 +228,7 @@ impl Core {
                 tokio::select! {
                     result = self.read_index_at(&target) => match result {
                         Ok(index) => return Ok(index),
-                        Err(why) => reason = why,
+                        Err(error) => reason = error.0,
                     },
                     () = wait_for_other_leader(&mut leaders, &target) => continue,
                     () = sleep_until(deadline) => reason = "no response in time".to_owned(),
@@ -262,18 +262,22 @@ impl Core {
         }
     }
 
-    async fn read_index_at(&self, target: &Leader) -> Result<RaftIndex, String> {
+    async fn read_index_at(&self, target: &Leader) -> Result<RaftIndex, ReadIndexError> {
         if target.id == self.me() {
             return self
                 .confirm_read_index()
                 .await
-                .map_err(|error| error.to_string());
+                .map_err(|error| ReadIndexError(error.to_string()));
         }
 
         let request = self.read_index_request();
-        let describe = |status: Status| match status.code() {
-            Code::FailedPrecondition => format!("node {}: {}", target.id.node, status.message()),
-            _ => status.to_string(),
+        let describe = |status: Status| {
+            ReadIndexError(match status.code() {
+                Code::FailedPrecondition => {
+                    format!("node {}: {}", target.id.node, status.message())
+                }
+                _ => status.to_string(),
+            })
         };
 
         let mut client = self

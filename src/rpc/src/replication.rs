@@ -96,13 +96,17 @@ fn check_greeting(
     hello: &proto::Hello,
     me: Identity,
     quorum: &QuorumHandle,
-) -> Result<NodeId, String> {
+) -> Result<NodeId, Status> {
+    let refusal = |message: String| Status::failed_precondition(message);
     let node = NodeId::new(hello.node_id);
     let cluster = ClusterId::from_slice(&hello.cluster_id)
-        .ok_or_else(|| format!("node {node} has not joined a cluster yet"))?;
+        .ok_or_else(|| refusal(format!("node {node} has not joined a cluster yet")))?;
     quorum.check_cluster(node, cluster)?;
     if hello.receiver != me.node.get() {
-        return Err(format!("this is node {}, not {}", me.node, hello.receiver));
+        return Err(refusal(format!(
+            "this is node {}, not {}",
+            me.node, hello.receiver
+        )));
     }
 
     let image = quorum.image();
@@ -115,10 +119,10 @@ fn check_greeting(
             if broker.incarnation.start > incarnation.start
                 && broker.incarnation != incarnation =>
         {
-            Err(format!(
+            Err(refusal(format!(
                 "node {node} has restarted: its current incarnation is {}, not {incarnation}",
                 broker.incarnation
-            ))
+            )))
         }
         _ => Ok(node),
     }
@@ -165,7 +169,7 @@ impl ReplicationService {
     async fn copy(&self, body: Body) -> Result<Response, Status> {
         let message: proto::CopyRequest = first_message(&mut MessageReader::new(body)).await?;
         let greeting = message.hello.clone().unwrap_or_default();
-        check_greeting(&greeting, self.me, &self.quorum).map_err(Status::failed_precondition)?;
+        check_greeting(&greeting, self.me, &self.quorum)?;
 
         let (partition, range) = copy_from_proto(&message)?;
         let result = self.broker.copy_for_repair(partition, range).await;
@@ -189,8 +193,7 @@ impl ReplicationService {
                 "a stream must begin with a greeting",
             ));
         };
-        let from = check_greeting(&greeting, self.me, &self.quorum)
-            .map_err(Status::failed_precondition)?;
+        let from = check_greeting(&greeting, self.me, &self.quorum)?;
 
         let incoming = incoming_messages(reader, from, split_follower_message, follower_from_proto);
         let outgoing = LeaderMessages {
@@ -307,9 +310,9 @@ impl ReplicationLink {
     }
 
     /// Opens a dedicated connection for this stream, which is driven by the caller's runtime.
-    async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, String> {
+    async fn connect(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, Status> {
         let channel = self.connector.connect(endpoint, Some(to)).await;
-        let channel = channel.map_err(|error| error.to_string())?;
+        let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
 
         let (outgoing, mut queue) = mpsc::channel(FOLLOWER_QUEUE);
         // The leader's greeting says how many messages may be combined. Nothing is queued before that greeting arrives.
@@ -333,24 +336,21 @@ impl ReplicationLink {
             .header(CONTENT_TYPE, GRPC)
             .header(TE, "trailers")
             .body(tonic::body::Body::new(body))
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| Status::internal(error.to_string()))?;
 
-        let response = channel.oneshot(request).await;
-        let (head, body) = response
-            .map_err(|status| status.message().to_owned())?
-            .into_parts();
+        let (head, body) = channel.oneshot(request).await?.into_parts();
         if let Some(status) = Status::from_header_map(&head.headers) {
-            return Err(status.message().to_owned());
+            return Err(status);
         }
 
         let mut reader = MessageReader::new(Body::new(body));
-        let first = reader.read::<proto::LeaderMessage>().await;
-        let reply = first.map_err(|status| status.message().to_owned())?;
+        let reply = reader.read::<proto::LeaderMessage>().await?;
         let Some(proto::leader_message::Message::Hello(hello)) = reply.message else {
-            return Err("no greeting".to_owned());
+            return Err(Status::unavailable("no greeting"));
         };
         if check_greeting(&hello, self.me, &self.quorum)? != to {
-            return Err(format!("node {} responded instead", hello.node_id));
+            let message = format!("node {} responded instead", hello.node_id);
+            return Err(Status::unavailable(message));
         }
 
         limit.store(max_combined(&hello), Ordering::Relaxed);
@@ -384,7 +384,7 @@ impl ReplicationTransport for ReplicationLink {
     async fn open(&self, to: NodeId, endpoint: &Endpoint) -> Result<LeaderStream, TransportError> {
         let transport_error = |reason: String| TransportError { to, reason };
         match timeout(GREETING_TIMEOUT, self.connect(to, endpoint)).await {
-            Ok(result) => result.map_err(transport_error),
+            Ok(result) => result.map_err(|status| transport_error(status.message().to_owned())),
             Err(_) => Err(transport_error("no response in time".to_owned())),
         }
     }

@@ -17,7 +17,7 @@ use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_macros::boxed;
 use quorate_net::{SharedLimit, WorkQueue};
-use quorate_types::NodeId;
+use quorate_types::{InvalidValue, NodeId};
 
 use crate::consumer::shared_waits::SharedWaits;
 use crate::forwarding::peers::Peers;
@@ -47,7 +47,7 @@ pub struct GrpcConfig {
 }
 
 /// Sets the process's log level if a value is passed. Returns the level that is now in effect.
-pub type LogControl = Arc<dyn Fn(Option<&str>) -> Result<String, String> + Send + Sync>;
+pub type LogControl = Arc<dyn Fn(Option<&str>) -> Result<String, InvalidValue> + Send + Sync>;
 
 impl Default for GrpcConfig {
     fn default() -> Self {

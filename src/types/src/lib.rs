@@ -12,6 +12,7 @@ mod endpoint;
 mod error_code;
 mod groups;
 mod ids;
+mod invalid_value;
 mod modes;
 mod names;
 mod numbers;
@@ -29,6 +30,7 @@ pub use endpoint::{Endpoint, InvalidEndpoint};
 pub use error_code::ErrorCode;
 pub use groups::{Assignor, GroupId, InstanceId, InvalidName, MemberId, TransactionalId};
 pub use ids::{BootId, ClusterId, DirectoryId, Incarnation, NodeId, TopicId};
+pub use invalid_value::InvalidValue;
 pub use modes::{Acks, Durability, TimestampType};
 pub use names::{InvalidTopicName, TopicName};
 pub use numbers::{

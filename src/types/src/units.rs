@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::InvalidValue;
+
 const DURATIONS: [(&str, u64); 5] = [
     ("ms", 1),
     ("s", 1_000),
@@ -32,14 +34,14 @@ fn split(text: &str) -> Option<(u64, &str)> {
 ///
 /// # Errors
 /// A description of the valid forms.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, InvalidValue> {
     let millis = split(text).and_then(|(number, unit)| {
         let (_, factor) = DURATIONS.iter().find(|(name, _)| *name == unit)?;
         number.checked_mul(*factor)
     });
     millis
         .map(Duration::from_millis)
-        .ok_or_else(|| "must be a whole number with a unit: 500ms, 3s, 2m, 1h".to_owned())
+        .ok_or_else(|| "must be a whole number with a unit: 500ms, 3s, 2m, 1h".into())
 }
 
 /// Formats a duration in the largest unit that gives a whole number.
@@ -56,7 +58,7 @@ pub fn format_duration(duration: Duration) -> String {
 ///
 /// # Errors
 /// A description of the valid forms.
-pub fn parse_bytes(text: &str) -> Result<u64, String> {
+pub fn parse_bytes(text: &str) -> Result<u64, InvalidValue> {
     let bytes = split(text).and_then(|(number, unit)| match unit {
         "" => Some(number),
         unit => {
@@ -64,7 +66,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
             number.checked_mul(*factor)
         }
     });
-    bytes.ok_or_else(|| "must be a number of bytes: 1048576, 64KiB, 128MiB, 1GiB".to_owned())
+    bytes.ok_or_else(|| "must be a number of bytes: 1048576, 64KiB, 128MiB, 1GiB".into())
 }
 
 /// Formats a number of bytes in the largest unit that gives a whole number.

@@ -1,5 +1,6 @@
 //! Readiness, failure detection and shutdown.
 
+use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::Broker;
+use crate::error::NotReady;
 use crate::progress::Stall;
 use crate::quorum::lifecycle::{ShutdownOutcome, ShutdownRequest, is_active};
 use crate::replicas::mailbox::Mail;
@@ -34,9 +36,13 @@ impl Broker {
     ///
     /// # Errors
     /// The reason why it is not.
-    pub fn ready(&self) -> Result<(), String> {
+    pub fn ready(&self) -> Result<(), NotReady> {
         self.can_serve()?;
-        self.inner.catching_up.borrow().clone().map_or(Ok(()), Err)
+        self.inner
+            .catching_up
+            .borrow()
+            .clone()
+            .map_or(Ok(()), |reason| Err(NotReady::CatchingUp(reason)))
     }
 
     /// Checks that this node can serve clients: it is registered and unfenced, it is not stalled, the controller
@@ -44,53 +50,42 @@ impl Broker {
     ///
     /// # Errors
     /// The reason why it cannot.
-    pub fn can_serve(&self) -> Result<(), String> {
+    pub fn can_serve(&self) -> Result<(), NotReady> {
         let quorum = &self.inner.quorum;
         if let Some(conflict) = quorum.second_cluster() {
-            return Err(conflict.describe());
+            return Err(NotReady::SecondCluster(conflict.describe()));
         }
 
         match (self.check_session(), quorum.outage()) {
             (session, None) => session,
-            (Ok(()), Some(outage)) => Err(format!("no active controller: {}", outage.why)),
-            (Err(why), Some(outage)) => Err(format!("{why}: {}", outage.why)),
+            (Ok(()), Some(outage)) => Err(NotReady::NoController(outage.why)),
+            (Err(error), Some(outage)) => Err(NotReady::DuringOutage(error.into(), outage.why)),
         }
     }
 
-    fn check_session(&self) -> Result<(), String> {
+    fn check_session(&self) -> Result<(), NotReady> {
         let inner = &self.inner;
         if let Some(stall) = self.stall() {
-            return Err(stall.to_string());
+            return Err(NotReady::Stalled(stall.to_string()));
         }
 
         let image = inner.quorum.image();
         let epoch = *inner.epoch.borrow();
         if epoch.is_none() {
             return Err(if inner.progress.is_recovering() {
-                inner.progress.recovery()
+                NotReady::Recovering(inner.progress.recovery())
             } else {
-                "not registered with the cluster yet".to_owned()
+                NotReady::Unregistered
             });
         }
 
         if !is_active(image.broker(inner.node), inner.incarnation, epoch) {
-            let why = inner
-                .stays_fenced
-                .borrow()
-                .clone()
-                .map(|why| format!(": {why}"))
-                .unwrap_or_default();
-            return Err(format!(
-                "fenced: the controller has not admitted this node{why}"
-            ));
+            return Err(NotReady::Fenced(inner.stays_fenced.borrow().clone()));
         }
 
         let silence = self.controller_silence();
         if silence > inner.session_timeout {
-            return Err(format!(
-                "no response from the controller for {} ms",
-                silence.as_millis()
-            ));
+            return Err(NotReady::ControllerSilent(silence));
         }
         Ok(())
     }
@@ -222,7 +217,7 @@ impl Broker {
     /// The reason why some logs were still open after `max_wait`. The wait is extended by up to 5 s while the disk is
     /// making progress.
     #[boxed]
-    pub async fn stop(&self, max_wait: Duration) -> Result<Option<BrokerEpoch>, String> {
+    pub async fn stop(&self, max_wait: Duration) -> io::Result<Option<BrokerEpoch>> {
         let inner = &self.inner;
         let (sender, receiver) = oneshot::channel();
         inner.mailbox.notify(Mail::Stop(sender));
@@ -237,11 +232,13 @@ impl Broker {
             while Instant::now() < deadline {
                 let stall = inner.progress.stall();
                 if stall.duration > LOG_CLOSE_MAX {
-                    return Err(stall.to_string());
+                    return Err(io::Error::other(stall.to_string()));
                 }
                 sleep(CHECK_INTERVAL).await;
             }
-            Err("closing all logs took longer than `shutdown-timeout`".to_owned())
+            Err(io::Error::other(
+                "closing all logs took longer than `shutdown-timeout`",
+            ))
         };
 
         let logs_closed = tokio::select! {

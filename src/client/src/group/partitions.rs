@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_group::Answer;
 use quorate_proto::v1;
-use quorate_types::{GroupEpoch, PartitionId, TopicId};
+use quorate_types::{GroupEpoch, InvalidValue, PartitionId, TopicId};
 
 use crate::consumer::types::TopicPartition;
 
@@ -53,9 +53,9 @@ pub(super) fn by_topic<'a>(
 /// A description of what is wrong with the response.
 pub(super) fn parse_answer(
     response: &v1::HeartbeatResponse,
-) -> Result<Answer<TopicIdPartition>, String> {
+) -> Result<Answer<TopicIdPartition>, InvalidValue> {
     if response.member_epoch == 0 {
-        return Err("the member epoch must not be 0".to_owned());
+        return Err("the member epoch must not be 0".into());
     }
 
     let mut assigned = Vec::new();

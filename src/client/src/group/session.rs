@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_group::Member;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
-use quorate_types::{ErrorCode, GroupEpoch, MemberId};
+use quorate_types::{ErrorCode, GroupEpoch, InvalidValue, MemberId};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use uuid::Uuid;
@@ -298,7 +298,7 @@ pub(super) async fn run(membership: Arc<Membership>) {
                 }
                 Err(why) => {
                     let group = &membership.options.group;
-                    tracing::warn!(group, why, "cannot parse the heartbeat response");
+                    tracing::warn!(group, %why, "cannot parse the heartbeat response");
                     backoff.next()
                 }
             },
@@ -334,7 +334,7 @@ impl Membership {
         &self,
         heartbeat: &Heartbeat,
         response: &v1::HeartbeatResponse,
-    ) -> Result<(), String> {
+    ) -> Result<(), InvalidValue> {
         let answer = parse_answer(response)?;
         self.expire();
         let mut member = self.member.lock();

@@ -71,10 +71,10 @@ impl TopicDefaults {
     /// [`InvalidSetting`] for a setting that cannot have a default, or a value out of range.
     pub fn check(name: &str, value: &str) -> Result<(), InvalidSetting> {
         let result = match Self::find(name) {
-            None => Err(TopicSettings::unknown_setting_reason()),
-            Some(_) if value.len() > MAX_VALUE_LEN => Err(format!(
-                "a default must not be longer than {MAX_VALUE_LEN} bytes"
-            )),
+            None => Err(TopicSettings::unknown_setting_reason().into()),
+            Some(_) if value.len() > MAX_VALUE_LEN => {
+                Err(format!("a default must not be longer than {MAX_VALUE_LEN} bytes").into())
+            }
             Some(setting) => setting.kind.check(value),
         };
         result.map_err(|reason| InvalidSetting::new(name, value, reason))

@@ -48,6 +48,16 @@ impl KeyCache {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum DownloadError {
+    #[error("{}: {}", .0.escape_debug(), .1)]
+    Request(String, std::io::Error),
+    #[error("{0} has no `jwks_uri`; specify the URL of the keys with --keys-url")]
+    NoKeysUrl(String),
+    #[error("{} has no usable key", .0.escape_debug())]
+    NoKey(String),
+}
+
 pub(crate) struct IssuerKeys {
     tls: NodeTls,
     file: Option<PathBuf>,
@@ -179,12 +189,12 @@ impl IssuerKeys {
         });
     }
 
-    async fn download(&self, issuer: &TokenIssuer) -> Result<TokenKeys, String> {
+    async fn download(&self, issuer: &TokenIssuer) -> Result<TokenKeys, DownloadError> {
         let get = async |url: &str| {
             self.tls
                 .get(url)
                 .await
-                .map_err(|error| format!("{}: {error}", url.escape_debug()))
+                .map_err(|error| DownloadError::Request(url.to_owned(), error))
         };
 
         let mut discovery = Value::Null;
@@ -193,11 +203,7 @@ impl IssuerKeys {
             None => {
                 let address = issuer.discovery_url();
                 discovery = serde_json::from_slice(&get(&address).await?).unwrap_or_default();
-                let missing_uri = || {
-                    format!(
-                        "{address} has no `jwks_uri`; specify the URL of the keys with --keys-url"
-                    )
-                };
+                let missing_uri = || DownloadError::NoKeysUrl(address);
                 discovery["jwks_uri"].as_str().ok_or_else(missing_uri)?
             }
         };
@@ -205,7 +211,7 @@ impl IssuerKeys {
 
         let set = get(url).await?;
         let keys = TokenKeys::parse(&set, discovered_issuer)
-            .ok_or_else(|| format!("{} has no usable key", url.escape_debug()))?;
+            .ok_or_else(|| DownloadError::NoKey(url.to_owned()))?;
 
         self.write_file(&json!({
             "issuer": issuer.url,

@@ -27,6 +27,29 @@ pub(crate) struct Meta {
     pub(crate) cluster: Option<ClusterId>,
 }
 
+/// Why a data directory's [`Meta`] cannot be read.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MetaError {
+    #[error(transparent)]
+    Encoding(#[from] std::str::Utf8Error),
+    #[error("{0} is missing")]
+    Missing(&'static str),
+    #[error("{0} cannot be read")]
+    Invalid(&'static str),
+    #[error(
+        "format version {0} was written by an older build of Quorate and cannot be upgraded; run that \
+         build, or start all nodes with empty data directories"
+    )]
+    Obsolete(u32),
+    #[error("this version of Quorate does not support format version {0}; upgrade it")]
+    Unsupported(u32),
+    #[error(
+        "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
+         whole data directory so that the node joins as a new member"
+    )]
+    Checksum,
+}
+
 impl Meta {
     pub(crate) fn to_text(self) -> String {
         let mut text = format!(
@@ -41,43 +64,33 @@ impl Meta {
         text
     }
 
-    /// Parses the file. The error names the invalid line.
+    /// Parses the file.
     ///
     /// The last line is the CRC-32C of the lines before it. Without it, an ID with one changed digit would be accepted,
     /// and the node would run under the wrong identity.
-    pub(crate) fn from_text(text: &str) -> Result<Self, String> {
+    pub(crate) fn from_text(text: &str) -> Result<Self, MetaError> {
         let value = |key: &str| {
             text.lines()
                 .filter_map(|line| line.split_once('='))
                 .find(|(name, _)| name.trim() == key)
                 .map(|(_, value)| value.trim())
         };
-        let required = |key: &str| value(key).ok_or_else(|| format!("{key} is missing"));
-        let parse_error = |key: &str| format!("{key} cannot be read");
+        let required = |key| value(key).ok_or(MetaError::Missing(key));
+        let parse_error = MetaError::Invalid;
 
         let version: u32 = required("version")?
             .parse()
             .map_err(|_| parse_error("version"))?;
         if version < FORMAT {
-            return Err(format!(
-                "format version {version} was written by an older build of Quorate and cannot be upgraded; run that \
-                 build, or start all nodes with empty data directories"
-            ));
+            return Err(MetaError::Obsolete(version));
         }
         if version > FORMAT {
-            return Err(format!(
-                "this version of Quorate does not support format version {version}; upgrade it"
-            ));
+            return Err(MetaError::Unsupported(version));
         }
 
-        let crc_error = || {
-            "the crc in the last line is wrong, so the file was edited or damaged; restore it, or empty the \
-             whole data directory so that the node joins as a new member"
-                .to_owned()
-        };
         let body = text.find(CRC_KEY).map_or(text, |at| &text[..at]);
         if text[body.len()..] != format!("{CRC_KEY}{:08x}\n", crc(body.as_bytes())) {
-            return Err(crc_error());
+            return Err(MetaError::Checksum);
         }
 
         Ok(Self {

@@ -38,7 +38,7 @@ impl StoppedDirectory {
             return Ok(None);
         }
 
-        let lock = lock(root).map_err(directory_error)?;
+        let lock = lock(root)?;
         let text = fs::read_to_string(meta_path).map_err(at(META))?;
         let meta =
             Meta::from_text(&text).map_err(|why| directory_error(format!("{META}: {why}")))?;

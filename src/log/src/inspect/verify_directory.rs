@@ -8,7 +8,9 @@ use quorate_types::{
 };
 
 use crate::directory::LOCK;
-use crate::directory::identity::{BOOT, CLEAN, HOSTED, META, Meta, SEEN, STARTS, decode_hosted};
+use crate::directory::identity::{
+    BOOT, CLEAN, HOSTED, META, Meta, MetaError, SEEN, STARTS, decode_hosted,
+};
 use crate::directory::state::{LOGS, RECOVERED, deleted_at, parse_name};
 use crate::error::{LogError, at};
 use crate::fs::{Dir, TEMP};
@@ -131,9 +133,8 @@ fn check_hosted(file: &[u8], findings: &mut Findings) -> BTreeSet<TopicPartition
     })
 }
 
-fn read_meta(bytes: &[u8]) -> Result<Meta, String> {
-    let text = std::str::from_utf8(bytes).map_err(|error| error.to_string())?;
-    Meta::from_text(text)
+fn read_meta(bytes: &[u8]) -> Result<Meta, MetaError> {
+    Meta::from_text(std::str::from_utf8(bytes)?)
 }
 
 /// Reports missing files and files that do not belong to a data directory. Returns the partitions

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_config::{GroupSettings, InvalidSetting};
-use quorate_types::ErrorCode;
+use quorate_types::{ErrorCode, InvalidValue};
 
 use crate::apply::PendingImage;
 use crate::apply::marks::describe_settings;
@@ -30,7 +30,7 @@ impl PendingImage<'_> {
         if let Some(new) = &new
             && let Err(message) = check_limits(configs, alter, new)
         {
-            return Outcome::refused(ErrorCode::PolicyViolation, message);
+            return Outcome::refused(ErrorCode::PolicyViolation, message.to_string());
         }
 
         self.image.group_configs.set(&alter.group, new);
@@ -77,7 +77,7 @@ fn check_limits(
     configs: &GroupConfigs,
     alter: &AlterGroupSettings,
     new: &GroupConfig,
-) -> Result<(), String> {
+) -> Result<(), InvalidValue> {
     const ADVICE: &str = "unset the settings of groups that are no longer used";
 
     let group = &alter.group;
@@ -93,7 +93,7 @@ fn check_limits(
     if old.is_none() && configs.counts.headroom(tenant, limit) == 0 {
         return Err(format!(
             "too many groups have settings: `max-groups` is {limit}, which leaves no more for {tenant}; {ADVICE}"
-        ));
+        ).into());
     }
 
     // Measure the old values with the new tenant's name, so that a change of tenant is not treated as growth.
@@ -102,7 +102,8 @@ fn check_limits(
     if new.bytes(group, &new.tenant) > old_bytes + headroom {
         return Err(format!(
             "the cluster's metadata has no room for more group settings of {tenant}; {ADVICE}"
-        ));
+        )
+        .into());
     }
     Ok(())
 }

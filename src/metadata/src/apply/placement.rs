@@ -1,7 +1,7 @@
 //! Places the replicas of new partitions (M10). Leaders are assigned round-robin, and the replicas of each partition are
 //! spread over as many racks as possible.
 
-use quorate_types::NodeId;
+use quorate_types::{InvalidValue, NodeId};
 
 /// The brokers on which the replicas of new partitions can be placed.
 pub(crate) struct Candidates<'a> {
@@ -67,7 +67,7 @@ fn place_on_active(
         .collect()
 }
 
-/// Validates an explicit replica assignment as Kafka does, and returns an error message if it is invalid.
+/// Validates an explicit replica assignment as Kafka does.
 ///
 /// Each partition must have `factor` distinct, registered brokers, at least one of which is active. `is_active` returns
 /// `None` for a broker that is not registered.
@@ -75,26 +75,27 @@ pub(crate) fn check_assignment(
     assignment: &[Vec<NodeId>],
     factor: usize,
     is_active: impl Fn(NodeId) -> Option<bool>,
-) -> Result<(), String> {
+) -> Result<(), InvalidValue> {
     for replicas in assignment {
         if replicas.is_empty() || replicas.len() != factor {
             let count = replicas.len();
             return Err(format!(
                 "a partition has {count} replicas, but the first partition has {factor}"
-            ));
+            )
+            .into());
         }
 
         for (index, node) in replicas.iter().enumerate() {
             if is_active(*node).is_none() {
-                return Err(format!("there is no node {node}"));
+                return Err(format!("there is no node {node}").into());
             }
             if replicas[..index].contains(node) {
-                return Err(format!("node {node} is listed twice for one partition"));
+                return Err(format!("node {node} is listed twice for one partition").into());
             }
         }
 
         if !replicas.iter().any(|node| is_active(*node) == Some(true)) {
-            return Err(format!("none of the nodes {replicas:?} is active"));
+            return Err(format!("none of the nodes {replicas:?} is active").into());
         }
     }
     Ok(())

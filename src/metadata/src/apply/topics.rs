@@ -148,7 +148,7 @@ impl PendingImage<'_> {
                 .map(|broker| broker.state == BrokerState::Active)
         };
         let result = check_assignment(assignment, factor as usize, is_active);
-        result.err().map(refuse)
+        result.err().map(|error| refuse(error.to_string()))
     }
 
     /// The brokers on which replicas can be placed. As in Kafka, this includes brokers that are down. Otherwise, a topic

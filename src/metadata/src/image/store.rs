@@ -7,7 +7,7 @@ pub(crate) mod state;
 use std::sync::Arc;
 
 use quorate_types::words::nodes;
-use quorate_types::{NodeId, RaftIndex, TopicPartition};
+use quorate_types::{InvalidValue, NodeId, RaftIndex, TopicPartition};
 
 use crate::image::MetadataImage;
 use crate::image::store::ownership::DELETION_HOLD;
@@ -103,7 +103,7 @@ impl MetadataImage {
     ///
     /// # Errors
     /// A message that names the nodes that do not, and what to do about it.
-    pub fn check_store(&self) -> Result<(), String> {
+    pub fn check_store(&self) -> Result<(), InvalidValue> {
         let store = &self.store;
         let (mut configured, unconfigured): (Vec<NodeId>, Vec<NodeId>) = self
             .brokers
@@ -117,7 +117,7 @@ impl MetadataImage {
                 "no object store is configured on {}; start every node with `--store s3://BUCKET/PREFIX`, or with \
                  `--store DIRECTORY` for a directory that they all share",
                 nodes(unconfigured, "and")
-            ));
+            ).into());
         }
 
         // While the controller cannot write the marker, the nodes whose settings are right have no problem to report.
@@ -142,6 +142,6 @@ impl MetadataImage {
                 .problem
                 .as_deref()
                 .unwrap_or("it has not been written yet")
-        ))
+        ).into())
     }
 }

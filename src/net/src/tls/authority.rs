@@ -67,21 +67,18 @@ impl Authority {
     ///
     /// # Errors
     /// The crypto library fails to generate the key or the certificate.
-    pub fn generate(now: Timestamp) -> Result<(Self, IssuedCertificate), String> {
-        let generate = || {
-            let name = format!("Quorate CA {:08x}", rand::random::<u32>());
-            let mut parameters = parameters(&name, &[], now, AUTHORITY_LIFETIME)?;
-            parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-            parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    pub fn generate(now: Timestamp) -> Result<(Self, IssuedCertificate), rcgen::Error> {
+        let name = format!("Quorate CA {:08x}", rand::random::<u32>());
+        let mut parameters = parameters(&name, &[], now, AUTHORITY_LIFETIME)?;
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
-            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-            let certificate = IssuedCertificate {
-                certificate: parameters.self_signed(&key)?.pem(),
-                key: Secret::new(key.serialize_pem()),
-            };
-            Ok((Self(Issuer::new(parameters, key)), certificate))
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let certificate = IssuedCertificate {
+            certificate: parameters.self_signed(&key)?.pem(),
+            key: Secret::new(key.serialize_pem()),
         };
-        generate().map_err(|error: rcgen::Error| error.to_string())
+        Ok((Self(Issuer::new(parameters, key)), certificate))
     }
 
     /// Reads a CA's key, and finds its certificate in a file that may also contain other certificates.
@@ -112,30 +109,30 @@ impl Authority {
     ///
     /// # Errors
     /// A host or the domain is not ASCII.
-    pub fn issue(&self, request: &CertificateRequest<'_>) -> Result<IssuedCertificate, String> {
-        let issue = || {
-            let mut parameters = parameters(request.name, request.hosts, request.now, LIFETIME)?;
-            if let Some(uri) = role_uri(request.domain, request.role) {
-                parameters
-                    .subject_alt_names
-                    .push(SanType::URI(uri.try_into()?));
-            }
+    pub fn issue(
+        &self,
+        request: &CertificateRequest<'_>,
+    ) -> Result<IssuedCertificate, rcgen::Error> {
+        let mut parameters = parameters(request.name, request.hosts, request.now, LIFETIME)?;
+        if let Some(uri) = role_uri(request.domain, request.role) {
+            parameters
+                .subject_alt_names
+                .push(SanType::URI(uri.try_into()?));
+        }
 
-            parameters.is_ca = IsCa::ExplicitNoCa;
-            parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-            parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            if !request.hosts.is_empty() {
-                parameters
-                    .extended_key_usages
-                    .push(ExtendedKeyUsagePurpose::ServerAuth);
-            }
+        parameters.is_ca = IsCa::ExplicitNoCa;
+        parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !request.hosts.is_empty() {
+            parameters
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
 
-            let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-            Ok(IssuedCertificate {
-                certificate: parameters.signed_by(&key, &self.0)?.pem(),
-                key: Secret::new(key.serialize_pem()),
-            })
-        };
-        issue().map_err(|error: rcgen::Error| error.to_string())
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        Ok(IssuedCertificate {
+            certificate: parameters.signed_by(&key, &self.0)?.pem(),
+            key: Secret::new(key.serialize_pem()),
+        })
     }
 }

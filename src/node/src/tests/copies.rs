@@ -110,7 +110,7 @@ async fn a_sole_controller_on_a_restored_disk_decides_nothing() {
         let seen_before = seen();
         let original = start_some(controllers, controllers, root.path(), |_| {}).await;
         eventually("the controller has registered", async || {
-            original[0].broker.ready()?;
+            original[0].ready()?;
             (seen() > seen_before)
                 .then_some(())
                 .ok_or(format!("seen {}", seen()))
@@ -122,7 +122,7 @@ async fn a_sole_controller_on_a_restored_disk_decides_nothing() {
     let restored = start_some(controllers, controllers, backup_root.path(), |_| {}).await;
     for node in [&restored[0], &running[0]] {
         eventually("the older copy is reported", async || {
-            let why = node.broker.ready().err().unwrap_or_default();
+            let why = node.ready().err().unwrap_or_default();
             why.contains("older copy").then_some(()).ok_or(why)
         })
         .await;

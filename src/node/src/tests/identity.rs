@@ -25,7 +25,7 @@ async fn describe(at: &Endpoint) -> v1::DescribeClusterResponse {
 
 async fn wait_until_ready(nodes: &[Running]) {
     for node in nodes {
-        eventually("a node is ready", async || node.broker.ready()).await;
+        eventually("a node is ready", async || node.ready()).await;
     }
 }
 
@@ -115,7 +115,7 @@ async fn a_wiped_sole_controller_is_refused_and_both_sides_report_it() {
         (&wiped[0], controller_address),
         (&running[0], broker_address),
     ] {
-        let why = node.broker.ready().unwrap_err();
+        let why = node.ready().unwrap_err();
         assert!(why.contains("another cluster"), "{why}");
         let cluster = describe(address).await;
         assert!(cluster.outage.is_some());

@@ -69,7 +69,7 @@ fn change_the_snapshot_in(data: &Path) {
 
 async fn all_take_part(running: &[Running]) {
     for node in running {
-        eventually("a node takes part", || async { node.broker.ready() }).await;
+        eventually("a node takes part", || async { node.ready() }).await;
     }
 }
 

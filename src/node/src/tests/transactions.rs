@@ -154,7 +154,7 @@ async fn committed_readers_see_whole_transactions_once() {
     })
     .await;
     for node in &running {
-        eventually("a node is ready", async || node.broker.ready()).await;
+        eventually("a node is ready", async || node.ready()).await;
     }
     let nodes: Vec<Endpoint> = plan.iter().map(|node| node.1.clone()).collect();
     let client = Client::new(nodes.clone(), ClientOptions::default()).unwrap();

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use quorate_types::TopicName;
+use quorate_types::{InvalidValue, TopicName};
 
 /// `quorate dev`.
 #[derive(Debug, Args)]
@@ -69,17 +69,15 @@ pub struct DevTopic {
     pub partitions: u32,
 }
 
-fn parse_topic(text: &str) -> Result<DevTopic, String> {
+fn parse_topic(text: &str) -> Result<DevTopic, InvalidValue> {
     let Some((name, partitions)) = text.split_once(':') else {
-        return Err("expected a name and a number of partitions, such as orders:3".to_owned());
+        return Err("expected a name and a number of partitions, such as orders:3".into());
     };
 
-    let name = TopicName::new(name).map_err(|error| error.to_string())?;
+    let name = TopicName::new(name)?;
     match partitions.parse() {
         Ok(partitions @ 1..) => Ok(DevTopic { name, partitions }),
-        _ => Err(format!(
-            "the number of partitions must be 1 or more, as in {name}:3"
-        )),
+        _ => Err(format!("the number of partitions must be 1 or more, as in {name}:3").into()),
     }
 }
 

@@ -146,9 +146,8 @@ impl QuorumHandle {
     ///
     /// # Errors
     /// The reason for the rejection. The check also fails if this node has no cluster yet.
-    pub fn check_cluster(&self, caller: NodeId, cluster: ClusterId) -> Result<(), String> {
-        let result = self.core.peers.require_same_cluster(caller, Some(cluster));
-        result.map_err(|refusal| refusal.message().to_owned())
+    pub fn check_cluster(&self, caller: NodeId, cluster: ClusterId) -> Result<(), Status> {
+        self.core.peers.require_same_cluster(caller, Some(cluster))
     }
 
     /// The recent conflicts with duplicate processes and other clusters, sorted by kind. There are at most 64 of each kind.

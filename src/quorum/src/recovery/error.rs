@@ -79,7 +79,7 @@ pub enum RecoverError {
         /// Its internal address.
         address: Endpoint,
         /// The error of the call.
-        why: String,
+        why: std::io::Error,
     },
     /// Another node has already formed a new quorum for this cluster.
     #[error("node {node} at {address} already belongs to a recovery of this cluster")]
@@ -95,7 +95,7 @@ pub enum RecoverError {
         /// The address that was called.
         address: Endpoint,
         /// The error of the call.
-        why: String,
+        why: std::io::Error,
     },
     /// The node to join belongs to no cluster, or to the same one, which has not been recovered.
     #[error("the node at {0} does not belong to a recovered cluster")]

@@ -43,36 +43,40 @@ fn former_name(directory: &StoppedDirectory) -> String {
 }
 
 /// Reads the metadata of the directory's cluster, or explains why there is none that can be used.
-pub(crate) fn read(directory: &StoppedDirectory) -> Result<NodeMetadata, String> {
+pub(crate) fn read(directory: &StoppedDirectory) -> io::Result<NodeMetadata> {
     read_folder(directory, CURRENT)
         .or_else(|why| read_folder(directory, &former_name(directory)).map_err(|_| why))
 }
 
-fn read_folder(directory: &StoppedDirectory, name: &str) -> Result<NodeMetadata, String> {
+fn read_folder(directory: &StoppedDirectory, name: &str) -> io::Result<NodeMetadata> {
     let root = directory.root();
     let path = root.join(name);
     if !path.is_dir() {
-        return Err(format!("{} is missing", path.display()));
+        return Err(io::Error::other(format!("{} is missing", path.display())));
     }
 
     // A container may have no writable directory except its data directory.
     let mut findings = Findings::new(root);
     let copy = MetadataCopy::open_folder(&path, &std::env::temp_dir(), &mut findings)
         .or_else(|_| MetadataCopy::open_folder(&path, root, &mut findings))
-        .map_err(|error| error.to_string())?;
+        .map_err(io::Error::other)?;
 
     let mut findings = findings.into_list().into_iter();
     if let Some(damage) = findings.find(|finding| finding.severity == Severity::Corruption) {
-        return Err(format!("{}: {}", damage.file.display(), damage.description));
+        return Err(io::Error::other(format!(
+            "{}: {}",
+            damage.file.display(),
+            damage.description
+        )));
     }
 
-    let metadata = copy.apply_whole_log().map_err(|error| error.to_string())?;
+    let metadata = copy.apply_whole_log().map_err(io::Error::other)?;
     match (directory.cluster_id(), metadata.image.cluster_id()) {
-        (_, None) => Err(format!("{} is empty", path.display())),
-        (Some(ours), Some(theirs)) if ours != theirs => Err(format!(
+        (_, None) => Err(io::Error::other(format!("{} is empty", path.display()))),
+        (Some(ours), Some(theirs)) if ours != theirs => Err(io::Error::other(format!(
             "{} belongs to cluster {theirs} instead of {ours}",
             path.display()
-        )),
+        ))),
         _ => Ok(metadata),
     }
 }

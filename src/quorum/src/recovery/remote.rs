@@ -1,6 +1,7 @@
 //! The calls that a recovery makes to other nodes, with the stopped node's certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -29,14 +30,14 @@ pub(crate) type OldAddresses = BTreeMap<Endpoint, Option<NodeId>>;
 pub(crate) struct Remote(Connector);
 
 /// The most specific cause of a failed call. tonic's own message is often only "transport error".
-fn cause_of(status: &Status) -> String {
+fn cause_of(status: &Status) -> io::Error {
     let mut cause = status.message().to_owned();
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
         cause = error.to_string();
         source = error.source();
     }
-    cause
+    io::Error::other(cause)
 }
 
 impl Remote {
@@ -69,7 +70,7 @@ impl Remote {
     }
 
     /// Asks the node at `address` for its identity. The request names no cluster, so it causes no conflict there.
-    pub(crate) async fn identify(&self, address: &Endpoint) -> Result<Identity, String> {
+    pub(crate) async fn identify(&self, address: &Endpoint) -> io::Result<Identity> {
         let call = async {
             let request = proto::IdentifyRequest::default();
             let reply = self.client(address)?.identify(request).await?;
@@ -144,10 +145,7 @@ impl Remote {
     }
 
     /// Fetches the newest snapshot of the node at `address`.
-    pub(crate) async fn fetch_snapshot(
-        &self,
-        address: &Endpoint,
-    ) -> Result<StoredSnapshot, String> {
+    pub(crate) async fn fetch_snapshot(&self, address: &Endpoint) -> io::Result<StoredSnapshot> {
         let download = async {
             let mut client = self.client(address)?;
             let call = client.fetch_snapshot(proto::FetchSnapshotRequest {});
@@ -164,6 +162,6 @@ impl Remote {
         };
 
         let file = download.await.map_err(|status| cause_of(&status))?;
-        StoredSnapshot::parse(&file).map_err(|error| error.to_string())
+        StoredSnapshot::parse(&file)
     }
 }

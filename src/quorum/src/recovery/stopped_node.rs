@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -77,7 +78,7 @@ pub struct StoppedNode {
     /// `None` if no node has ever started on the directory.
     directory: Option<StoppedDirectory>,
     /// The node's metadata, or the reason why it cannot be used.
-    metadata: Result<NodeMetadata, String>,
+    metadata: io::Result<NodeMetadata>,
 }
 
 impl StoppedNode {
@@ -89,7 +90,7 @@ impl StoppedNode {
         let directory = StoppedDirectory::open(&config.data_dir, config.node)?;
         let metadata = match &directory {
             Some(directory) => files::read(directory),
-            None => Err("the data directory is empty".to_owned()),
+            None => Err(io::Error::other("the data directory is empty")),
         };
         Ok(Self {
             config,
@@ -106,7 +107,7 @@ impl StoppedNode {
         self.cluster()
             .ok_or_else(|| RecoverError::NoCluster(self.config.data_dir.clone()))?;
         let metadata = self.metadata.as_ref();
-        metadata.map_err(|why| RecoverError::Metadata(why.clone()))
+        metadata.map_err(|error| RecoverError::Metadata(error.to_string()))
     }
 
     fn own_image(&self) -> Option<&MetadataImage> {
@@ -323,7 +324,7 @@ impl StoppedNode {
 
         let snapshot = remote.fetch_snapshot(&address).await.map_err(unreachable)?;
         let image = MetadataImage::decode(&snapshot.image)
-            .map_err(|error| unreachable(error.to_string()))?;
+            .map_err(|error| unreachable(io::Error::other(error)))?;
         let former = image.former_cluster(ours).ok_or(foreign)?;
         if let Some(own_image) = self.own_image()
             && own_image.applied() > former.last_entry

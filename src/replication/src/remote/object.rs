@@ -29,15 +29,38 @@ pub fn path_checksum(path: &str) -> u64 {
     crc_fast::checksum(crc_fast::CrcAlgorithm::Crc64Nvme, path.as_bytes())
 }
 
+/// Why an object cannot be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ObjectDefect {
+    /// The object ends inside its head or its index.
+    #[error("it ends inside its {0}")]
+    Truncated(&'static str),
+    /// The head or the index is corrupt.
+    #[error("the CRC of its {0} is wrong")]
+    Checksum(&'static str),
+    /// The magic number is wrong.
+    #[error("it has an unknown format")]
+    UnknownFormat,
+    /// The index contradicts the head.
+    #[error("its blocks do not cover its offsets")]
+    MissingBlocks,
+    /// The object ends inside the block that starts at this offset.
+    #[error("it ends before the end of the block at offset {0}")]
+    TruncatedBlock(Offset),
+    /// The block that starts at this offset is corrupt.
+    #[error("the CRC of the block at offset {0} is wrong")]
+    BlockChecksum(Offset),
+}
+
 /// Takes `len` bytes that end with their CRC from the start of `bytes`, and returns them without it.
-fn checked<'a>(bytes: &'a [u8], len: usize, part: &str) -> Result<&'a [u8], String> {
+fn checked<'a>(bytes: &'a [u8], len: usize, part: &'static str) -> Result<&'a [u8], ObjectDefect> {
     let framed = bytes
         .get(..len)
         .and_then(|bytes| bytes.split_last_chunk::<CRC_LEN>());
     match framed {
-        None => Err(format!("it ends inside its {part}")),
+        None => Err(ObjectDefect::Truncated(part)),
         Some((body, stored)) if crc(body) == u32::from_be_bytes(*stored) => Ok(body),
-        Some(_) => Err(format!("the CRC of its {part} is wrong")),
+        Some(_) => Err(ObjectDefect::Checksum(part)),
     }
 }
 
@@ -122,12 +145,12 @@ impl ObjectHead {
     /// Decodes the head from the first bytes of an object.
     ///
     /// # Errors
-    /// A description of the defect.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// [`ObjectDefect`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, ObjectDefect> {
         let body = checked(bytes, Self::LEN, "head")?;
         let mut body = body
             .strip_prefix(OBJECT_MAGIC)
-            .ok_or("it has an unknown format")?;
+            .ok_or(ObjectDefect::UnknownFormat)?;
 
         let plan = ObjectPlan {
             number: body.get_u64(),
@@ -179,16 +202,14 @@ impl BlockEntry {
     /// Checks that `bytes` are this block.
     ///
     /// # Errors
-    /// A description of the defect.
-    pub fn check(&self, bytes: &[u8]) -> Result<(), String> {
+    /// [`ObjectDefect`].
+    pub fn check(&self, bytes: &[u8]) -> Result<(), ObjectDefect> {
         let first = self.offsets.start;
         if bytes.len() != self.size() {
-            return Err(format!(
-                "it ends before the end of the block at offset {first}"
-            ));
+            return Err(ObjectDefect::TruncatedBlock(first));
         }
         if crc(bytes) != self.crc {
-            return Err(format!("the CRC of the block at offset {first} is wrong"));
+            return Err(ObjectDefect::BlockChecksum(first));
         }
         Ok(())
     }
@@ -209,8 +230,8 @@ impl ObjectIndex {
     /// Decodes the head and the index from the first [`ObjectHead::index_end`] bytes of an object.
     ///
     /// # Errors
-    /// A description of the defect.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// [`ObjectDefect`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, ObjectDefect> {
         let head = ObjectHead::decode(bytes)?;
         // The CRC also covers the head, so that the two cannot come from different versions of the object.
         let mut body = &checked(bytes, head.index_end(), "index")?[ObjectHead::LEN..];
@@ -230,7 +251,7 @@ impl ObjectIndex {
             blocks.push(block);
         }
         if offset != head.plan.after.end || blocks.is_empty() {
-            return Err("its blocks do not cover its offsets".to_owned());
+            return Err(ObjectDefect::MissingBlocks);
         }
 
         let aborted = (0..head.aborted_count).map(|_| AbortedTransaction {

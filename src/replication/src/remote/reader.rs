@@ -97,8 +97,9 @@ pub struct RemoteReader<'a, S> {
 }
 
 impl<S: ObjectStore> RemoteReader<'_, S> {
-    fn damaged(&self, number: u64, reason: String) -> StoreError {
+    fn damaged(&self, number: u64, reason: impl ToString) -> StoreError {
         let path = self.log.path(self.partition, number);
+        let reason = reason.to_string();
         StoreError::Damaged { path, reason }
     }
 
@@ -140,7 +141,7 @@ impl<S: ObjectStore> RemoteReader<'_, S> {
                 "another cluster has written it".to_owned()
             }
             Ok(head) => return Ok(head),
-            Err(reason) => reason,
+            Err(defect) => defect.to_string(),
         };
         self.store.forget(&path);
         Err(StoreError::Damaged { path, reason })

@@ -124,8 +124,10 @@ impl<S: ObjectStore> LogSearch<'_, S> {
     /// Reads the head of the object with this path. `None` if another cluster has written it.
     async fn own_head(&self, path: String) -> Result<Option<ObjectHead>, StoreError> {
         let bytes = self.store.get(&path, 0..ObjectHead::LEN as u64).await?;
-        let head =
-            ObjectHead::decode(&bytes).map_err(|reason| StoreError::Damaged { path, reason })?;
+        let head = ObjectHead::decode(&bytes).map_err(|defect| StoreError::Damaged {
+            path,
+            reason: defect.to_string(),
+        })?;
         Ok(self.writers.contains(head.plan.writer).then_some(head))
     }
 

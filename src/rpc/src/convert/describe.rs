@@ -1,5 +1,7 @@
 //! Converts metadata and node reports to the descriptions of the gRPC API, and back.
 
+use std::error::Error;
+
 use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
 use quorate_config::{EffectiveSetting, SettingSource, SettingValue};
@@ -16,8 +18,8 @@ use quorate_metadata::{
 use quorate_proto::v1;
 use quorate_quorum::{QuorumDescription, QuorumMember, RaftId};
 use quorate_types::{
-    GroupId, LeaderEpoch, NodeId, Offset, PartitionId, RaftIndex, Term, Timestamp, TopicId,
-    TopicPartition,
+    GroupId, LeaderEpoch, NegativeNumber, NodeId, Offset, PartitionId, RaftIndex, Term, Timestamp,
+    TopicId, TopicPartition,
 };
 use quorate_wire::endpoint_to_proto;
 
@@ -121,8 +123,8 @@ pub(crate) fn log(log: &LogDescription) -> v1::PartitionLog {
 }
 
 /// The inverse of [`log`], for another node's response.
-pub(crate) fn log_from_proto(log: &v1::PartitionLog) -> Result<LogDescription, String> {
-    let offset = |number| Offset::from_signed(number).map_err(|error| error.to_string());
+pub(crate) fn log_from_proto(log: &v1::PartitionLog) -> Result<LogDescription, NegativeNumber> {
+    let offset = Offset::from_signed;
     Ok(LogDescription {
         log_start: offset(log.log_start_offset)?,
         high_watermark: offset(log.high_watermark)?,
@@ -399,25 +401,23 @@ pub(crate) fn quorum(description: &QuorumDescription) -> v1::QuorumDescription {
 /// The inverse of [`quorum`], for another node's response.
 ///
 /// # Errors
-/// A description of the field that is invalid.
+/// A number is negative, or a directory ID is invalid.
 pub(crate) fn quorum_from_proto(
     description: v1::QuorumDescription,
-) -> Result<QuorumDescription, String> {
-    fn index(number: i64) -> Result<RaftIndex, String> {
-        RaftIndex::from_signed(number).map_err(|error| error.to_string())
-    }
-    let member = |member: v1::QuorumMember| -> Result<QuorumMember, String> {
+) -> Result<QuorumDescription, Box<dyn Error>> {
+    let index = RaftIndex::from_signed;
+    let member = |member: v1::QuorumMember| -> Result<QuorumMember, Box<dyn Error>> {
         let directory = member.directory_id.parse();
         Ok(QuorumMember {
             id: RaftId {
                 node: NodeId::new(member.node_id),
-                directory: directory.map_err(|_| "a directory id is invalid".to_owned())?,
+                directory: directory.map_err(|_| "a directory id is invalid")?,
             },
             address: member.address,
             matched: member.matched_index.map(index).transpose()?,
         })
     };
-    let members = |members: Vec<v1::QuorumMember>| -> Result<Vec<QuorumMember>, String> {
+    let members = |members: Vec<v1::QuorumMember>| -> Result<Vec<QuorumMember>, Box<dyn Error>> {
         members.into_iter().map(member).collect()
     };
 
@@ -426,7 +426,7 @@ pub(crate) fn quorum_from_proto(
     let leader = voters
         .iter()
         .find(|voter| Some(voter.id.node) == leader_node);
-    let term = Term::from_signed(description.term).map_err(|error| error.to_string())?;
+    let term = Term::from_signed(description.term)?;
 
     Ok(QuorumDescription {
         term,

@@ -171,7 +171,7 @@ impl Cluster for GrpcServices {
             topics: topics.collect(),
             node_id: self.me().get(),
             feature_level: image.feature_level(),
-            not_ready: self.insight().ready().err(),
+            not_ready: self.insight().ready().err().map(|error| error.to_string()),
             warnings: shared.iter().map(ToString::to_string).collect(),
             findings: findings.collect(),
             failure_detection: failure_detection.unwrap_or_default(),
@@ -353,7 +353,8 @@ impl Cluster for GrpcServices {
             return Err(error_status(ErrorCode::InvalidRequest, why));
         };
         let result = control(request.get_ref().level.as_deref());
-        let level = result.map_err(|why| error_status(ErrorCode::InvalidConfig, why))?;
+        let level =
+            result.map_err(|error| error_status(ErrorCode::InvalidConfig, error.to_string()))?;
         Ok(Response::new(v1::LogLevelResponse {
             node_id: self.me().get(),
             level,

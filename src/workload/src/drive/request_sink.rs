@@ -40,7 +40,7 @@ pub(crate) struct RequestOptions {
 }
 
 /// The requests that await a response, by request ID. It is `None` once the stream has broken.
-type PendingRequests = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Result<(), String>>>>>>;
+type PendingRequests = Arc<Mutex<Option<HashMap<u64, oneshot::Sender<Result<(), ClientError>>>>>>;
 
 struct Stream {
     outgoing: mpsc::Sender<v1::ProduceStreamRequest>,
@@ -131,7 +131,7 @@ impl RequestSink {
 }
 
 impl Sink for RequestSink {
-    type Delivery = oneshot::Receiver<Result<(), String>>;
+    type Delivery = oneshot::Receiver<Result<(), ClientError>>;
 
     fn next_queue(&mut self) -> usize {
         let request_count = usize::try_from(self.next_id).unwrap_or(0);
@@ -183,10 +183,10 @@ impl Sink for RequestSink {
     }
 }
 
-impl PendingDelivery for oneshot::Receiver<Result<(), String>> {
+impl PendingDelivery for oneshot::Receiver<Result<(), ClientError>> {
     async fn wait(self) -> Result<(), ClientError> {
         match self.await {
-            Ok(result) => result.map_err(ClientError::Connection),
+            Ok(result) => result,
             Err(_) => Err(ClientError::Connection("the stream was interrupted".into())),
         }
     }
@@ -215,8 +215,11 @@ async fn receive_responses(
     while let Ok(Some(response)) = responses.message().await {
         let result = match response.result {
             Some(StreamResult::Response(_)) => Ok(()),
-            Some(StreamResult::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
-            None => Err("the response is empty".to_owned()),
+            Some(StreamResult::Error(error)) => Err(ClientError::Connection(format!(
+                "{}: {}",
+                error.reason, error.message
+            ))),
+            None => Err(ClientError::Connection("the response is empty".into())),
         };
 
         let delivery = pending

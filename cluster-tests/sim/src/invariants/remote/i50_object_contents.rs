@@ -104,7 +104,7 @@ pub(crate) fn check_object(
     let content = store
         .object(path)
         .ok_or_else(|| in_object("it is missing".to_owned()))?;
-    let index = ObjectIndex::decode(content).map_err(in_object)?;
+    let index = ObjectIndex::decode(content).map_err(|defect| in_object(defect.to_string()))?;
     if index.head.plan.range() != *range {
         return Err(in_object(format!(
             "its head has {:?}",

@@ -6,13 +6,13 @@ use axum::body::Bytes;
 use axum::extract::{Extension, Path};
 use axum::response::{IntoResponse, Redirect, Response};
 use quorate_auth::{Operation, Resource};
-use quorate_types::words::sentence;
 use quorate_types::{NodeId, RequestError, TopicName};
 use tokio::time::sleep;
 
 use crate::actions::refusal;
 use crate::address::PageUrl;
 use crate::console::Console;
+use crate::form::FormError;
 use crate::format::error_sentence;
 
 /// The delay before this node is killed or paused, which lets the response reach the browser first.
@@ -40,12 +40,13 @@ async fn authorize(console: &Console, action: &str, form: &PageUrl) -> Result<()
 }
 
 /// Performs an action, and returns the URL to redirect to.
-async fn perform(console: &Console, action: &str, form: &PageUrl) -> Result<String, String> {
+async fn perform(console: &Console, action: &str, form: &PageUrl) -> Result<String, FormError> {
     let failover = console.failover();
     match action {
         "write" => {
             let name = form.get("topic").unwrap_or_default();
-            let topic = TopicName::new(name).map_err(|error| error.to_string())?;
+            let topic =
+                TopicName::new(name).map_err(|error| FormError::from(&*error.to_string()))?;
             failover
                 .start_writing(
                     console.caller(),
@@ -80,7 +81,7 @@ async fn perform(console: &Console, action: &str, form: &PageUrl) -> Result<Stri
             let other = console.other_nodes().into_iter().next();
             return Ok(other.unwrap_or_default() + PAGE);
         }
-        _ => return Err("there is no such action".to_owned()),
+        _ => return Err("there is no such action".into()),
     }
     Ok(PAGE.to_owned())
 }
@@ -98,6 +99,6 @@ pub(crate) async fn act(
 
     match perform(&console, &action, &form).await {
         Ok(next) => Redirect::to(&next).into_response(),
-        Err(reason) => refusal(&console, &sentence(&reason), PAGE),
+        Err(error) => refusal(&console, &error.reason, PAGE),
     }
 }

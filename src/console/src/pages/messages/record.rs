@@ -12,7 +12,7 @@ use quorate_types::{Offset, PartitionId};
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::format::{size, time};
-use crate::records::{pick, read_batch};
+use crate::records::{ReadError, pick, read_batch};
 use crate::search::preview;
 
 /// The maximum number of bytes of a value that are shown.
@@ -38,7 +38,7 @@ pub(crate) async fn read(
     topic: &Topic,
     number: PartitionId,
     offset: Offset,
-) -> Result<Option<Record>, String> {
+) -> Result<Option<Record>, ReadError> {
     let caller = console.caller();
     let Ok(partition) = caller.topics().find_cached_partition(topic.clone(), number) else {
         return Ok(None);

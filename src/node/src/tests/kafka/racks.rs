@@ -55,7 +55,7 @@ impl Racks {
         };
 
         for node in &racks.running {
-            eventually("the node is ready", async || node.broker.ready()).await;
+            eventually("the node is ready", async || node.ready()).await;
         }
         let mut leader = racks.connect(1).await;
         create_topic(&mut leader, &[1, 2, 3]).await;
@@ -318,7 +318,7 @@ async fn a_follower_stops_at_open_transactions_lists_aborted_ones_and_applies_qu
 async fn a_follower_serves_only_clients_that_may_read_the_topic() {
     let node = SecureNode::start_cluster(3).await;
     for running in &node.running {
-        eventually("the node is ready", async || running.broker.ready()).await;
+        eventually("the node is ready", async || running.ready()).await;
     }
     node.create_user("app", false).await;
     let mut root = node.connect_as("root").await;

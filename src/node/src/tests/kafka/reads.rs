@@ -183,7 +183,7 @@ async fn responses_have_the_epochs_and_watermarks_that_kafka_sends() {
     write_record().await;
     stop(running).await;
     let running = start().await;
-    eventually("the node is ready", async || running[0].broker.ready()).await;
+    eventually("the node is ready", async || running[0].ready()).await;
     write_record().await;
 
     let mut client = KafkaClient::connect(&at).await;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_types::InvalidValue;
 use quorate_types::parse_duration as duration;
 
 use crate::commands::produce::args::{AcksArg, CompressionArg};
@@ -385,25 +386,25 @@ pub struct FailoverBench {
 }
 
 /// Parses a rate in records per second.
-fn rate(text: &str) -> Result<f64, String> {
+fn rate(text: &str) -> Result<f64, InvalidValue> {
     match text.parse() {
         Ok(rate) if (0.001..=1e8).contains(&rate) => Ok(rate),
-        _ => Err("must be a rate between 0.001 and 100000000 per second".to_owned()),
+        _ => Err("must be a rate between 0.001 and 100000000 per second".into()),
     }
 }
 
 /// Parses a duration above 0 and up to [`MAX_DURATION`].
-fn run_duration(text: &str) -> Result<Duration, String> {
+fn run_duration(text: &str) -> Result<Duration, InvalidValue> {
     match duration_or_zero(text)? {
-        Duration::ZERO => Err("must be more than 0s".to_owned()),
+        Duration::ZERO => Err("must be more than 0s".into()),
         duration => Ok(duration),
     }
 }
 
 /// Parses a duration up to [`MAX_DURATION`], which may be 0.
-fn duration_or_zero(text: &str) -> Result<Duration, String> {
+fn duration_or_zero(text: &str) -> Result<Duration, InvalidValue> {
     match duration(text)? {
-        duration if duration > MAX_DURATION => Err("must be at most 24h".to_owned()),
+        duration if duration > MAX_DURATION => Err("must be at most 24h".into()),
         duration => Ok(duration),
     }
 }

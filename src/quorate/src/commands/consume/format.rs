@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use quorate_client::{ConsumerRecords, QueueRecord};
 use quorate_record::Record;
 use quorate_record::record_as_json;
-use quorate_types::Offset;
+use quorate_types::{InvalidValue, Offset};
 
 /// The format in which records are printed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ struct PrintedRecord<'a> {
 
 impl Format {
     /// Parses `json`, `raw` or a template. A template prints the text `null` in place of a null key or value.
-    pub(crate) fn parse(text: &str, null: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str, null: &str) -> Result<Self, InvalidValue> {
         match text {
             "json" => return Ok(Self::Json),
             "raw" => return Ok(Self::Raw),
@@ -74,14 +74,15 @@ impl Format {
                         return Err(format!(
                             "\\{} is not a valid escape sequence; use \\t, \\n or \\\\",
                             other.unwrap_or(' ')
-                        ));
+                        )
+                        .into());
                     }
                 }),
                 '{' | '}' if chars.peek() == Some(&next) => {
                     chars.next();
                     literal.push(next);
                 }
-                '}' => return Err("unmatched }; write }} for a literal }".to_owned()),
+                '}' => return Err("unmatched }; write }} for a literal }".into()),
                 '{' => {
                     let mut name = String::new();
                     loop {
@@ -91,7 +92,8 @@ impl Format {
                             None => {
                                 return Err(format!(
                                     "{{{name} is not closed; write {{{{ for a literal {{"
-                                ));
+                                )
+                                .into());
                             }
                         }
                     }
@@ -247,7 +249,7 @@ fn kcat_field(letter: char) -> Option<&'static str> {
     })
 }
 
-fn field(name: &str) -> Result<Field, String> {
+fn field(name: &str) -> Result<Field, InvalidValue> {
     Ok(match name {
         "topic" => Field::Topic,
         "partition" => Field::Partition,
@@ -261,7 +263,8 @@ fn field(name: &str) -> Result<Field, String> {
         _ => {
             return Err(format!(
                 "{{{name}}} is not a field; see `quorate consume --help` for the list of fields"
-            ));
+            )
+            .into());
         }
     })
 }
@@ -340,7 +343,7 @@ mod tests {
         assert!(Format::parse("{nothing}", "").is_err());
         assert!(Format::parse("\\x", "").is_err());
         for (wrong, says) in [("{value", "not closed"), ("{value}}", "unmatched }")] {
-            let why = Format::parse(wrong, "").unwrap_err();
+            let why = Format::parse(wrong, "").unwrap_err().to_string();
             assert!(why.contains(says), "{wrong}: {why}");
         }
     }

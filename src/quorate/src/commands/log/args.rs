@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_types::InvalidValue;
 
 use crate::parse::no_directory_flag;
 
@@ -78,13 +79,13 @@ pub struct VerifyArgs {
 }
 
 /// Parses `topic-3`.
-fn partition(text: &str) -> Result<(String, u32), String> {
+fn partition(text: &str) -> Result<(String, u32), InvalidValue> {
     let parts = text
         .rsplit_once('-')
         .and_then(|(topic, number)| Some((topic.to_owned(), number.parse().ok()?)));
     parts
         .filter(|(topic, _)| !topic.is_empty())
-        .ok_or_else(|| "must be a topic name and a partition number, such as orders-0".to_owned())
+        .ok_or_else(|| "must be a topic name and a partition number, such as orders-0".into())
 }
 
 #[cfg(test)]

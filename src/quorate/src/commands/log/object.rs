@@ -49,10 +49,10 @@ impl ObjectFile {
 
     /// Decodes the head and the index. Without them, no block can be checked.
     pub(super) fn index(&self) -> Result<ObjectIndex, ObjectDamage> {
-        ObjectIndex::decode(&self.0).map_err(|what| ObjectDamage {
+        ObjectIndex::decode(&self.0).map_err(|defect| ObjectDamage {
             bytes: 0..self.size(),
             offset: None,
-            what,
+            what: defect.to_string(),
         })
     }
 
@@ -66,7 +66,9 @@ impl ObjectFile {
         let within_file = |position: u64| position.min(self.size()) as usize;
         let bytes = &self.0[within_file(block.bytes.start)..within_file(block.bytes.end)];
 
-        block.check(bytes).map_err(damage)?;
+        block
+            .check(bytes)
+            .map_err(|defect| damage(defect.to_string()))?;
         Batch::split(bytes.to_vec().into()).map_err(|error| damage(error.to_string()))
     }
 

@@ -2,7 +2,7 @@
 
 use quorate_client::ProducerRecord;
 pub(crate) use quorate_record::InputRecord;
-use quorate_types::PartitionId;
+use quorate_types::{InvalidValue, PartitionId};
 
 /// An input record that the client can send.
 pub(crate) trait ToRecord {
@@ -26,16 +26,16 @@ impl ToRecord for InputRecord {
 ///
 /// # Errors
 /// The message names the invalid field.
-pub(crate) fn from_json(line: &[u8]) -> Result<InputRecord, String> {
+pub(crate) fn from_json(line: &[u8]) -> Result<InputRecord, InvalidValue> {
     serde_json::from_slice(line).map_err(|error| {
         // The caller adds the line's number in the input.
         let message = error
             .to_string()
             .replace(" at line 1 column ", " at column ");
         if error.is_data() {
-            message
+            message.into()
         } else {
-            format!("not a JSON object: {message}")
+            format!("not a JSON object: {message}").into()
         }
     })
 }

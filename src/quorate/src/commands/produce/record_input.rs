@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, IsTerminal, Read};
 
+use quorate_types::InvalidValue;
 use tokio::sync::mpsc;
 
 use crate::commands::produce::args::{InputFormat, ProduceArgs};
@@ -28,11 +29,11 @@ pub(crate) enum InputError {
     /// No topic accepts a record of that size.
     TooLarge,
     /// The line does not have the format that the flags specify.
-    Malformed(String),
+    Malformed(InvalidValue),
 }
 
-impl From<String> for InputError {
-    fn from(reason: String) -> Self {
+impl From<InvalidValue> for InputError {
+    fn from(reason: InvalidValue) -> Self {
         Self::Malformed(reason)
     }
 }
@@ -57,7 +58,7 @@ pub(crate) fn decode(args: &ProduceArgs, line: Line) -> Result<InputRecord, Inpu
     }
 }
 
-fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, String> {
+fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, InvalidValue> {
     let mut key = None;
     if let Some(separator) = &args.key_separator {
         let position = memchr::memmem::find(&line, separator.as_bytes());

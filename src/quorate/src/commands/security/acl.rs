@@ -5,6 +5,7 @@ use quorate_auth::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
+use quorate_types::InvalidValue;
 use quorate_wire::{acl_to_proto, quota_entity_from_proto};
 use serde_json::json;
 
@@ -16,7 +17,7 @@ use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
 
 /// Expands the flags into ACLs: one for each pair of a resource and an operation that applies to it.
-fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
+fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, InvalidValue> {
     let name = args.user.strip_prefix("User:").unwrap_or(&args.user);
     let principal = Principal::in_acl(name).map_err(|error| error.message)?;
     let hosts: Hosts = args
@@ -84,7 +85,8 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, String> {
     {
         Some(unused) => Err(format!(
             "the operation {unused} does not apply to any of the specified resources"
-        )),
+        )
+        .into()),
         None => Ok(acls),
     }
 }

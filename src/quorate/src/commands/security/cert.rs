@@ -11,7 +11,7 @@ use quorate_net::tls::{
 };
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
-use quorate_types::Timestamp;
+use quorate_types::{InvalidValue, Timestamp};
 use serde_json::json;
 
 use crate::commands::security::args::{CertCommand, CertCreateArgs};
@@ -87,7 +87,7 @@ fn role_name(role: CertificateRole) -> &'static str {
     }
 }
 
-fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
+fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, InvalidValue> {
     let nodes = args.node.iter().map(|list| {
         let hosts: Vec<String> = list.split(',').map(|host| host.trim().to_owned()).collect();
         Holder {
@@ -119,7 +119,8 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
         if let Some(host) = holder.hosts.iter().find(|host| !is_host(host)) {
             return Err(format!(
                 "{host:?} is neither a host name nor an IP address; do not include a port"
-            ));
+            )
+            .into());
         }
 
         let name = &holder.name;
@@ -128,7 +129,8 @@ fn holders(args: &CertCreateArgs) -> Result<Vec<Holder>, String> {
             return Err(format!(
                 "{name:?} cannot be used as a directory name: it must be unique, must not \
                  contain a slash, and must not begin with a dot"
-            ));
+            )
+            .into());
         }
     }
     Ok(holders)
