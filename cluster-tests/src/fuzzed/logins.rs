@@ -13,7 +13,7 @@ const KEYS: &[u8] = br#"{"keys":[{"kty":"OKP","crv":"Ed25519","x":"11qYAYKxCrfVS
 /// Takes each line as each kind of message. Nobody has a password or a key here, so nothing may be accepted.
 pub fn logins(bytes: &[u8]) {
     let security = Security::default();
-    let nobody = Login::anonymous(Ipv4Addr::LOCALHOST.into(), true, true);
+    let nobody = Login::over_local_tls(Ipv4Addr::LOCALHOST.into());
     let keys = TokenKeys::parse(KEYS, None).expect("a good set of keys");
     let issuer = TokenIssuer {
         url: "https://login.test".to_owned(),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use cluster_tests::hostile::batch;
 use cluster_tests::queues::{Queue, Workers};
 use cluster_tests::{Cluster, MachineLock, acknowledged_after, eventually};
-use quorate_client::RecordHeader;
+use quorate_client::{Detail, RecordHeader};
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use quorate_proto::v1::list_offsets_request::Position;
@@ -185,7 +185,7 @@ async fn log_starts(cluster: &Cluster, topic: &str) -> Vec<i64> {
 /// Waits until the status has exactly these findings about clocks.
 async fn clock_findings(cluster: &Cluster, expected: &[&str]) {
     eventually("the findings about clocks", || async {
-        let status = cluster.client.describe_state(false).await;
+        let status = cluster.client.describe_state(Detail::Summary).await;
         let findings = status.map_err(|error| error.to_string())?.findings;
         let mut titles: Vec<_> = findings
             .into_iter()

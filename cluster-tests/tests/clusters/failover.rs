@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::{Cluster, acknowledged_after, by_tier, eventually};
+use quorate_client::Detail;
 use quorate_types::NodeId;
 use quorate_workload::{Writer, check, read_all};
 use serde_json::Value;
@@ -63,7 +64,9 @@ async fn pages(cluster: &Cluster) {
     created.unwrap();
     // The node that answers may not have heard of the topic yet.
     let described = eventually("the pages", || async {
-        client.describe_partitions("pages", None, true).await
+        client
+            .describe_partitions("pages", None, Detail::Full)
+            .await
     });
     let partitions = described.await.partitions;
     let numbers = partitions

@@ -20,7 +20,9 @@ use quorate_auth::{
     Acl, Mode, Operation, Pattern, Policy, Principal, Resource, ResourceType, ScramKeys,
     ScramMechanism, Secret,
 };
-use quorate_client::{Client, ClientOptions, Credentials, OffsetToCommit, ProducerRecord};
+use quorate_client::{
+    Client, ClientOptions, Credentials, LockoutCheck, OffsetToCommit, ProducerRecord,
+};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::{Offset, PartitionId};
@@ -146,7 +148,10 @@ async fn prepare(cluster: &DevCluster, admin: &Client, number: usize, rights: Ve
         fs::write(folder.join("login"), format!("{name}:{PASSWORD}")).unwrap();
         let granted = rights.iter().map(|right| grant(name, *right));
         let changes = granted.chain([new_user(name, PASSWORD)]);
-        admin.alter_security(changes, false).await.unwrap();
+        admin
+            .alter_security(changes, LockoutCheck::Enforce)
+            .await
+            .unwrap();
     }
     let replicas = cluster.addresses.len() as u32;
     let created = admin
@@ -187,7 +192,10 @@ async fn start(nodes: u16, sets: Vec<Vec<Right>>) -> (DevCluster, Vec<Actor>) {
         ..Policy::new(Mode::On)
     };
     let change = Change::SetPolicy(quorate_wire::policy_to_proto(policy));
-    admin.alter_security([change], true).await.unwrap();
+    admin
+        .alter_security([change], LockoutCheck::Skip)
+        .await
+        .unwrap();
     let all = [vec![], vec![]].into_iter().chain(sets).enumerate();
     let actors =
         join_all(all.map(|(number, rights)| prepare(&cluster, &admin, number, rights))).await;

@@ -17,7 +17,9 @@ use quorate_auth::{
     Acl, CertificateRole, Mode, Operation, Pattern, Policy, Principal, Resource, ResourceType,
     ScramKeys, ScramMechanism, Secret,
 };
-use quorate_client::{Client, ClientOptions, Credentials, OffsetToCommit, ProducerRecord};
+use quorate_client::{
+    Client, ClientOptions, Credentials, LockoutCheck, OffsetToCommit, ProducerRecord,
+};
 use quorate_config::{KafkaListener, NodeSettings};
 use quorate_net::tls::{Authority, CA_FILE, CERTIFICATE_FILE, CertificateRequest, KEY_FILE};
 use quorate_node::{Node, NodeError, NodeTools};
@@ -88,10 +90,13 @@ impl TestNode {
             ..Policy::new(Mode::On)
         });
         eventually("optional TLS", || {
-            admin.alter_security([Change::SetPolicy(policy)], true)
+            admin.alter_security([Change::SetPolicy(policy)], LockoutCheck::Skip)
         })
         .await;
-        admin.alter_security(users(), false).await.unwrap();
+        admin
+            .alter_security(users(), LockoutCheck::Enforce)
+            .await
+            .unwrap();
 
         let mut node = Self {
             grpc,

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use cluster_tests::{
     Cluster, MachineLock, buffer_bound, by_tier, ready, record_duration, record_figure, resident,
 };
+use quorate_client::EventRange;
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Start;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -219,7 +220,7 @@ async fn more_than_a_node_can_take_leaves_it_well() {
     );
     drop((open, reading));
 
-    let mut events = cluster.client.watch_events(false).await.unwrap();
+    let mut events = cluster.client.watch_events(EventRange::Past).await.unwrap();
     while let Some(event) = events.message().await.unwrap() {
         assert_ne!(event.kind, "broker-fenced", "{}", event.text);
     }

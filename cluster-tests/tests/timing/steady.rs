@@ -8,6 +8,7 @@ use std::time::Duration;
 use cluster_tests::{
     Cluster, GapStats, acknowledged_after, binary_under_test, by_tier, eventually, record_duration,
 };
+use quorate_client::EventRange;
 use quorate_proto::v1;
 use quorate_types::{Endpoint, NodeId, PartitionId};
 use quorate_workload::{SentRecord, Violation, Writer, WriterOptions, check, read_all};
@@ -111,7 +112,7 @@ pub async fn controller_first(cluster: &Cluster) -> Vec<NodeId> {
 
 /// The events that the cluster remembers: the last 10,000.
 pub async fn events(cluster: &Cluster) -> Vec<v1::ClusterEvent> {
-    let mut stream = cluster.client.watch_events(false).await.unwrap();
+    let mut stream = cluster.client.watch_events(EventRange::Past).await.unwrap();
     let mut events = Vec::new();
     while let Some(event) = stream.message().await.unwrap() {
         events.push(event);

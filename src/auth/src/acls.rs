@@ -79,34 +79,26 @@ impl Acls {
 
     /// Adds an ACL unless it exists.
     pub(crate) fn insert(&mut self, acl: &Acl) {
-        let is_present = true;
-        self.set(acl, is_present);
+        let principal = acl.principal.normalized().into_owned();
+        let kinds = self.by_principal.entry(principal).or_default();
+        let names = kinds.entry((acl.resource_type, acl.pattern)).or_default();
+        let list = names.entry(acl.name.clone()).or_default();
+        if let Err(index) = list.binary_search(acl) {
+            list.insert(index, acl.clone());
+            self.count += 1;
+        }
     }
 
     /// Removes an ACL if it exists.
     pub(crate) fn remove(&mut self, acl: &Acl) {
-        let is_present = false;
-        self.set(acl, is_present);
-    }
-
-    /// Adds an ACL if `is_present` is true, and removes it otherwise.
-    pub(crate) fn set(&mut self, acl: &Acl, is_present: bool) {
         let kind = (acl.resource_type, acl.pattern);
         let principal = acl.principal.normalized().into_owned();
         let kinds = self.by_principal.entry(principal.clone()).or_default();
         let names = kinds.entry(kind).or_default();
         let list = names.entry(acl.name.clone()).or_default();
-
-        match list.binary_search(acl) {
-            Err(index) if is_present => {
-                list.insert(index, acl.clone());
-                self.count += 1;
-            }
-            Ok(index) if !is_present => {
-                list.remove(index);
-                self.count -= 1;
-            }
-            _ => {}
+        if let Ok(index) = list.binary_search(acl) {
+            list.remove(index);
+            self.count -= 1;
         }
 
         if list.is_empty() {
@@ -244,11 +236,11 @@ mod tests {
             topic in NAME,
         ) {
             let mut acls = Acls::from([&rules[..], &removed].concat());
-            removed.iter().for_each(|acl| acls.set(acl, false));
+            removed.iter().for_each(|acl| acls.remove(acl));
             let remaining: Vec<Acl> = rules.into_iter().filter(|acl| !removed.contains(acl)).collect();
             prop_assert_eq!(&acls, &Acls::from(remaining.clone()));
             prop_assert_eq!(acls.len(), acls.iter().count());
-            let connection = Login::anonymous([10, 0, 0, 1].into(), true, true);
+            let connection = Login::over_local_tls([10, 0, 0, 1].into());
             let alice = connection.named(Principal::new("alice").unwrap(), LoginMethod::None, None);
             for operation in ResourceType::Topic.operations() {
                 let verdict = acls.decide(&alice, *operation, Resource::topic(&topic));

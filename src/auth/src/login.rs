@@ -105,8 +105,8 @@ pub struct Login {
 }
 
 impl Login {
-    /// An unauthenticated caller.
-    pub fn anonymous(host: IpAddr, is_encrypted: bool, is_local_network: bool) -> Self {
+    /// An unauthenticated caller that counts as connected without TLS, and from a public address.
+    pub fn anonymous(host: IpAddr) -> Self {
         Self {
             principal: Principal::anonymous(),
             certificate_names: Arc::default(),
@@ -115,17 +115,24 @@ impl Login {
             expires_at: None,
             cookie_version: None,
             host,
-            is_encrypted,
-            is_local_network,
+            is_encrypted: false,
+            is_local_network: false,
             client_id: Arc::default(),
+        }
+    }
+
+    /// An unauthenticated caller that is connected with TLS from the local network.
+    pub fn over_local_tls(host: IpAddr) -> Self {
+        Self {
+            is_encrypted: true,
+            is_local_network: true,
+            ..Self::anonymous(host)
         }
     }
 
     /// A node that acts on its own behalf.
     pub fn node() -> Self {
-        let is_encrypted = true;
-        let is_nearby = true;
-        let local = Self::anonymous(Ipv4Addr::LOCALHOST.into(), is_encrypted, is_nearby);
+        let local = Self::over_local_tls(Ipv4Addr::LOCALHOST.into());
         local.named(Principal::node(), LoginMethod::Node, None)
     }
 
@@ -233,12 +240,10 @@ impl From<&Login> for AclIdentity {
 impl AclIdentity {
     /// A login to which the same ACLs apply. It never ends, and is never that of a super user.
     pub fn to_login(&self) -> Login {
-        let is_encrypted = true;
-        let is_nearby = true;
         Login {
             principal: self.principal.clone(),
             certificate_names: Arc::clone(&self.certificate_names),
-            ..Login::anonymous(self.host, is_encrypted, is_nearby)
+            ..Login::over_local_tls(self.host)
         }
     }
 }

@@ -411,7 +411,7 @@ mod tests {
         );
 
         for (host, expected) in [("::1", 1.0), ("10.0.0.7", 2.0)] {
-            let login = Login::anonymous(host.parse().unwrap(), true, true);
+            let login = Login::over_local_tls(host.parse().unwrap());
             let sharing = QuotaEntity::address(QuotaName::Named(host.into()));
             assert_eq!(quotas.find(&login, kind), Some((sharing, Rate(expected))));
         }

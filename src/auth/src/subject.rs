@@ -106,12 +106,8 @@ impl Subject {
     /// A form that does not depend on string encodings or on the order of attributes within a relative name. Values keep
     /// their case.
     pub fn normalized(&self) -> String {
-        let prefers_text = true;
         let names = self.0.iter().map(|name| {
-            let mut attributes: Vec<_> = name
-                .iter()
-                .map(|attribute| attribute.format(prefers_text))
-                .collect();
+            let mut attributes: Vec<_> = name.iter().map(Attribute::format).collect();
             attributes.sort();
             attributes.join("+")
         });
@@ -122,10 +118,7 @@ impl Subject {
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names = self.0.iter().map(|name| {
-            let attributes: Vec<_> = name
-                .iter()
-                .map(|attribute| attribute.format(attribute.der.is_empty()))
-                .collect();
+            let attributes: Vec<_> = name.iter().map(Attribute::format_like_java).collect();
             attributes.join("+")
         });
         f.write_str(&names.collect::<Vec<_>>().join(","))
@@ -159,19 +152,32 @@ impl Attribute {
         })
     }
 
-    /// Formats the attribute as `TYPE=VALUE`. Like Java, this writes the value in hexadecimal if its type has no
-    /// keyword, even if the value is a string. `prefers_text` writes such a value as text instead.
-    fn format(&self, prefers_text: bool) -> String {
-        let keyword = KEYWORDS.iter().find(|(_, oid)| *oid == self.oid);
-        let name = keyword.map_or(self.oid.as_str(), |(keyword, _)| keyword);
-
+    /// Formats the attribute as `TYPE=VALUE`, with the value in hexadecimal unless it is a string.
+    fn format(&self) -> String {
+        let name = self.keyword().unwrap_or(&self.oid);
         match &self.text {
-            Some(text) if keyword.is_some() || prefers_text => format!("{name}={}", escape(text)),
-            _ => {
-                let digits: Vec<_> = self.der.iter().map(|byte| format!("{byte:02x}")).collect();
-                format!("{name}=#{}", digits.concat())
-            }
+            Some(text) => format!("{name}={}", escape(text)),
+            None => self.format_encoded(name),
         }
+    }
+
+    /// Like [`Self::format`], but a string is in hexadecimal too if its type has no keyword.
+    fn format_like_java(&self) -> String {
+        if self.keyword().is_none() && !self.der.is_empty() {
+            self.format_encoded(&self.oid)
+        } else {
+            self.format()
+        }
+    }
+
+    fn format_encoded(&self, name: &str) -> String {
+        let digits: Vec<_> = self.der.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{name}=#{}", digits.concat())
+    }
+
+    fn keyword(&self) -> Option<&str> {
+        let entry = KEYWORDS.iter().find(|(_, oid)| *oid == self.oid);
+        entry.map(|(keyword, _)| *keyword)
     }
 }
 

@@ -62,14 +62,9 @@ impl Balancer<'_, '_> {
     }
 
     /// Moves the replica at `position` to the best broker. Does nothing if that broker has too many incoming moves or would
-    /// get too full. If `needs_own_rack` is set, it also does nothing if that broker shares a rack with another replica.
-    fn move_away(
-        &mut self,
-        partition_index: usize,
-        position: usize,
-        needs_own_rack: bool,
-        reason: MoveReason,
-    ) {
+    /// get too full. It also does nothing if that broker shares a rack with another replica, unless the move is
+    /// for disk space and this replica shares one already.
+    fn move_away(&mut self, partition_index: usize, position: usize, reason: MoveReason) {
         let layout = &mut *self.layout;
         let partition = &layout.partitions[partition_index];
         let others = without(&partition.target, position);
@@ -77,6 +72,9 @@ impl Balancer<'_, '_> {
             return;
         };
 
+        let from = partition.target[position];
+        let needs_own_rack =
+            reason == MoveReason::Racks || !layout.shares_rack(from, &partition.target);
         let destination = &layout.brokers[to];
         let is_acceptable = destination.incoming < MAX_INCOMING
             && !destination.is_too_full(partition.amounts[BYTES])
@@ -114,8 +112,7 @@ impl Balancer<'_, '_> {
             .collect();
 
         for (partition_index, position) in replicas {
-            let needs_own_rack = true;
-            self.move_away(partition_index, position, needs_own_rack, MoveReason::Racks);
+            self.move_away(partition_index, position, MoveReason::Racks);
         }
     }
 
@@ -145,13 +142,7 @@ impl Balancer<'_, '_> {
                 }
                 let target = &self.layout.partitions[partition_index].target;
                 if let Some(position) = target.iter().position(|member| *member == from) {
-                    let needs_own_rack = !self.layout.shares_rack(from, target);
-                    self.move_away(
-                        partition_index,
-                        position,
-                        needs_own_rack,
-                        MoveReason::Disk(node),
-                    );
+                    self.move_away(partition_index, position, MoveReason::Disk(node));
                 }
             }
         }

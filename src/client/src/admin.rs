@@ -3,7 +3,7 @@
 mod backup;
 mod deleted_topics;
 mod replicas;
-mod security;
+pub(crate) mod security;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -61,6 +61,24 @@ impl Resend {
             Self::Forbidden => false,
         }
     }
+}
+
+/// How much a description includes. Each method says what [`Detail::Full`] adds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Detail {
+    /// Only what is cheap to collect.
+    Summary,
+    /// Everything.
+    Full,
+}
+
+/// Which events [`Client::watch_events`] streams.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventRange {
+    /// The events that the node remembers.
+    Past,
+    /// Those, and then new ones as they happen.
+    PastAndFuture,
 }
 
 impl Client {
@@ -410,8 +428,8 @@ impl Client {
         response.topic.ok_or_else(missing_topic)
     }
 
-    /// Describes a topic's partitions in full, ordered by number, or only `partition` if that is set. `history` adds their
-    /// recent events. The pages of the result may come from different nodes; the fields about the responding node then
+    /// Describes a topic's partitions in full, ordered by number, or only `partition` if that is set. [`Detail::Full`] adds
+    /// their recent events. The pages of the result may come from different nodes; the fields about the responding node then
     /// describe the last one.
     ///
     /// # Errors
@@ -422,13 +440,13 @@ impl Client {
         &self,
         topic: &str,
         partition: Option<PartitionId>,
-        history: bool,
+        detail: Detail,
     ) -> Result<v1::DescribePartitionsResponse, ClientError> {
         let mut request = v1::DescribePartitionsRequest {
             topic: topic.to_owned(),
             partition: partition.map(PartitionId::to_signed),
             first_partition: 0,
-            history,
+            history: detail == Detail::Full,
         };
 
         let mut partitions = Vec::new();
@@ -470,9 +488,11 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let all_topics = true;
-        let state = false;
-        self.describe(all_topics, state).await
+        self.describe(v1::DescribeClusterRequest {
+            all_topics: true,
+            ..v1::DescribeClusterRequest::default()
+        })
+        .await
     }
 
     /// Describes the cluster without its topics, as one node sees it.
@@ -481,9 +501,7 @@ impl Client {
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_nodes(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let all_topics = false;
-        let state = false;
-        self.describe(all_topics, state).await
+        self.describe(v1::DescribeClusterRequest::default()).await
     }
 
     /// Makes exactly these 1, 3 or 5 nodes the voters of the metadata quorum, and returns the quorum after the change.
@@ -533,31 +551,27 @@ impl Client {
         .await
     }
 
-    /// Describes the cluster, including its current problems and the brokers' disks.
+    /// Describes the cluster, including its current problems and the brokers' disks. [`Detail::Full`] adds all topics.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn describe_state(
         &self,
-        all_topics: bool,
+        detail: Detail,
     ) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let state = true;
-        self.describe(all_topics, state).await
+        self.describe(v1::DescribeClusterRequest {
+            all_topics: detail == Detail::Full,
+            state: true,
+            ..v1::DescribeClusterRequest::default()
+        })
+        .await
     }
 
-    /// With `state`, the description includes the cluster's current problems and the brokers' disks.
     async fn describe(
         &self,
-        all_topics: bool,
-        state: bool,
+        request: v1::DescribeClusterRequest,
     ) -> Result<v1::DescribeClusterResponse, ClientError> {
-        let request = v1::DescribeClusterRequest {
-            all_topics,
-            state,
-            ..v1::DescribeClusterRequest::default()
-        };
-
         self.call(Resend::Allowed, |channel| {
             let message = request.clone();
             async move {
@@ -621,16 +635,16 @@ impl Client {
         .await
     }
 
-    /// Streams the elections, ISR changes and fencings that a node remembers, and with `follow`
-    /// also new ones.
+    /// Streams the elections, ISR changes and fencings of the cluster.
     ///
     /// # Errors
     /// [`ClientError::Unreachable`] or [`ClientError::Connection`] if no node answers.
     #[boxed]
     pub async fn watch_events(
         &self,
-        follow: bool,
+        range: EventRange,
     ) -> Result<Streaming<v1::ClusterEvent>, ClientError> {
+        let follow = range == EventRange::PastAndFuture;
         self.call(Resend::Allowed, |channel| async move {
             ClusterClient::new(channel)
                 .watch_events(v1::WatchEventsRequest { follow })

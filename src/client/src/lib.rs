@@ -102,6 +102,8 @@ mod transaction;
 mod waiting;
 mod worker;
 
+pub use admin::security::LockoutCheck;
+pub use admin::{Detail, EventRange};
 pub use append::{AppendError, AppendOptions, Appended};
 pub use client::{Client, ClientOptions};
 pub use consumer::Consumer;

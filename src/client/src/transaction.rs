@@ -13,7 +13,7 @@ use quorate_proto::v1::transactions_client::TransactionsClient;
 use quorate_record::{
     BatchBuilder, Compression, ProducerTag, StickyPartitioner, partition_for_key,
 };
-use quorate_types::{Sequence, TransactionKey};
+use quorate_types::{Decision, Sequence, TransactionKey};
 use quorate_wire::transaction_key_from_proto;
 use tokio::runtime::Handle;
 
@@ -171,13 +171,13 @@ impl Client {
     async fn end_transaction(
         &self,
         key: TransactionKey,
-        commit: bool,
+        decision: Decision,
         offsets: Option<v1::CommitOffsetsRequest>,
     ) -> Result<TransactionKey, ClientError> {
         let request = &v1::EndTransactionRequest {
             producer_id: key.id.to_signed(),
             producer_epoch: key.epoch.to_signed().into(),
-            commit,
+            commit: decision == Decision::Commit,
             offsets,
         };
 
@@ -374,8 +374,7 @@ impl<'a> Transaction<'a> {
             .map(ReturnedOffsets::to_request)
             .transpose()?;
 
-        let commit = true;
-        self.end(commit, offsets).await?;
+        self.end(Decision::Commit, offsets).await?;
         if let Some(offsets) = self.offsets.take() {
             offsets.on_committed();
         }
@@ -388,19 +387,18 @@ impl<'a> Transaction<'a> {
     /// [`ClientError`] if there is no response. The transaction never commits, but it blocks consumers until it times out.
     #[boxed('a)]
     pub async fn abort(mut self) -> Result<(), ClientError> {
-        let commit = false;
-        self.end(commit, None).await
+        self.end(Decision::Abort, None).await
     }
 
     async fn end(
         &mut self,
-        commit: bool,
+        decision: Decision,
         offsets: Option<v1::CommitOffsetsRequest>,
     ) -> Result<(), ClientError> {
         let next_key = self
             .producer
             .client
-            .end_transaction(self.key, commit, offsets)
+            .end_transaction(self.key, decision, offsets)
             .await?;
         self.producer.key = Some(next_key);
         self.producer.is_ready = true;
@@ -419,8 +417,7 @@ impl Drop for Transaction<'_> {
         if let Ok(runtime) = Handle::try_current() {
             let client = self.producer.client.clone();
             let key = self.key;
-            let commit = false;
-            runtime.spawn(async move { client.end_transaction(key, commit, None).await });
+            runtime.spawn(async move { client.end_transaction(key, Decision::Abort, None).await });
         }
     }
 }

@@ -49,10 +49,8 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
-        let is_encrypted = false;
-        let is_nearby = false;
         let may_forward = true;
-        let anonymous = Login::anonymous([0; 4].into(), is_encrypted, is_nearby);
+        let anonymous = Login::anonymous([0; 4].into());
         Self {
             // A placeholder: `for_caller` replaces it before any request is served.
             caller: gateway.caller(anonymous, may_forward),

@@ -51,7 +51,7 @@ pub use security::logins::{Logins, ScramLogin};
 pub use security::quotas::Quotas;
 pub use transactions::KeptClient;
 pub use transactions::node_producers::NodeProducer;
-pub use transactions::open_transactions::{DescribedTransaction, TransactionList};
+pub use transactions::open_transactions::{DescribedTransaction, ListScope, TransactionList};
 
 /// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
 pub fn describe_metrics() {

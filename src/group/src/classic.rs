@@ -388,8 +388,7 @@ impl ClassicState {
             }
 
             session.expires_at = cx.now + session.session_timeout;
-            let skips_assignment = false;
-            let joined = joined(cx, members, id, skips_assignment);
+            let joined = joined(cx, members, id);
             answer(out, pending.request, Ok(ClassicAnswer::Joined(joined)));
             session.join = None;
         }
@@ -591,14 +590,14 @@ impl ClassicState {
             }
         };
 
-        let skips_assignment = true;
-        let mut joined = joined(cx, members, &member, skips_assignment);
-        if joined.leader.as_ref() == Some(&member) && !join.can_skip_assignment {
+        let mut joined = joined(cx, members, &member);
+        let is_leader = joined.leader.as_ref() == Some(&member);
+        if is_leader && !join.can_skip_assignment {
             // An older client would compute a new assignment, unless it believes that another member is the leader.
             joined.leader = Some(former);
             joined.members = Vec::new();
         }
-        joined.skips_assignment &= join.can_skip_assignment;
+        joined.skips_assignment = is_leader && join.can_skip_assignment;
         answer(out, request, Ok(ClassicAnswer::Joined(joined)));
         None
     }
@@ -652,12 +651,7 @@ impl Proposal {
 }
 
 /// Builds the JoinGroup response for `member`.
-fn joined(
-    cx: &ClassicContext<'_>,
-    members: &ClassicMembers,
-    member: &MemberId,
-    skips_assignment: bool,
-) -> Joined {
+fn joined(cx: &ClassicContext<'_>, members: &ClassicMembers, member: &MemberId) -> Joined {
     let leader = members.leader.clone().unwrap_or_else(|| member.clone());
     let is_leader = leader == *member;
     let member_list = if is_leader {
@@ -676,7 +670,7 @@ fn joined(
         protocol_type: members.protocol_type.clone(),
         protocol: members.protocol.clone(),
         members: member_list,
-        skips_assignment: skips_assignment && is_leader,
+        skips_assignment: false,
         leader: Some(leader),
     }
 }

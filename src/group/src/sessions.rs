@@ -9,6 +9,7 @@ use quorate_metadata::{ConsumerMembers, GroupVersion, Member, MemberProfile, Mem
 use quorate_types::{Bug, GroupEpoch, InstanceId, MemberId, TopicPartition, is_injected};
 
 use crate::events::{Action, GroupError, Heartbeat, Leave, ProposalId};
+use crate::members::GroupState;
 use crate::memory::{ITEM_MEMORY, MEMBER_MEMORY};
 use crate::plan::{PendingChanges, Release};
 use crate::responder::Responder;
@@ -295,7 +296,11 @@ impl GroupSessions {
         now: Duration,
         out: &mut Vec<Action>,
     ) {
-        let is_reconciling = self.is_reconciling();
+        let state = if self.is_reconciling() {
+            GroupState::Reconciling
+        } else {
+            GroupState::Stable
+        };
         let member_of = |id: &MemberId| group.and_then(|members| members.members.get(id));
         let mut ended_sessions = Vec::new();
         for (id, session) in &mut self.sessions {
@@ -339,7 +344,7 @@ impl GroupSessions {
                 let result = if awaits_subscription {
                     Err(GroupError::Rebalancing)
                 } else {
-                    Ok(timing.answer(member, settings, is_reconciling))
+                    Ok(timing.answer(member, settings, state))
                 };
                 waiting.responder.send(result, out);
             }

@@ -7,6 +7,7 @@ use quorate_metadata::{GroupClaim, Member, MemberProtocol, Tenant};
 use quorate_types::GroupEpoch;
 
 use crate::events::Answer;
+use crate::members::GroupState;
 
 /// Each heartbeat interval is divided into this many slots. Waiting heartbeats due in the same slot
 /// are answered together, so that many idle members cause few wakeups.
@@ -114,12 +115,12 @@ impl GroupTiming {
         interval.min(self.session_timeout_with(timeouts) / 2)
     }
 
-    /// The answer to a member's heartbeat. `is_reconciling` says whether the group's assignment is about to change.
+    /// The answer to a member's heartbeat.
     pub(crate) fn answer(
         &self,
         member: &Member,
         settings: &GroupSettings,
-        is_reconciling: bool,
+        state: GroupState,
     ) -> Answer {
         let session_timeout = session_timeout(member);
         let mut heartbeat_interval = self.heartbeat_interval;
@@ -128,7 +129,7 @@ impl GroupTiming {
             let timeouts = settings.timeouts(member.profile.is_worker);
             heartbeat_interval = self.heartbeat_interval_with(timeouts);
             heartbeat_interval = heartbeat_interval.min(session_timeout / 2);
-            if is_reconciling {
+            if state == GroupState::Reconciling {
                 heartbeat_interval = heartbeat_interval.min(RECONCILING_INTERVAL);
             }
         }

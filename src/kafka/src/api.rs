@@ -216,9 +216,26 @@ fn distinct_partitions<K: Ord + Copy>(mut topics: Vec<(K, Vec<i32>)>) -> Vec<(K,
     topics
 }
 
+/// How a version of a request identifies topics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TopicNaming {
+    Name,
+    Id,
+}
+
+impl TopicNaming {
+    fn at(version: i16, ids_from: i16) -> Self {
+        if version >= ids_from {
+            Self::Id
+        } else {
+            Self::Name
+        }
+    }
+}
+
 /// Reads the topic of an offset request. From version 10 on, OffsetCommit and OffsetFetch identify it by ID.
-fn read_topic_key<'a>(request: &mut Reader<'a>, has_id: bool) -> Decoded<TopicKey<'a>> {
-    if !has_id {
+fn read_topic_key<'a>(request: &mut Reader<'a>, naming: TopicNaming) -> Decoded<TopicKey<'a>> {
+    if naming == TopicNaming::Name {
         return request.string().map(TopicKey::Name);
     }
     let id = request.topic_id()?;

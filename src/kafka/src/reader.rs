@@ -35,6 +35,13 @@ pub(crate) fn item_limit(length: usize, bytes_per_item: usize) -> usize {
     (BASE_ITEMS + length / bytes_per_item).min(MAX_ITEMS)
 }
 
+/// The size of a length in versions that are not flexible.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Width {
+    Bits16,
+    Bits32,
+}
+
 /// A cursor over the unread part of a request.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
@@ -124,12 +131,12 @@ impl<'a> Reader<'a> {
         self.malformed("a number is too long")
     }
 
-    /// Reads a length, or `None` for null. `short` selects 16 instead of 32 bits in versions that are not flexible.
-    fn length(&mut self, short: bool) -> Decoded<Option<usize>> {
-        let signed = match (self.flexible, short) {
+    /// Reads a length, or `None` for null.
+    fn length(&mut self, width: Width) -> Decoded<Option<usize>> {
+        let signed = match (self.flexible, width) {
             (true, _) => i64::from(self.unsigned_varint()?) - 1,
-            (false, true) => self.i16()?.into(),
-            (false, false) => self.i32()?.into(),
+            (false, Width::Bits16) => self.i16()?.into(),
+            (false, Width::Bits32) => self.i32()?.into(),
         };
         match usize::try_from(signed) {
             Ok(length) => Ok(Some(length)),
@@ -139,8 +146,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn nullable_string(&mut self) -> Decoded<Option<&'a str>> {
-        let short = true;
-        let Some(length) = self.length(short)? else {
+        let Some(length) = self.length(Width::Bits16)? else {
             return Ok(None);
         };
         if length > MAX_STRING {
@@ -164,8 +170,7 @@ impl<'a> Reader<'a> {
 
     /// Reads an opaque byte string. Null counts as empty.
     pub(crate) fn bytes(&mut self) -> Decoded<&'a [u8]> {
-        let short = false;
-        let length = self.length(short)?;
+        let length = self.length(Width::Bits32)?;
         self.take(length.unwrap_or(0))
     }
 
@@ -174,8 +179,7 @@ impl<'a> Reader<'a> {
         &mut self,
         mut item: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Option<Vec<T>>> {
-        let short = false;
-        let Some(count) = self.length(short)? else {
+        let Some(count) = self.length(Width::Bits32)? else {
             return Ok(None);
         };
 

@@ -99,6 +99,15 @@ struct Unconfirmed {
     lowest_end: Offset,
 }
 
+/// What the rest of a segment looks like after the last valid batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Tail {
+    /// A single, incompletely written batch.
+    Incomplete,
+    /// Anything else.
+    Corrupt,
+}
+
 /// The state of a scan through a segment.
 struct SegmentScan {
     index: Index,
@@ -108,9 +117,8 @@ struct SegmentScan {
     read: u64,
     /// The position of the first batch that may not be on disk yet.
     unsynced_from: Option<u64>,
-    /// Why the scan stopped before the end of the file, and whether the rest looks like a single, incompletely written
-    /// batch.
-    cut: Option<(BatchError, bool)>,
+    /// Why the scan stopped before the end of the file, and what the rest looks like.
+    cut: Option<(BatchError, Tail)>,
     /// The expected checksums for the batches that have not been scanned yet.
     checksums: Peekable<IntoIter<(u64, u32)>>,
     /// The end offset and size at which the running checksum of the batch headers last matched the stored index.
@@ -175,8 +183,7 @@ impl SegmentScan {
         self.unsynced_from = self.unsynced_from.filter(|from| *from < self.size);
         epochs.truncate_to(self.end);
         let error = BatchError::Records("an offset or an epoch differs from the index");
-        let is_incomplete = false;
-        self.cut = Some((error, is_incomplete));
+        self.cut = Some((error, Tail::Corrupt));
     }
 }
 
@@ -365,8 +372,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
         self.epoch = LeaderEpoch::ZERO;
         let mut remaining = &bases[..];
         if remaining.first().is_some_and(|base| *base != end) {
-            let is_cut = false;
-            self.drop_segments(remaining, end, is_cut)?;
+            self.drop_segments(remaining, end, None)?;
             remaining = &[];
         }
 
@@ -456,25 +462,23 @@ impl<'a, D: Dir> Recovery<'a, D> {
             scan.end = scan.end.max(next);
         }
 
-        if let Some((why, is_incomplete)) = &scan.cut
-            && !is_incomplete
-        {
+        if let Some((why, Tail::Corrupt)) = &scan.cut {
             self.note_corrupt(format!("{path}, position {}: {why}", scan.size));
         }
 
         let continues = !is_cut && next_base.is_none_or(|next| next == scan.end);
         if !continues {
             // Do this before changing this segment and its index. Afterward, the missing records would look like a gap.
-            self.drop_segments(later, scan.end, is_cut)?;
+            self.drop_segments(later, scan.end, scan.cut.as_ref().map(|(error, _)| error))?;
         }
 
-        if let Some((why, is_incomplete)) = scan.cut {
+        if let Some((why, tail)) = scan.cut {
             warn!(
                 file = path, position = scan.size, %why,
                 "log truncated: invalid batch"
             );
             self.truncated_bytes += length - scan.size;
-            if !is_incomplete && self.may_be_acknowledged(scan.end) {
+            if tail == Tail::Corrupt && self.may_be_acknowledged(scan.end) {
                 let result = copy_aside(&**self.dir, path, scan.size, length);
                 warn_if_not_kept(result, path);
             }
@@ -504,7 +508,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
     }
 
     /// Removes the segments that do not continue the log at `end`. Either offsets are missing before them, or, if
-    /// `is_cut` is set, the preceding segment is being truncated at an invalid batch.
+    /// `cut` is set, the preceding segment is being truncated at an invalid batch.
     ///
     /// The damage is marked first, and the segments are removed starting with the last one. If the process dies partway
     /// through, the next recovery therefore finds the same defect.
@@ -512,13 +516,13 @@ impl<'a, D: Dir> Recovery<'a, D> {
         &mut self,
         bases: &[Offset],
         end: Offset,
-        is_cut: bool,
+        cut: Option<&BatchError>,
     ) -> Result<(), LogError> {
         for base in bases {
             let path = SegmentFile::Log.path(self.path, *base);
             let file = self.dir.open(&path, OpenMode::Read).map_err(at(&path))?;
             let size = file.len().map_err(at(&path))?;
-            if size > 0 || !is_cut {
+            if size > 0 || cut.is_none() {
                 self.note_corrupt(format!("{path} does not continue the log at offset {end}"));
             }
             self.truncated_bytes += size;
@@ -716,8 +720,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
                             scan.contradicted_at = scan.contradicted_by(header, may_be_torn);
                         }
                         let error = BatchError::Records("wrong offset or epoch");
-                        let is_incomplete = false;
-                        scan.cut = Some((error, is_incomplete));
+                        scan.cut = Some((error, Tail::Corrupt));
                         break;
                     }
                     if header.end_offset() > self.recovery_point {
@@ -731,7 +734,12 @@ impl<'a, D: Dir> Recovery<'a, D> {
                     let is_incomplete = matches!(error, BatchError::Truncated { .. })
                         && !SegmentWalk::open(&**self.dir, self.path, segment.base)?
                             .has_batch_after(scan.size, scan.end, scan.epoch)?;
-                    scan.cut = Some((error, is_incomplete));
+                    let tail = if is_incomplete {
+                        Tail::Incomplete
+                    } else {
+                        Tail::Corrupt
+                    };
+                    scan.cut = Some((error, tail));
                     break;
                 }
             }

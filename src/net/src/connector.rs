@@ -147,8 +147,8 @@ impl Connector {
 
 fn endpoint(to: &Endpoint) -> Result<tonic::transport::Endpoint, Error> {
     // Always use the `http` scheme. With `https`, tonic would try to perform the TLS handshake itself.
-    let is_encrypted = false;
-    let endpoint = tonic::transport::Endpoint::from_shared(web_address(to, is_encrypted))?;
+
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{to}"))?;
     Ok(endpoint
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)

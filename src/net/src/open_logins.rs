@@ -198,7 +198,7 @@ mod tests {
     fn login_until(millis: i64) -> Arc<Login> {
         Arc::new(Login {
             expires_at: Some(Timestamp::from_millis(millis)),
-            ..Login::anonymous(HOST, true, true)
+            ..Login::over_local_tls(HOST)
         })
     }
 

@@ -230,9 +230,9 @@ pub fn or_dash<T: ToString>(value: Option<T>) -> String {
 }
 
 /// Creates a progress line with the number of records so far. While it is shown, write other lines to stderr only
-/// inside [`ProgressBar::suspend`]. It is hidden if stderr is not a terminal, or if `is_visible` is false.
-pub fn records_so_far(is_visible: bool) -> ProgressBar {
-    if !is_visible || !io::stderr().is_terminal() {
+/// inside [`ProgressBar::suspend`]. It is hidden if stderr is not a terminal.
+pub fn records_so_far() -> ProgressBar {
+    if !io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use quorate_types::{Offset, ProducerEpoch, ProducerId, Sequence, TransactionKey};
+use quorate_types::{Decision, Offset, ProducerEpoch, ProducerId, Sequence, TransactionKey};
 
 use crate::header::{BatchHeader, ProducerTag};
 
@@ -246,8 +246,10 @@ impl ProducerStates {
         let id = tag.id.first();
         if header.is_control {
             self.markers_end = header.end_offset();
-            let is_aborted = header.marker.is_some_and(|marker| !marker.commits);
-            return self.close(id, is_aborted);
+            return match header.marker {
+                Some(marker) if !marker.commits => self.close(id, Decision::Abort),
+                _ => self.close(id, Decision::Commit),
+            };
         }
 
         let mut producer = self
@@ -308,9 +310,9 @@ impl ProducerStates {
         Some(producer)
     }
 
-    fn close(&mut self, id: ProducerId, is_aborted: bool) {
+    fn close(&mut self, id: ProducerId, decision: Decision) {
         if let Some(producer) = self.remove(id) {
-            if producer.open_from.is_some() && !is_aborted {
+            if producer.open_from.is_some() && decision == Decision::Commit {
                 self.records_end = self.records_end.max(producer.last_end());
             }
             self.insert(ProducerEntry {
@@ -323,8 +325,7 @@ impl ProducerStates {
     /// Closes all open transactions, because compaction has turned their batches into ordinary ones (TX-10).
     pub fn close_all(&mut self) {
         for (_, id) in self.open.clone() {
-            let is_aborted = false;
-            self.close(id, is_aborted);
+            self.close(id, Decision::Commit);
         }
     }
 

@@ -39,7 +39,7 @@ pub use numbers::{
     SubscriptionId, Term, Timestamp,
 };
 pub use request_error::{CurrentLeader, LostRange, RequestError};
-pub use transactions::{Isolation, ProducerOwner, TransactionKey};
+pub use transactions::{Decision, Isolation, ProducerOwner, TransactionKey};
 pub use units::{format_bytes, format_duration, parse_bytes, parse_duration};
 
 /// The record header that delays a record's first delivery in a queue. Its value is a time in milliseconds since the Unix

@@ -111,6 +111,15 @@ impl fmt::Display for TransactionKey {
     }
 }
 
+/// How a transaction ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Decision {
+    /// Its records become visible to all consumers.
+    Commit,
+    /// Consumers that read committed records skip its records.
+    Abort,
+}
+
 /// Determines which transactional records a consumer receives (Kafka's `isolation.level`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Isolation {

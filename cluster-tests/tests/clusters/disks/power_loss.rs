@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use cluster_tests::power::{PowerCluster, PowerDisk};
 use cluster_tests::{MachineLock, acknowledged_after, by_tier, eventually, seed};
-use quorate_client::Client;
+use quorate_client::{Client, EventRange};
 use quorate_workload::{History, Violation, Writer, WriterOptions, check, read_all, read_from};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -83,7 +83,7 @@ async fn whole_and_never_without_isr(cluster: &PowerCluster) {
 /// Asserts that no event reports an unclean election, lost records, a replica that lost data, or an empty
 /// ISR.
 async fn no_unclean_election(client: &Client) {
-    let mut events = client.watch_events(false).await.unwrap();
+    let mut events = client.watch_events(EventRange::Past).await.unwrap();
     let mut seen = 0;
     while let Some(event) = events.message().await.unwrap() {
         seen += 1;

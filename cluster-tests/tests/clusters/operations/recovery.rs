@@ -13,7 +13,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::PermissionsExt;
 
 use cluster_tests::eventually;
-use quorate_client::{Client, OffsetToCommit, ProducerOptions, ProducerRecord};
+use quorate_client::{Client, Detail, OffsetToCommit, ProducerOptions, ProducerRecord};
 use quorate_types::{Offset, PartitionId};
 use quorate_workload::read_all;
 
@@ -223,8 +223,9 @@ async fn an_offline_partition_gets_its_best_running_replica_only_if_the_loss_is_
 
     machines.start_node(2);
     eventually("the lost range to be reported", || async {
-        let history = false;
-        let result = client.describe_partitions("my-orders", None, history).await;
+        let result = client
+            .describe_partitions("my-orders", None, Detail::Summary)
+            .await;
         let state = result
             .map_err(|error| error.to_string())?
             .partitions

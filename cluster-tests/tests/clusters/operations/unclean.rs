@@ -9,6 +9,7 @@ use std::time::Duration;
 use cluster_tests::hostile::Refusal;
 use cluster_tests::{Cluster, describe_raw, eventually, produce_raw};
 use quorate::NodeState;
+use quorate_client::EventRange;
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Start;
 use quorate_proto::v1::consumer_client::ConsumerClient;
@@ -106,7 +107,10 @@ impl Test {
         let created = quorate_client::Client::new(at, quorate_client::ClientOptions::default());
         let client = created.unwrap();
         eventually("the loss on record", || async {
-            let mut events = client.watch_events(true).await.map_err(|e| e.to_string())?;
+            let mut events = client
+                .watch_events(EventRange::PastAndFuture)
+                .await
+                .map_err(|e| e.to_string())?;
             loop {
                 let next = timeout(Duration::from_secs(1), events.message()).await;
                 match next.map_err(|_| "not yet".to_owned())? {

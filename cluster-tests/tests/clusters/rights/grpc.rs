@@ -11,7 +11,7 @@ use quorate_auth::Operation::{
     Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write,
 };
 use quorate_auth::ResourceType::{Cluster, Group, Topic, TransactionalId};
-use quorate_client::{Channel, ProducerOptions, ProducerRecord};
+use quorate_client::{Channel, LockoutCheck, ProducerOptions, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use tokio::time::timeout;
@@ -320,7 +320,10 @@ async fn a_stream_ends_with_its_right_or_its_user_and_nobody_poses_as_a_node() {
             Change::AddAcl(acl) if number < 3 => (Change::RemoveAcl(acl), "may not "),
             _ => (Change::DeleteUser(user), "has ended"),
         };
-        admin.alter_security([change], false).await.unwrap();
+        admin
+            .alter_security([change], LockoutCheck::Enforce)
+            .await
+            .unwrap();
         let record = ProducerRecord::default();
         let ended = async {
             loop {
@@ -357,7 +360,7 @@ async fn a_producer_fails_when_it_loses_its_right() {
     };
     cluster
         .client()
-        .alter_security([Change::RemoveAcl(acl)], false)
+        .alter_security([Change::RemoveAcl(acl)], LockoutCheck::Enforce)
         .await
         .unwrap();
     for _ in 0..5 {

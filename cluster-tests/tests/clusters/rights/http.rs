@@ -7,6 +7,7 @@ use cluster_tests::{DevCluster, eventually};
 use futures::{StreamExt, stream};
 use quorate_auth::Operation::{Describe, Read, Write};
 use quorate_auth::ResourceType::Topic;
+use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::Endpoint;
@@ -146,7 +147,10 @@ async fn quotas_slow_down_writes_and_reads(cluster: &DevCluster, actor: &Actor) 
         })
     });
     let admin = cluster.client();
-    admin.alter_security(quotas, false).await.unwrap();
+    admin
+        .alter_security(quotas, LockoutCheck::Enforce)
+        .await
+        .unwrap();
 
     // A quota allows a burst of one second, and the last request may leave a debt. The one between them must wait.
     let send_three = async |request: HttpRequest| {
@@ -172,7 +176,10 @@ async fn a_stream_ends_with_its_login(cluster: &DevCluster, actor: &Actor) {
 
     let deletion = Change::DeleteUser(actor.user.clone().unwrap());
     let admin = cluster.client();
-    admin.alter_security([deletion], true).await.unwrap();
+    admin
+        .alter_security([deletion], LockoutCheck::Skip)
+        .await
+        .unwrap();
 
     let problem = stream.problem().await;
     assert_eq!(problem["status"], 401, "{problem}");
@@ -190,7 +197,7 @@ async fn a_stream_ends_with_its_permission(cluster: &DevCluster, actor: &Actor, 
         unreachable!("a grant adds an ACL");
     };
     let admin = cluster.client();
-    let removal = admin.alter_security([Change::RemoveAcl(acl)], false);
+    let removal = admin.alter_security([Change::RemoveAcl(acl)], LockoutCheck::Enforce);
     removal.await.unwrap();
     eventually("the removal of the ACL", || async {
         let read = as_actor(actor, HttpRequest::read(&actor.topic, ""));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster_tests::{DevCluster, eventually};
 use quorate_auth::Operation::{Describe, Read, Write};
 use quorate_auth::ResourceType::{Cluster, Group, Topic, TransactionalId};
-use quorate_client::Channel;
+use quorate_client::{Channel, Detail};
 use quorate_proto::v1;
 use quorate_proto::v1::groups_client::GroupsClient;
 use quorate_proto::v1::producer_client::ProducerClient;
@@ -45,7 +45,9 @@ async fn producer_ids_names_and_cookies_stay_with_their_principal() {
 }
 
 async fn hidden_quotas_are_marked_as_hidden(cluster: &DevCluster, observer: &Actor) {
-    let security = client_of(cluster, observer).describe_security(false).await;
+    let security = client_of(cluster, observer)
+        .describe_security(Detail::Summary)
+        .await;
     assert!(security.unwrap().quotas_hidden);
 }
 

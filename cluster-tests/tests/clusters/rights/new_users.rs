@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cluster_tests::{Cluster, by_tier, eventually};
 use quorate_auth::{Mode, Operation, Policy, ResourceType};
-use quorate_client::{Client, ClientOptions, Credentials};
+use quorate_client::{Client, ClientOptions, Credentials, LockoutCheck};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::NodeId;
@@ -48,7 +48,7 @@ async fn a_new_user_logs_in_at_any_node_at_once() {
     );
     let controller = cluster.controller().await;
     eventually("security to be on", || {
-        admin.alter_security([Change::SetPolicy(on)], true)
+        admin.alter_security([Change::SetPolicy(on)], LockoutCheck::Skip)
     })
     .await;
     fs::create_dir(root.join("user")).unwrap();

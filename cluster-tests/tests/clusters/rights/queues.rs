@@ -9,7 +9,7 @@ use cluster_tests::{CommandResult, DevCluster, eventually};
 use futures::future::join_all;
 use quorate_auth::Operation::{AlterConfigs, Describe, Read, Write};
 use quorate_auth::ResourceType::{self, Group, Topic};
-use quorate_client::{Client, ErrorCode, ProducerRecord};
+use quorate_client::{Client, ErrorCode, LockoutCheck, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_proto::v1::work_request::{Join, Message as Request, Outcome};
@@ -47,7 +47,7 @@ async fn revoke(admin: &Client, actor: &Actor, right: Right) {
         unreachable!("it grants a permission");
     };
     admin
-        .alter_security([Change::RemoveAcl(acl)], false)
+        .alter_security([Change::RemoveAcl(acl)], LockoutCheck::Enforce)
         .await
         .unwrap();
 }
@@ -125,7 +125,10 @@ async fn dead_letter_topic_needs_write(cluster: &DevCluster, actor: &Actor) {
     );
 
     let write = grant(actor.user.as_ref().unwrap(), (Topic, Write));
-    admin.alter_security([write], false).await.unwrap();
+    admin
+        .alter_security([write], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     eventually("the setting", configure).await;
 }
 
@@ -188,7 +191,10 @@ async fn dead_letters_need_the_permissions_of_the_user_who_configured_them() {
     wait_for_letters("").await;
 
     let read = grant(user, (Topic, Read));
-    admin.alter_security([read], false).await.unwrap();
+    admin
+        .alter_security([read], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     wait_for_letters("marked-record").await;
 
     revoke(&admin, &actor, (Topic, Write)).await;

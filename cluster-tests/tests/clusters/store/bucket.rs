@@ -4,6 +4,7 @@ use cluster_tests::store::{
     TestStore, check_records, local_start, remote_end, wait_until_uploaded, write_records,
 };
 use cluster_tests::{Cluster, CommandResult, eventually};
+use quorate_client::Detail;
 use quorate_types::NodeId;
 
 use crate::store::setup::{ROUND, SMALL_TAIL, binary, fill, start_cluster};
@@ -13,10 +14,9 @@ async fn check_finding(store: &TestStore, location: &str, secret: &str, code: &s
     let launcher = store.launcher(&binary(), &[("AWS_SECRET_ACCESS_KEY", secret)]);
     let cluster = Cluster::start_one_in(&launcher, &["--store", location], |_| {}).await;
     eventually(&format!("a finding with {code}"), || async {
-        let all_topics = false;
         let description = cluster
             .client
-            .describe_state(all_topics)
+            .describe_state(Detail::Summary)
             .await
             .map_err(|error| error.to_string())?;
         let findings = format!("{:?}", description.findings);

@@ -10,6 +10,7 @@ use cluster_tests::store::{
 };
 use cluster_tests::{Cluster, eventually, metric, ready};
 use nix::sys::statvfs::statvfs;
+use quorate_client::Detail;
 use quorate_proto::v1;
 use quorate_types::NodeId;
 
@@ -26,8 +27,7 @@ fn move_away(store: &TestStore) -> PathBuf {
 
 async fn wait_for_findings(cluster: &Cluster, is_expected: impl Fn(&str) -> bool) {
     eventually("other findings", || async {
-        let all_topics = false;
-        let description = cluster.client.describe_state(all_topics).await;
+        let description = cluster.client.describe_state(Detail::Summary).await;
         let findings = description.map_err(|error| error.to_string())?.findings;
         let findings = format!("{findings:?}");
         is_expected(&findings).then_some(()).ok_or(findings)

@@ -9,7 +9,7 @@ use quorate_auth::{
     Acl, Mode, Operation, Pattern, Policy, Principal, Resource, ResourceType, ScramKeys,
     ScramMechanism, Secret,
 };
-use quorate_client::{Client, ClientOptions, Credentials};
+use quorate_client::{Client, ClientOptions, Credentials, EventRange, LockoutCheck};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::NodeId;
@@ -91,7 +91,10 @@ impl SecureCluster {
             fs::copy(self.folder("admin").join("ca.crt"), folder.join("ca.crt")).unwrap();
             fs::write(folder.join("login"), format!("{user}:{PASSWORD}")).unwrap();
         }
-        self.admin.alter_security(changes, true).await.unwrap();
+        self.admin
+            .alter_security(changes, LockoutCheck::Skip)
+            .await
+            .unwrap();
 
         // The victim's Kafka requests are not retried, so leaders must move only when the test moves them.
         let settings = [
@@ -155,7 +158,7 @@ impl SecureCluster {
         let last_seen = self.last_event;
         let mut fencings = Vec::new();
 
-        let mut events = self.admin.watch_events(false).await.unwrap();
+        let mut events = self.admin.watch_events(EventRange::Past).await.unwrap();
         while let Some(event) = events.message().await.unwrap() {
             if event.index > last_seen && event.kind == "broker-fenced" {
                 fencings.push(format!("{}: {}", event.text, event.cause));

@@ -20,7 +20,7 @@ fn keys(mechanism: ScramMechanism, password: &str) -> ScramKeys {
 }
 
 fn nobody() -> Login {
-    Login::anonymous([10, 0, 0, 7].into(), true, true)
+    Login::over_local_tls([10, 0, 0, 7].into())
 }
 
 /// A cluster in which entry 5 has created the super user `root`, and a login of that user.
@@ -124,7 +124,7 @@ fn a_login_does_not_outlive_the_last_keys_of_its_user() {
 #[test]
 fn an_open_cluster_serves_strangers_only_if_it_is_public_and_a_secure_one_only_over_tls() {
     let (mut security, root) = with_root();
-    let stranger = Login::anonymous([8, 8, 8, 8].into(), false, false);
+    let stranger = Login::anonymous([8, 8, 8, 8].into());
     assert_eq!(security.admit(Mode::Off, &stranger, || NOW), Ok(()));
     security.policy = Policy::new(Mode::Off);
     assert_eq!(
@@ -375,7 +375,7 @@ fn a_producer_needs_a_topic_that_no_denial_covers() {
         ..Security::default()
     };
     assert_eq!(security.writable_topic(&alice), None);
-    security.acls.set(&write("payments"), true);
+    security.acls.insert(&write("payments"));
     assert_eq!(security.writable_topic(&alice).as_deref(), Some("payments"));
 
     // A denial of one topic leaves the others that begin with its name.

@@ -93,8 +93,7 @@ impl Fetcher {
 
                     // Records before the corrupt ones are returned first.
                     if corruption.is_none() || !records.records.is_empty() {
-                        let is_last = false;
-                        let result = self.fetch_result(Ok(records), is_last);
+                        let result = self.fetch_result(Ok(records));
                         if out.send(result).await.is_err() {
                             return;
                         }
@@ -108,7 +107,10 @@ impl Fetcher {
                         self.offset = after_batch;
                     }
                     let is_last = !should_skip;
-                    let failure = self.fetch_result(Err(error), is_last);
+                    let failure = FetchResult {
+                        is_last,
+                        ..self.fetch_result(Err(error))
+                    };
                     if out.send(failure).await.is_err() || is_last {
                         return;
                     }
@@ -122,8 +124,11 @@ impl Fetcher {
                         // Forget the deleted topic, so that a seek or another consumer can use a new one with its name.
                         let _metadata = self.client.refresh().await;
                     }
-                    let is_last = true;
-                    let _closed = out.send(self.fetch_result(Err(error), is_last)).await;
+                    let failure = FetchResult {
+                        is_last: true,
+                        ..self.fetch_result(Err(error))
+                    };
+                    let _closed = out.send(failure).await;
                     return;
                 }
             }
@@ -166,11 +171,7 @@ impl Fetcher {
         }
     }
 
-    fn fetch_result(
-        &self,
-        result: Result<ConsumerRecords, ClientError>,
-        is_last: bool,
-    ) -> FetchResult {
+    fn fetch_result(&self, result: Result<ConsumerRecords, ClientError>) -> FetchResult {
         FetchResult {
             generation: self.generation,
             partition: self.partition.clone(),
@@ -178,7 +179,7 @@ impl Fetcher {
             next: self.offset,
             epochs: self.epochs,
             topic_id: self.topic_id,
-            is_last,
+            is_last: false,
         }
     }
 

@@ -1,6 +1,6 @@
 //! Which failures of an administrative call make the client try another node.
 
-use quorate_client::{Client, ClientOptions};
+use quorate_client::{Client, ClientOptions, Detail};
 use quorate_types::{Endpoint, ErrorCode};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -30,8 +30,9 @@ async fn a_description_is_resent_after_a_lost_response_but_not_for_an_unknown_to
     let nodes = vec![serve(cluster.clone()).await, serve(cluster).await];
     let client = Client::new(nodes, ClientOptions::default()).unwrap();
 
-    let history = false;
-    let result = client.describe_partitions("missing", None, history).await;
+    let result = client
+        .describe_partitions("missing", None, Detail::Summary)
+        .await;
     let error = result.unwrap_err();
     assert_eq!(
         error.code(),

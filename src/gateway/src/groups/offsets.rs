@@ -26,10 +26,19 @@ struct CheckedCommit {
     refused: RefusedOffsets,
 }
 
+/// How current this node's image is known to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    /// It may be out of date.
+    Cached,
+    /// The quorum has just confirmed it.
+    Confirmed,
+}
+
 impl<'a> Groups<'a> {
     /// Validates a commit against this node's image. Rejects the offsets of partitions that do not exist, that the
     /// caller may not read, or that a gRPC member does not own. Denials are written to the audit log only if
-    /// `is_image_confirmed`, which means that the quorum has just confirmed the image as current.
+    /// the image is confirmed.
     ///
     /// # Errors
     /// `INVALID_REQUEST`, `INVALID_TOPIC_EXCEPTION` and `OFFSET_METADATA_TOO_LARGE` reject the whole commit.
@@ -38,7 +47,7 @@ impl<'a> Groups<'a> {
         group: &GroupId,
         by: Option<&Committer>,
         offsets: &[NamedOffset<'_>],
-        is_image_confirmed: bool,
+        freshness: Freshness,
     ) -> Result<CheckedCommit, RequestError> {
         let invalid = |why: String| Err(RequestError::new(ErrorCode::InvalidRequest, why));
         if offsets.is_empty() {
@@ -79,7 +88,7 @@ impl<'a> Groups<'a> {
                 Ok(partition) => partition.id,
                 Err(error) if error.code == ErrorCode::InvalidTopic => return Err(error),
                 Err(error) => {
-                    if is_image_confirmed {
+                    if freshness == Freshness::Confirmed {
                         self.caller.note_refusal(&error);
                     }
                     commit.refused.push((index, error.code));
@@ -133,15 +142,14 @@ impl<'a> Groups<'a> {
             ));
         }
 
-        let is_image_confirmed = false;
         let mut commit =
-            self.check_commit(&group, committer.as_ref(), offsets, is_image_confirmed)?;
+            self.check_commit(&group, committer.as_ref(), offsets, Freshness::Cached)?;
         if !commit.refused.is_empty() {
             // The rejections may be due to a stale image, so check again with a fresh one.
             let unavailable = || self.error(&group, ErrorCode::CoordinatorNotAvailable);
             self.gateway.fresh_image().await.ok_or_else(unavailable)?;
-            let is_image_confirmed = true;
-            commit = self.check_commit(&group, committer.as_ref(), offsets, is_image_confirmed)?;
+            commit =
+                self.check_commit(&group, committer.as_ref(), offsets, Freshness::Confirmed)?;
         }
 
         Ok((
@@ -187,13 +195,11 @@ impl<'a> Groups<'a> {
             return Err(self.error(group, ErrorCode::NotCoordinator));
         }
 
-        let is_image_confirmed = false;
-        let mut commit = self.check_commit(group, by.as_ref(), offsets, is_image_confirmed)?;
+        let mut commit = self.check_commit(group, by.as_ref(), offsets, Freshness::Cached)?;
         if !commit.refused.is_empty() {
             // The rejections may be due to a stale image, so check again with a fresh one.
             self.gateway.confirm_coordinating(group, shard).await?;
-            let is_image_confirmed = true;
-            commit = self.check_commit(group, by.as_ref(), offsets, is_image_confirmed)?;
+            commit = self.check_commit(group, by.as_ref(), offsets, Freshness::Confirmed)?;
         }
 
         let mut rejections = commit.refused;

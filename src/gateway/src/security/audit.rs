@@ -373,17 +373,17 @@ impl Audit {
         let state = self.state(security);
         let now = Timestamp::now();
         let lacks_tls = |login| security.admit(Mode::On, login, || now) == Err(Denial::Unencrypted);
-        let refusal = |entry: &AuditEntry, why: String, is_trial| SeenRefusal {
+        let refusal = |entry: &AuditEntry, why: String| SeenRefusal {
             principal: entry.login.principal.to_string(),
             host: entry.login.host.to_string(),
-            reason: if is_trial {
-                entry.with_client_ids(why)
-            } else {
-                why
-            },
-            is_trial,
+            why,
+            is_trial: false,
             count: entry.count,
             last_seen_at: entry.last,
+        };
+        let trial_refusal = |entry: &AuditEntry, why: String| SeenRefusal {
+            is_trial: true,
+            ..refusal(entry, entry.with_client_ids(why))
         };
 
         let entries = state.refusals.recent(now).filter(|(_, entry)| {
@@ -396,7 +396,10 @@ impl Audit {
             })
         });
         let mut refusals: Vec<_> = entries
-            .map(|(Refusal(why), entry)| refusal(entry, why.clone(), entry.trial.is_some()))
+            .map(|(Refusal(why), entry)| match entry.trial {
+                Some(_) => trial_refusal(entry, why.clone()),
+                None => refusal(entry, why.clone()),
+            })
             .collect();
 
         let mut clients = Vec::new();
@@ -410,8 +413,7 @@ impl Audit {
                 }
                 _ => None,
             };
-            let is_trial = true;
-            refusals.extend(why.map(|why| refusal(entry, why, is_trial)));
+            refusals.extend(why.map(|why| trial_refusal(entry, why)));
 
             clients.push(SeenClient {
                 principal: login.principal.to_string(),
@@ -436,7 +438,7 @@ mod tests {
         let (audit, mut security) = (Audit::default(), Security::default());
         let trial = SecurityChange::SetPolicy(Policy::new(Mode::Trial));
         security.apply(&trial, RaftIndex::new(1)).unwrap();
-        let login = Login::anonymous([10, 0, 0, 7].into(), true, true);
+        let login = Login::over_local_tls([10, 0, 0, 7].into());
 
         for topic in ["a", "b", "b"] {
             audit.record_trial(
@@ -477,7 +479,7 @@ mod tests {
         for client_id in ["", "billing", "billing", "a\nb", "shipping", "one-too-many"] {
             let login = Login {
                 client_id: client_id.into(),
-                ..Login::anonymous([10, 0, 0, 7].into(), true, true)
+                ..Login::over_local_tls([10, 0, 0, 7].into())
             };
             let topic = Resource::topic("orders");
             audit.record_trial(
@@ -498,7 +500,7 @@ mod tests {
     }
 
     fn anonymous(host: &str) -> Login {
-        Login::anonymous(host.parse().unwrap(), true, true)
+        Login::over_local_tls(host.parse().unwrap())
     }
 
     fn claiming(name: &str, host: &str) -> Login {

@@ -56,7 +56,11 @@ impl Logins {
     /// Creates the authenticator for a connection to this node.
     pub fn new(gateway: &Gateway, peer: &Peer) -> Self {
         let host = peer.address.ip();
-        let anonymous = Login::anonymous(host, peer.is_encrypted, is_nearby(host, peer.local));
+        let anonymous = Login {
+            is_encrypted: peer.is_encrypted,
+            is_local_network: is_nearby(host, peer.local),
+            ..Login::anonymous(host)
+        };
 
         let connection = match &peer.certificate {
             // With security on, only nodes can reach the internal port. With it off, anyone who reaches that port can

@@ -189,11 +189,10 @@ impl NodeProducer {
             "a number on a shared producer would discard the transactions of other clients as duplicates"
         );
 
-        let commits = true;
         self.end(EndTransaction {
             offsets,
             number,
-            ..EndTransaction::new(key, commits)
+            ..EndTransaction::commit(key)
         })
         .await
     }
@@ -204,10 +203,9 @@ impl NodeProducer {
         key: TransactionKey,
         update: QueueUpdate,
     ) -> Result<(), RequestError> {
-        let commits = true;
         let end = EndTransaction {
             queue: Some(Box::new(update)),
-            ..EndTransaction::new(key, commits)
+            ..EndTransaction::commit(key)
         };
         self.end(end).await.map(drop)
     }
@@ -215,8 +213,7 @@ impl NodeProducer {
     /// Aborts the transaction. If that fails, the next initialization or the timeout aborts it.
     #[boxed]
     pub async fn abort(&self, key: TransactionKey) {
-        let commits = false;
-        let _undecided = self.end(EndTransaction::new(key, commits)).await;
+        let _undecided = self.end(EndTransaction::abort(key)).await;
     }
 
     /// Ends the transaction. Returns `false` if it was aborted as a duplicate of one that the writer has already committed.

@@ -22,6 +22,15 @@ use crate::logs::fetch_error;
 /// How long a node may take to list its transactions.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Whose partitions a listing of transactions covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListScope {
+    /// Those of all nodes.
+    Cluster,
+    /// Those that this node leads.
+    Node,
+}
+
 /// An open transaction, combined from all partitions that it has written to.
 #[derive(Debug, Clone)]
 pub struct DescribedTransaction {
@@ -59,13 +68,12 @@ impl<'a> Transactions<'a> {
             .may(Operation::Describe, resource.unwrap_or(Resource::CLUSTER))
     }
 
-    /// Lists the open transactions that the caller may describe. With `is_local`, it covers only the partitions that
-    /// this node leads. Each node reports at most its oldest 10,000.
+    /// Lists the open transactions that the caller may describe.  Each node reports at most its oldest 10,000.
     ///
     /// # Errors
     /// Those of [`Caller::authorize_list`](crate::Caller::authorize_list).
     #[boxed('a)]
-    pub async fn list(self, is_local: bool) -> Result<TransactionList, RequestError> {
+    pub async fn list(self, scope: ListScope) -> Result<TransactionList, RequestError> {
         self.caller.authorize_list().await?;
         if !self.caller.has_permissions() {
             return Ok(TransactionList::default());
@@ -81,7 +89,8 @@ impl<'a> Transactions<'a> {
             timeout(NODE_TIMEOUT, response).await.ok()?.ok()
         };
         let is_included = |broker: &&Broker| {
-            broker.state != BrokerState::Fenced && (!is_local || broker.node == gateway.me())
+            broker.state != BrokerState::Fenced
+                && (scope == ListScope::Cluster || broker.node == gateway.me())
         };
         let brokers: Vec<_> = image.brokers().values().filter(is_included).collect();
         let responses = join_all(brokers.iter().map(|broker| ask(broker))).await;

@@ -80,8 +80,7 @@ impl ClassicState {
             && !(members.is_assigned && members.leader.as_ref() == Some(&member))
         {
             self.extend_session(&member, cx.now);
-            let skips_assignment = false;
-            let joined = joined(cx, members, &member, skips_assignment);
+            let joined = joined(cx, members, &member);
             answer(out, request, Ok(ClassicAnswer::Joined(joined)));
             return Ok(());
         }

@@ -9,6 +9,7 @@ use quorate_types::{Bug, GroupEpoch, MemberId, is_injected};
 
 use super::Coordinator;
 use crate::events::{Action, Context, GroupError, Heartbeat, Leave, RequestId};
+use crate::members::GroupState;
 use crate::responder::Responder;
 use crate::sessions::{GroupSessions, Session, WaitingHeartbeat, WaitingLeave, profile_memory};
 
@@ -94,12 +95,13 @@ impl Coordinator {
         // The new heartbeat replaces one that is still waiting.
         if let Some(waiting) = session.waiting.take() {
             let settings = self.image.group_settings(&heartbeat.group);
-            let is_reconciling = true;
             let result = if waiting.responder.is_join_group() {
                 // Its subscription is replaced as well, perhaps by that of a delayed request.
                 Err(GroupError::Rebalancing)
             } else {
-                Ok(self.timing.answer(member, &settings, is_reconciling))
+                Ok(self
+                    .timing
+                    .answer(member, &settings, GroupState::Reconciling))
             };
             waiting.responder.send(result, out);
         }

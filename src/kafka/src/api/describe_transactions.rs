@@ -17,7 +17,7 @@ use kafka_protocol::messages::write_txn_markers_response::{
     self as markers, WriteTxnMarkersResponse,
 };
 use quorate_auth::Operation;
-use quorate_gateway::{Alphabet, DescribedTransaction, NamePattern, TopicKey};
+use quorate_gateway::{Alphabet, DescribedTransaction, ListScope, NamePattern, TopicKey};
 use quorate_metadata::{MetadataImage, TransactionalProducer, shard_of};
 use quorate_types::{ErrorCode, Offset, RequestError, TransactionKey};
 use tokio::task::yield_now;
@@ -46,12 +46,12 @@ type OpenTransactions = BTreeMap<TransactionKey, DescribedTransaction>;
 
 async fn open_transactions(
     session: &Session,
-    is_local: bool,
+    scope: ListScope,
 ) -> Result<OpenTransactions, RequestError> {
     let transactions = session
         .caller
         .transactions()
-        .list(is_local)
+        .list(scope)
         .await?
         .transactions;
     Ok(transactions
@@ -106,8 +106,7 @@ pub(crate) async fn list(
     request.tags()?;
 
     let base = ListTransactionsResponse::default();
-    let is_local = false;
-    let open = match open_transactions(session, is_local).await {
+    let open = match open_transactions(session, ListScope::Cluster).await {
         Ok(open) => open,
         Err(error) => return Ok(Body::of(&base.with_error_code(code_of(&error)), version)),
     };
@@ -177,8 +176,7 @@ pub(crate) async fn describe(
     request.tags()?;
 
     let image = session.caller.newest_metadata().await;
-    let is_local = false;
-    let open = open_transactions(session, is_local)
+    let open = open_transactions(session, ListScope::Cluster)
         .await
         .unwrap_or_default();
 
@@ -243,8 +241,7 @@ pub(crate) async fn describe_producers(
     let topics = request.structs(|topic| Ok((topic.string()?, topic.list(Reader::i32)?)))?;
     request.tags()?;
 
-    let is_local = true;
-    let open = open_transactions(session, is_local)
+    let open = open_transactions(session, ListScope::Node)
         .await
         .unwrap_or_default();
     let mut response = DescribeProducersResponse::default();

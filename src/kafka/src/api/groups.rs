@@ -34,11 +34,10 @@ const CONSUMERS: &str = "consumer";
 /// The protocol type and group type of queues.
 const WORKERS: &str = "share";
 
-/// Returns Kafka's name for a group's state. Only the coordinator knows whether the group is waiting for members to
-/// join.
-pub(super) fn state(group: &Group, is_rebalancing: bool) -> &'static str {
+/// Returns Kafka's name for a group's state in the image. Only the coordinator knows whether the group is waiting for
+/// members to join.
+pub(super) fn state(group: &Group) -> &'static str {
     match &group.members {
-        _ if is_rebalancing => "PreparingRebalance",
         members if members.is_empty() => "Empty",
         GroupMembers::Classic(classic) if !classic.is_assigned => "CompletingRebalance",
         GroupMembers::Consumer(consumer)
@@ -111,7 +110,11 @@ pub(crate) async fn list(
         };
         let is_visible =
             image.coordinator(id).coordinator == Some(me) && session.caller.groups().is_visible(id);
-        let state = state(group, rebalancing.contains(id));
+        let state = if rebalancing.contains(id) {
+            "PreparingRebalance"
+        } else {
+            state(group)
+        };
         let is_listed =
             is_visible && matches_filter(&states, state) && matches_filter(&types, kind);
         is_listed.then(|| {
@@ -185,10 +188,9 @@ pub(crate) async fn describe(
                 .with_members(members.collect());
         }
 
-        let is_rebalancing = false;
         match group {
             Some(group) => describe_group(session, version, image, group, description)
-                .with_group_state(text(state(group, is_rebalancing))),
+                .with_group_state(text(state(group))),
             // Before version 6, a group that does not exist is reported as dead, without an error.
             None if version < 6 => description.with_group_state(text("Dead")),
             None => description

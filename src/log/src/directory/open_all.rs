@@ -33,7 +33,10 @@ impl<D: Dir> PartitionLog<D> {
 
         parallel_map(logs, dir.threads(), |result| {
             let (mut log, report) = result?;
-            log.sync_recovered(is_synced)?;
+            if is_synced {
+                log.on_synced();
+            }
+            log.sync_recovered()?;
             Ok((log, report))
         })
     }

@@ -51,11 +51,11 @@ impl OpenFiles {
     }
 
     /// Opens a file. If the process has run out of file descriptors, closes all cached files and tries again.
-    fn open(&self, path: &Path, mode: OpenMode, may_create: bool) -> io::Result<File> {
-        match open(path, mode, may_create) {
+    fn open(&self, path: &Path, mode: OpenMode, if_missing: IfMissing) -> io::Result<File> {
+        match open(path, mode, if_missing) {
             Err(error) if is_out_of_files(&error) => {
                 self.unused.clear();
-                open(path, mode, may_create)
+                open(path, mode, if_missing)
             }
             result => result,
         }
@@ -85,13 +85,20 @@ pub(crate) struct ReopenedFile {
     unsynced: Mutex<Option<Unsynced>>,
 }
 
-fn open(path: &Path, mode: OpenMode, may_create: bool) -> io::Result<File> {
+/// What to do if a file that is opened for appending does not exist.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IfMissing {
+    Create,
+    Fail,
+}
+
+fn open(path: &Path, mode: OpenMode, if_missing: IfMissing) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true);
     match mode {
         OpenMode::Read => {}
         OpenMode::Append => {
-            options.append(true).create(may_create);
+            options.append(true).create(if_missing == IfMissing::Create);
         }
         OpenMode::Overwrite => {
             options.write(true);
@@ -114,8 +121,7 @@ fn identity(file: &File) -> io::Result<(u64, u64)> {
 
 impl ReopenedFile {
     pub(crate) fn open(files: &Arc<OpenFiles>, path: PathBuf, mode: OpenMode) -> io::Result<Self> {
-        let may_create = true;
-        let file = files.open(&path, mode, may_create)?;
+        let file = files.open(&path, mode, IfMissing::Create)?;
         let id = files.next_id.fetch_add(1, Ordering::Relaxed);
         let identity = identity(&file)?;
         files.unused.insert(id, Arc::new(file));
@@ -137,8 +143,7 @@ impl ReopenedFile {
         }
 
         self.files.unused.get_or_insert_with(&self.id, || {
-            let may_create = false;
-            let file = self.files.open(&self.path, self.mode, may_create)?;
+            let file = self.files.open(&self.path, self.mode, IfMissing::Fail)?;
             if identity(&file)? != self.identity {
                 let message = format!("{}: another file has taken its place", self.path.display());
                 return Err(io::Error::new(io::ErrorKind::NotFound, message));

@@ -9,7 +9,7 @@ use crate::directory::space::DiskFull;
 use crate::fs::{Dir, DirFile, Entry, OpenMode};
 use crate::journal::files::{FileTable, Hold};
 use crate::journal::options::JournalOptions;
-use crate::journal::writer::{Journal, Tracked};
+use crate::journal::writer::{Journal, SyncFor, Tracked};
 use crate::partition::checkpoint::CHECKPOINT_FILE;
 use crate::segment::file::SegmentFile;
 use crate::sync::SyncRequest;
@@ -311,9 +311,12 @@ impl<D: Dir> DirFile for JournalFile<D> {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let is_for_journal = matches!(self.handle, Handle::ForCheckpoint(_));
+        let requester = match self.handle {
+            Handle::ForCheckpoint(_) => SyncFor::Journal,
+            _ => SyncFor::Owner,
+        };
         match self.tracked() {
-            Some(file) => self.shared.journal.sync_file(file, is_for_journal),
+            Some(file) => self.shared.journal.sync_file(file, requester),
             None => self.inner().sync_data(),
         }
     }

@@ -74,6 +74,13 @@ impl<D: Dir> WriterState<D> {
     }
 }
 
+/// Who has asked for the sync of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncFor {
+    Owner,
+    Journal,
+}
+
 pub(super) struct Journal<D: Dir> {
     pub(super) dir: D,
     options: JournalOptions,
@@ -141,7 +148,8 @@ impl<D: Dir> Journal<D> {
 
     /// Syncs a file directly. A failure stops the node if the file is live, or if the journal itself has asked for the
     /// sync, because the file's owner would then never see the error (J7).
-    pub(super) fn sync_file(&self, file: &Tracked<D>, is_for_journal: bool) -> io::Result<()> {
+    pub(super) fn sync_file(&self, file: &Tracked<D>, requester: SyncFor) -> io::Result<()> {
+        let is_for_journal = requester == SyncFor::Journal;
         let _guard = file.sync_lock.lock();
         self.check_usable()?;
         if is_for_journal && !file.has_unsynced_entries() {
@@ -183,8 +191,7 @@ impl<D: Dir> Journal<D> {
             return Ok(());
         }
 
-        let is_for_journal = true;
-        let sync = |file| self.sync_file(file, is_for_journal);
+        let sync = |file| self.sync_file(file, SyncFor::Journal);
         let results = parallel_map(files, self.options.sync_threads, sync);
         results.into_iter().collect()
     }

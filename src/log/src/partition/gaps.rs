@@ -16,7 +16,7 @@ use quorate_types::{Offset, Timestamp};
 
 use crate::error::{LogError, at};
 use crate::fs::{Dir, OpenMode};
-use crate::partition::log::PartitionLog;
+use crate::partition::log::{Gaps, PartitionLog};
 use crate::segment::file::remove_derived;
 
 /// An empty file in the partition's directory. It is never removed.
@@ -49,8 +49,7 @@ impl<D: Dir> PartitionLog<D> {
             });
         }
 
-        let gaps_allowed = true;
-        let leaves_gaps = self.check_batches(batches, gaps_allowed)?;
+        let leaves_gaps = self.check_batches(batches, Gaps::Allowed)?;
         if leaves_gaps {
             self.allow_gaps().map_err(|error| self.fail(error))?;
         }

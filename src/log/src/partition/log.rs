@@ -53,6 +53,13 @@ pub(crate) struct Restart {
     pub(crate) interim_start: Offset,
 }
 
+/// Whether appended batches may leave offsets without records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Gaps {
+    Allowed,
+    Forbidden,
+}
+
 /// The log of one partition. End offsets are exclusive.
 pub struct PartitionLog<D: Dir> {
     pub(crate) dir: Arc<D>,
@@ -284,25 +291,20 @@ impl<D: Dir> PartitionLog<D> {
     /// truncated (R13).
     pub fn append_all(&mut self, batches: &[Batch], now: Timestamp) -> Result<(), LogError> {
         self.check_usable()?;
-        let gaps_allowed = false;
-        self.check_batches(batches, gaps_allowed)?;
+        self.check_batches(batches, Gaps::Forbidden)?;
         self.write_batches(batches, now)
     }
 
     /// Checks that the batches continue the log. Returns whether any offsets before, between or inside them have no
     /// records.
-    pub(crate) fn check_batches(
-        &self,
-        batches: &[Batch],
-        gaps_allowed: bool,
-    ) -> Result<bool, LogError> {
+    pub(crate) fn check_batches(&self, batches: &[Batch], gaps: Gaps) -> Result<bool, LogError> {
         let mut end = self.log_end;
         let mut last_epoch = self.last_record_epoch();
         let mut leaves_gaps = false;
 
         for batch in batches {
             let header = batch.header();
-            if !header.follows(end, gaps_allowed) {
+            if !header.follows(end, gaps == Gaps::Allowed) {
                 return Err(LogError::NotAtEnd {
                     expected: end,
                     got: header.base_offset,

@@ -10,7 +10,7 @@ use quorate_types::{Offset, Timestamp};
 use crate::compaction::settled_end::SettledEnd;
 use crate::error::LogError;
 use crate::fs::Dir;
-use crate::partition::log::PartitionLog;
+use crate::partition::log::{Gaps, PartitionLog};
 use crate::reader::LogReader;
 
 impl<D: Dir> PartitionLog<D> {
@@ -21,8 +21,7 @@ impl<D: Dir> PartitionLog<D> {
     /// As for [`Self::append`], except [`LogError::DiskFull`].
     pub fn append_marker(&mut self, marker: &Batch, now: Timestamp) -> Result<(), LogError> {
         self.check_usable()?;
-        let gaps_allowed = false;
-        self.check_batches(slice::from_ref(marker), gaps_allowed)?;
+        self.check_batches(slice::from_ref(marker), Gaps::Forbidden)?;
         self.write_without_space_check(slice::from_ref(marker), now)
     }
 

@@ -17,6 +17,15 @@ use crate::segment::file::{remove_derived, remove_segment, remove_snapshots};
 use crate::segment::snapshot::load_producers_with_deleted;
 use crate::segment::{LogStart, Segment};
 
+/// What happens to the records that a truncation removes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Removed {
+    /// They are gone.
+    Deleted,
+    /// They are kept in separate files.
+    SetAside,
+}
+
 impl From<ReadError> for LogError {
     fn from(error: ReadError) -> Self {
         match error {
@@ -53,8 +62,7 @@ impl<D: Dir> PartitionLog<D> {
         }
 
         self.next_generation();
-        let set_aside = false;
-        self.cut(end.max(self.start.batch), set_aside)
+        self.cut(end.max(self.start.batch), Removed::Deleted)
             .map_err(|error| self.fail(error))
     }
 
@@ -82,14 +90,19 @@ impl<D: Dir> PartitionLog<D> {
             .map_err(at(&active.path));
 
         let intact_end = self.flushed_end.min(self.unfinished_cut.unwrap_or(end));
-        let set_aside = end < self.flushed_end;
+        let removed = if end < self.flushed_end {
+            Removed::SetAside
+        } else {
+            Removed::Deleted
+        };
         result
-            .and_then(|()| self.cut(intact_end.min(end), set_aside))
+            .and_then(|()| self.cut(intact_end.min(end), removed))
             .map_err(|error| self.fail(error))
     }
 
-    /// Truncates the files and the state to `to`. With `set_aside`, the removed records are kept in separate files.
-    fn cut(&mut self, to: Offset, set_aside: bool) -> Result<(), LogError> {
+    /// Truncates the files and the state to `to`.
+    fn cut(&mut self, to: Offset, removed: Removed) -> Result<(), LogError> {
+        let set_aside = removed == Removed::SetAside;
         Merge::finish_interrupted(&*self.dir, &self.path)?;
 
         let segments = self.shared.segments.read().clone();

@@ -86,8 +86,7 @@ impl<D: Dir> PartitionLog<D> {
         cx: RecoveryContext,
     ) -> Result<(Self, RecoveryReport), LogError> {
         let (mut log, report) = Self::recover(dir, path, options, cx)?;
-        let is_synced = false;
-        log.sync_recovered(is_synced)?;
+        log.sync_recovered()?;
         Ok((log, report))
     }
 
@@ -225,11 +224,9 @@ impl<D: Dir> PartitionLog<D> {
         self.dirty.iter().map(|file| &**file)
     }
 
-    /// Syncs the recovered files, unless the whole file system `is_synced` already, and checkpoints the new positions.
-    pub(crate) fn sync_recovered(&mut self, is_synced: bool) -> Result<(), LogError> {
-        if is_synced {
-            self.on_synced();
-        } else if self.must_sync() {
+    /// Syncs the recovered files, unless they are synced already, and checkpoints the new positions.
+    pub(crate) fn sync_recovered(&mut self) -> Result<(), LogError> {
+        if self.must_sync() {
             self.sync_now()?;
         }
 

@@ -114,6 +114,15 @@ fn change_log(
     true
 }
 
+/// Why a topic loses its remote logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retirement {
+    /// The topic can be restored from them for `store-grace`.
+    TopicDeleted,
+    /// The topic no longer uses the store, so they cannot be restored.
+    SwitchedOff,
+}
+
 impl PendingImage<'_> {
     pub(crate) fn alter_remote_logs(&mut self, changes: &[AlterRemoteLog]) -> Outcome {
         let refusals = (0..).zip(changes).filter_map(|(group, alter)| {
@@ -260,7 +269,7 @@ impl PendingImage<'_> {
 
     /// Removes a topic's remote logs from its partitions, and keeps them until their objects are deleted. The topic's
     /// tenant is charged for them until then.
-    pub(crate) fn retire_remote_logs(&mut self, topic: &Topic, is_restorable: bool) {
+    pub(crate) fn retire_remote_logs(&mut self, topic: &Topic, cause: Retirement) {
         if !topic.settings.remote_storage {
             return;
         }
@@ -281,7 +290,8 @@ impl PendingImage<'_> {
             leader_epoch: leader_epochs.max().unwrap_or_default(),
             uptime: self.image.cluster_uptime,
             deleted_at: self.time,
-            is_restorable: is_restorable && !self.image.settings.store_grace.is_zero(),
+            is_restorable: cause == Retirement::TopicDeleted
+                && !self.image.settings.store_grace.is_zero(),
             defaults: self.image.topic_defaults.merged(),
         };
         let deleted = DeletedTopic {

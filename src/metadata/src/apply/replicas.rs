@@ -17,6 +17,15 @@ use crate::image::MetadataImage;
 use crate::image::moves::{Move, MoveReason, ReplicaChange};
 use crate::image::partition::{Registration, ReplicaAssignment};
 
+/// How a move finishes, if the command that changes its target finishes it at once.
+#[derive(Default)]
+struct Finish {
+    /// Whether the command has already removed a replica.
+    has_dropped_replica: bool,
+    /// Whether a leader that is in the target stays the leader.
+    keeps_leader: bool,
+}
+
 impl MetadataImage {
     /// Validates a change against this image, and returns the target that it would set.
     ///
@@ -171,7 +180,14 @@ impl PendingImage<'_> {
         };
         self.emit(self.subject(id), kind, cause.clone());
         if self.can_finish(id, &new) {
-            self.finish_move(id, new, has_dropped_replica, change.keeps_leader);
+            self.finish_move(
+                id,
+                new,
+                Finish {
+                    has_dropped_replica,
+                    keeps_leader: change.keeps_leader,
+                },
+            );
         } else {
             self.update_partition(id, new, cause);
         }
@@ -249,25 +265,16 @@ impl PendingImage<'_> {
             if let Ok(old) = self.registration(id)
                 && self.can_finish(id, &old)
             {
-                let has_dropped_replica = false;
-                let keeps_leader = false;
                 let new = Registration::clone(&old);
-                self.finish_move(id, new, has_dropped_replica, keeps_leader);
+                self.finish_move(id, new, Finish::default());
             }
         }
     }
 
-    /// Reduces the replicas to the target, and elects its first member that can lead. `has_dropped_replica` is set if
-    /// the same command has already removed a replica. With `keeps_leader`, a leader that is in the target stays.
-    fn finish_move(
-        &mut self,
-        id: TopicPartition,
-        mut new: Registration,
-        has_dropped_replica: bool,
-        keeps_leader: bool,
-    ) {
+    /// Reduces the replicas to the target, and elects its first member that can lead.
+    fn finish_move(&mut self, id: TopicPartition, mut new: Registration, finish: Finish) {
         let target: Vec<NodeId> = new.target().collect();
-        let removes_replica = has_dropped_replica || !new.removing.is_empty();
+        let removes_replica = finish.has_dropped_replica || !new.removing.is_empty();
         let reason = new
             .moving
             .take()
@@ -284,7 +291,7 @@ impl PendingImage<'_> {
         }
 
         let mut elected = new.clone();
-        if !(keeps_leader && new.leader.is_some_and(|leader| target.contains(&leader))) {
+        if !(finish.keeps_leader && new.leader.is_some_and(|leader| target.contains(&leader))) {
             self.elect(id, &mut elected, None, Unclean::Never);
         }
         if new.leader.is_some() && elected.leader != new.leader {

@@ -15,6 +15,7 @@ use crate::apply::PendingImage;
 use crate::apply::election::Unclean;
 use crate::apply::marks::describe_settings;
 use crate::apply::placement::{Candidates, check_assignment, place_replicas};
+use crate::apply::remote_logs::Retirement;
 use crate::command::{AddPartitions, AlterTopic, CreateTopic, Outcome};
 use crate::event::cause::Reason;
 use crate::event::{EventKind, EventSubject};
@@ -353,8 +354,7 @@ impl PendingImage<'_> {
         if topic.settings.remote_storage {
             self.create_remote_logs(&topic);
         } else {
-            let is_restorable = false;
-            self.retire_remote_logs(old, is_restorable);
+            self.retire_remote_logs(old, Retirement::SwitchedOff);
         }
         self.image.store_topic(topic);
 
@@ -392,8 +392,7 @@ impl PendingImage<'_> {
         };
         self.image.topic_ids.remove(&topic.name);
         self.image.topic_accounts.replace(Some(&topic), None);
-        let is_restorable = true;
-        self.retire_remote_logs(&topic, is_restorable);
+        self.retire_remote_logs(&topic, Retirement::TopicDeleted);
 
         for partition in 0..topic.partitions {
             let id = TopicPartition::new(topic_id, PartitionId::new(partition));

@@ -86,6 +86,16 @@ pub struct EndTransaction {
 }
 
 impl EndTransaction {
+    /// Creates a commit, as in [`Self::new`].
+    pub fn commit(key: TransactionKey) -> Self {
+        Self::new(key, true)
+    }
+
+    /// Creates an abort, as in [`Self::new`].
+    pub fn abort(key: TransactionKey) -> Self {
+        Self::new(key, false)
+    }
+
     /// Creates a commit or abort without offsets, for a client that gets a new epoch for each transaction.
     pub fn new(key: TransactionKey, is_commit: bool) -> Self {
         Self {

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_auth::{Acl, Operation, Principal, Resource, Tenant};
 use quorate_broker::AccountedBy;
+use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_proto::v1::security_change::Change;
@@ -26,7 +27,10 @@ async fn create_tenant(node: &SecureNode, name: &str) -> String {
     let principal = Principal::new(name).unwrap();
     let acl = Acl::allow(principal, Operation::Describe, Resource::CLUSTER);
     let change = Change::AddAcl(quorate_wire::acl_to_proto(&acl));
-    node.admin.alter_security([change], false).await.unwrap();
+    node.admin
+        .alter_security([change], LockoutCheck::Enforce)
+        .await
+        .unwrap();
 
     format!("Basic {}", STANDARD.encode(format!("{name}:{name}")))
 }
@@ -68,7 +72,10 @@ async fn idle_connections_and_streams_end_with_their_user() {
     assert_eq!(read_status(&mut browser).await, 200);
 
     let delete = Change::DeleteUser("eve".to_owned());
-    node.admin.alter_security([delete], false).await.unwrap();
+    node.admin
+        .alter_security([delete], LockoutCheck::Enforce)
+        .await
+        .unwrap();
 
     let ended = timeout(DEADLINE, stream.message()).await.unwrap();
     let message = ended.unwrap_err().message().to_owned();
@@ -145,7 +152,10 @@ async fn pages_of_the_console_count_toward_the_request_quota() {
 
     // At this rate, any page causes hours of debt.
     let change = set_quota(Some(1e-9));
-    node.admin.alter_security([change], false).await.unwrap();
+    node.admin
+        .alter_security([change], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     let mut first = request_page(&node, &eve, "/find").await;
     assert_eq!(read_status(&mut first).await, 200);
 
@@ -154,7 +164,10 @@ async fn pages_of_the_console_count_toward_the_request_quota() {
     assert!(early.is_err(), "the second page was not delayed");
 
     let change = set_quota(None);
-    node.admin.alter_security([change], false).await.unwrap();
+    node.admin
+        .alter_security([change], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     assert_eq!(read_status(&mut second).await, 200);
 
     finish(node.running).await;
@@ -205,7 +218,10 @@ async fn a_forwarded_transaction_is_charged_to_its_sender_at_the_leader() {
     let everybody = Principal::in_acl("*").unwrap();
     let acl = Acl::allow(everybody, Operation::Write, Resource::topic("t"));
     let change = Change::AddAcl(quorate_wire::acl_to_proto(&acl));
-    node.admin.alter_security([change], false).await.unwrap();
+    node.admin
+        .alter_security([change], LockoutCheck::Enforce)
+        .await
+        .unwrap();
 
     // Each node leads one partition, so the first node forwards two of the three writes.
     eventually("the topic is created", async || {

@@ -91,8 +91,7 @@ pub(crate) async fn run(global: &Global, command: BenchCommand) -> Outcome {
     };
 
     let stop = Stop::new()?;
-    let is_visible = true;
-    let bar = output::records_so_far(is_visible);
+    let bar = output::records_so_far();
     let result = tokio::select! {
         result = load => result,
         failure = on_signals(stop, &monitor, &bar) => Err(failure),
@@ -151,14 +150,24 @@ fn plan(length: &LengthArgs, rate: Option<f64>) -> Plan {
     }
 }
 
+/// How a load sends its records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Batching {
+    /// A producer combines them into batches.
+    Producer,
+    /// Each has a request of its own.
+    OnePerRequest,
+}
+
 /// Builds the options of a produce load, and adds them to the `settings` that are printed with the result.
 fn produce_options(
     topic: &str,
     plan: Plan,
     write: &WriteArgs,
-    one_per_request: bool,
+    batching: Batching,
     settings: &mut Value,
 ) -> ProduceOptions {
+    let one_per_request = batching == Batching::OnePerRequest;
     let record_bytes = write.record_size as usize;
     let bytes_per_record = record_bytes + RECORD_OVERHEAD;
     let default = if one_per_request {
@@ -216,7 +225,11 @@ async fn produce(
         topic,
         plan,
         &args.write,
-        args.one_per_request,
+        if args.one_per_request {
+            Batching::OnePerRequest
+        } else {
+            Batching::Producer
+        },
         &mut settings,
     );
     let report = quorate_workload::produce(&clients, &options, monitor).await;
@@ -332,8 +345,7 @@ async fn fill(
         records: Some(expected_records),
         rate: None,
     };
-    let one_per_request = false;
-    let options = produce_options(topic, plan, &write, one_per_request, &mut json!({}));
+    let options = produce_options(topic, plan, &write, Batching::Producer, &mut json!({}));
 
     let clients = [client.clone()];
     let report = quorate_workload::produce(&clients, &options, monitor).await;
@@ -366,8 +378,7 @@ async fn end_to_end(
     let consumers = clients(global, args.read.consumers)?;
     let mut settings = describe_topic(&producers[0], topic).await?;
     let plan = plan(&args.length, Some(args.rate));
-    let one_per_request = false;
-    let options = produce_options(topic, plan, &args.write, one_per_request, &mut settings);
+    let options = produce_options(topic, plan, &args.write, Batching::Producer, &mut settings);
     settings["consumers"] = json!(args.read.consumers);
     settings["fetch_size"] = json!(args.read.fetch_size);
 

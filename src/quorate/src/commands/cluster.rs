@@ -10,7 +10,7 @@ mod status;
 mod upgrade;
 mod voters;
 
-use quorate_client::{Client, ClientError};
+use quorate_client::{Client, ClientError, Detail};
 use quorate_config::SettingDefinition;
 use quorate_proto::v1;
 use quorate_types::NodeId;
@@ -46,8 +46,7 @@ pub(crate) async fn run(global: &Global, command: ClusterCommand) -> Outcome {
 }
 
 pub(crate) async fn describe(client: &Client) -> Result<v1::DescribeClusterResponse, Failure> {
-    let all_topics = true;
-    let response = client.describe_state(all_topics).await;
+    let response = client.describe_state(Detail::Full).await;
     response.map_err(|error| client_failure("cannot describe the cluster", &error))
 }
 

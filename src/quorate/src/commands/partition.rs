@@ -6,6 +6,7 @@ pub(crate) mod reassign;
 mod recover;
 mod why;
 
+use quorate_client::Detail;
 use quorate_proto::v1;
 use quorate_types::PartitionId;
 use serde_json::{Value, json};
@@ -46,7 +47,11 @@ async fn describe(global: &Global, topic: String, partition: Option<u32>, why: b
 
     let client = client(global)?;
     let response = client
-        .describe_partitions(&topic, partition.map(PartitionId::new), why)
+        .describe_partitions(
+            &topic,
+            partition.map(PartitionId::new),
+            if why { Detail::Full } else { Detail::Summary },
+        )
         .await
         .map_err(|error| client_failure(what, &error))?;
     if response.controller.is_none() {

@@ -201,7 +201,11 @@ pub(crate) async fn run(global: &Global, args: ProduceArgs) -> Outcome {
     }
 
     // Hide the progress line if the user types records in the terminal, because it would erase them.
-    let bar = output::records_so_far(!record_input::is_interactive(&args));
+    let bar = if record_input::is_interactive(&args) {
+        ProgressBar::hidden()
+    } else {
+        output::records_so_far()
+    };
     bar.enable_steady_tick(Duration::from_millis(100));
     let notice_bar = bar.clone();
     let print_notice = move |line: &str| notice_bar.suspend(|| output::notice(line));

@@ -10,7 +10,7 @@ pub(crate) mod user;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_auth::{Mode, Policy};
-use quorate_client::{Client, ClientError};
+use quorate_client::{Client, ClientError, Detail, LockoutCheck};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::Timestamp;
@@ -27,28 +27,36 @@ type SecurityDescription = v1::DescribeSecurityResponse;
 
 /// Describes the cluster-wide security settings.
 pub(crate) async fn describe(client: &Client) -> Result<SecurityDescription, Failure> {
-    let include_nodes = false;
-    request_description(client, include_nodes).await
+    request_description(client, Detail::Summary).await
 }
 
-/// With `include_nodes`, the description also has each node's certificate, callers and refused requests.
+/// With [`Detail::Full`], the description also has each node's certificate, callers and refused requests.
 async fn request_description(
     client: &Client,
-    include_nodes: bool,
+    detail: Detail,
 ) -> Result<SecurityDescription, Failure> {
-    let response = client.describe_security(include_nodes).await;
+    let response = client.describe_security(detail).await;
     response
         .map_err(|error| client_failure("cannot describe the cluster's security settings", &error))
+}
+
+/// The check that the flag `--force` selects.
+pub(crate) fn lockout_check(force: bool) -> LockoutCheck {
+    if force {
+        LockoutCheck::Skip
+    } else {
+        LockoutCheck::Enforce
+    }
 }
 
 /// Submits security changes without printing a result.
 pub(crate) async fn propose(
     client: &Client,
     changes: impl IntoIterator<Item = Change>,
-    force: bool,
+    check: LockoutCheck,
 ) -> Outcome {
     client
-        .alter_security(changes, force)
+        .alter_security(changes, check)
         .await
         .map_err(|error| {
             let what = match &error {
@@ -64,10 +72,10 @@ pub(crate) async fn propose(
 pub(crate) async fn alter(
     global: &Global,
     changes: impl IntoIterator<Item = Change>,
-    force: bool,
+    check: LockoutCheck,
     message: &str,
 ) -> Outcome {
-    propose(&client(global)?, changes, force).await?;
+    propose(&client(global)?, changes, check).await?;
     match global.output {
         OutputFormat::Json => output::json(&json!({ "done": message.lines().collect::<Vec<_>>() })),
         OutputFormat::Text => output::line(message),
@@ -98,27 +106,35 @@ fn super_users(security: &SecurityDescription) -> Vec<&str> {
 
 pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outcome {
     match action {
-        None => {
-            let include_nodes = true;
-            show(
-                global,
-                &request_description(&client(global)?, include_nodes).await?,
-            )
-        }
+        None => show(
+            global,
+            &request_description(&client(global)?, Detail::Full).await?,
+        ),
         Some(SecurityAction::On {
             options,
             force,
             yes,
-        }) => set_mode(global, Mode::On, &options, force, yes).await,
+        }) => {
+            set_mode(global, Mode::On, &options, lockout_check(force), || {
+                confirm_change("Turn security on?", yes)
+            })
+            .await
+        }
         Some(SecurityAction::Trial(options)) => {
-            let force = false;
-            let yes = true;
-            set_mode(global, Mode::Trial, &options, force, yes).await
+            set_mode(global, Mode::Trial, &options, LockoutCheck::Enforce, || {
+                Ok(())
+            })
+            .await
         }
         Some(SecurityAction::Off(options)) => {
-            let force = false;
-            let yes = true;
-            set_mode(global, Mode::Off, &options, force, yes).await
+            set_mode(
+                global,
+                Mode::Off,
+                &options,
+                LockoutCheck::Enforce,
+                || Ok(()),
+            )
+            .await
         }
         Some(SecurityAction::Tokens {
             issuer,
@@ -141,8 +157,13 @@ pub(crate) async fn run(global: &Global, action: Option<SecurityAction>) -> Outc
                 claim,
                 keys_url,
             };
-            let force = false;
-            alter(global, [Change::SetIssuer(token_issuer)], force, &message).await
+            alter(
+                global,
+                [Change::SetIssuer(token_issuer)],
+                LockoutCheck::Enforce,
+                &message,
+            )
+            .await
         }
     }
 }
@@ -151,8 +172,8 @@ async fn set_mode(
     global: &Global,
     mode: Mode,
     options: &PolicyArgs,
-    force: bool,
-    yes: bool,
+    check: LockoutCheck,
+    confirm: impl FnOnce() -> Outcome,
 ) -> Outcome {
     let security = describe(&client(global)?).await?;
     let old_policy = policy_of(&security);
@@ -172,11 +193,11 @@ async fn set_mode(
             [] => "there are no super users with a password".to_owned(),
             _ => format!("super users with a password: {}", names.join(", ")),
         });
-        confirm_change("Turn security on?", yes)?;
+        confirm()?;
     }
 
     let change = Change::SetPolicy(quorate_wire::policy_to_proto(policy));
-    alter(global, [change], force, &format!("security is {policy}")).await
+    alter(global, [change], check, &format!("security is {policy}")).await
 }
 
 /// Returns the distinct callers of all nodes, as rows of principal, host, authentication method and use of TLS.
@@ -196,24 +217,25 @@ fn callers(security: &SecurityDescription) -> Vec<[String; 4]> {
 
 /// Returns the requests that were refused.
 fn actual_refusals(security: &SecurityDescription) -> Vec<[String; 4]> {
-    let trial = false;
-    refusals(security, trial)
+    refusals(security, |refusal| !refusal.trial)
 }
 
 /// Returns the requests that were served, but that would be refused if security were on.
 fn trial_refusals(security: &SecurityDescription) -> Vec<[String; 4]> {
-    let trial = true;
-    refusals(security, trial)
+    refusals(security, |refusal| refusal.trial)
 }
 
 /// Returns the distinct refusals of all nodes, as rows of principal, host, time of the last occurrence and reason.
-fn refusals(security: &SecurityDescription, trial: bool) -> Vec<[String; 4]> {
+fn refusals(
+    security: &SecurityDescription,
+    is_included: fn(&v1::SeenRefusal) -> bool,
+) -> Vec<[String; 4]> {
     let mut merged = BTreeMap::new();
     for refusal in security
         .nodes
         .iter()
         .flat_map(|node| &node.refusals)
-        .filter(|refusal| refusal.trial == trial)
+        .filter(|refusal| is_included(refusal))
     {
         let last = merged
             .entry((&refusal.principal, &refusal.host, &refusal.reason))

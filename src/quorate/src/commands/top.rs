@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use futures::future::join4;
-use quorate_client::{Client, ClientError};
+use quorate_client::{Client, ClientError, Detail};
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEventKind};
 use tokio::sync::mpsc;
 use tokio::time::interval;
@@ -102,9 +102,8 @@ impl Screen {
 }
 
 async fn fetch_snapshot(client: &Client) -> Result<Snapshot, ClientError> {
-    let all_topics = false;
     let (cluster, topics, groups, incidents) = join4(
-        client.describe_state(all_topics),
+        client.describe_state(Detail::Summary),
         client.list_topics(),
         client.list_groups(),
         client.list_incidents(),

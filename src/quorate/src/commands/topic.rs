@@ -271,8 +271,7 @@ async fn alter(global: &Global, args: AlterArgs) -> Outcome {
         OutputFormat::Json => output::json(&as_json(&topic)),
         OutputFormat::Text => {
             output::line(format!("altered topic {name}"))?;
-            let all = false;
-            print_settings(&topic, all)
+            print_settings(&topic, is_customized)
         }
     }
 }
@@ -310,8 +309,10 @@ fn is_customized(setting: &v1::TopicSetting) -> bool {
     setting.source() != v1::SettingSource::Default
 }
 
-/// Prints the settings that are set on the topic or for the cluster, or with `all`, every effective setting.
-fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
+fn print_settings(
+    topic: &v1::TopicDescription,
+    is_shown: impl Fn(&v1::TopicSetting) -> bool,
+) -> Outcome {
     // A caller without the DescribeConfigs permission receives at most one setting.
     if topic.settings.len() <= 1 {
         return output::line(
@@ -320,10 +321,7 @@ fn print_settings(topic: &v1::TopicDescription, all: bool) -> Outcome {
         );
     }
 
-    let settings = topic
-        .settings
-        .iter()
-        .filter(|setting| all || is_customized(setting));
+    let settings = topic.settings.iter().filter(|setting| is_shown(setting));
     let settings: Vec<v1::TopicSetting> = settings.cloned().collect();
     if settings.is_empty() {
         return output::line(
@@ -405,7 +403,7 @@ fn print_description(topic: &v1::TopicDescription, all: bool) -> Outcome {
     if let Some(table) = remote_table(&topic.partitions) {
         output::line(format!("{table}\n"))?;
     }
-    print_settings(topic, all)
+    print_settings(topic, |setting| all || is_customized(setting))
 }
 
 fn as_json(topic: &v1::TopicDescription) -> Value {

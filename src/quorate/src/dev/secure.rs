@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quorate_auth::{Mode, Policy, draw_password};
-use quorate_client::{Client, Credentials};
+use quorate_client::{Client, Credentials, LockoutCheck};
 use quorate_net::tls::LOGIN_FILE;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -85,11 +85,10 @@ impl DevSecurity {
             policy.map(Change::SetPolicy)
         };
 
-        let force = true;
         propose(
             client,
             [Change::CreateUser(user)].into_iter().chain(policy_change),
-            force,
+            LockoutCheck::Skip,
         )
         .await
     }

@@ -324,7 +324,7 @@ pub(crate) async fn handle_check_in(
 }
 
 /// Builds this process's check-in request. Returns `None` if Raft has stopped.
-async fn own_request(core: &Core, has_waited: bool) -> Option<proto::CheckInRequest> {
+async fn own_request(core: &Core) -> Option<proto::CheckInRequest> {
     let last_log = core
         .raft
         .with_raft_state(|state| state.log_ids.last().map(|id| id.index));
@@ -338,7 +338,7 @@ async fn own_request(core: &Core, has_waited: bool) -> Option<proto::CheckInRequ
         seen: core.peers.age.seen.load(Ordering::Acquire),
         last_log_index,
         admitted: core.peers.admission.is_admitted(),
-        has_waited,
+        has_waited: true,
     })
 }
 
@@ -386,31 +386,44 @@ fn other_nodes(core: &Core) -> (BTreeMap<String, NodeId>, bool) {
     (addresses, has_other_voters)
 }
 
+/// Who has responded to a check-in.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Responder {
+    ThisNode,
+    OtherNode,
+}
+
 /// Asks all known members whether this process may run as its node. `has_waited` says whether the check-in has already
 /// been postponed for the [`takeover_delay`](quorate_liveness::takeover_delay).
 pub(crate) async fn check_in(core: &Core, has_waited: bool) -> CheckInResult {
-    let Some(request) = &own_request(core, has_waited).await else {
+    let Some(request) = own_request(core).await else {
         return CheckInResult::Unanswered;
+    };
+    let request = &proto::CheckInRequest {
+        has_waited,
+        ..request
     };
     let (addresses, has_other_voters) = other_nodes(core);
 
     let mut calls = FuturesUnordered::new();
     for (address, node) in &addresses {
-        let is_remote = true;
         let call = ask(core, *node, address, request);
-        calls.push(call.map(move |reply| (reply, is_remote)).boxed());
+        calls.push(call.map(move |reply| (reply, Responder::OtherNode)).boxed());
     }
-    let is_remote = false;
     let own_call = handle_check_in(core, request);
-    calls.push(own_call.map(move |reply| (reply, is_remote)).boxed());
+    calls.push(
+        own_call
+            .map(move |reply| (reply, Responder::ThisNode))
+            .boxed(),
+    );
 
     let mut replies = Vec::new();
     let mut is_answered = false;
     let mut deadline = Instant::now() + CHECK_IN_TIMEOUT;
-    while let Ok(Some((reply, is_remote))) = timeout_at(deadline, calls.next()).await {
+    while let Ok(Some((reply, responder))) = timeout_at(deadline, calls.next()).await {
         let Ok(reply) = reply else { continue };
         // A sole voter does not need a response from the other members, which may all be down.
-        if is_remote || !has_other_voters {
+        if responder == Responder::OtherNode || !has_other_voters {
             is_answered = true;
             if reply.knows_cluster {
                 deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
@@ -455,9 +468,8 @@ fn combine(replies: &[proto::CheckInReply], is_answered: bool) -> CheckInResult 
 /// responses are ignored, because only the leader can stop a process that has already been admitted.
 pub(crate) async fn check_in_again(core: &Core) {
     let addresses = core.peers.admission.take_contacts();
-    let has_waited = true;
     if !addresses.is_empty()
-        && let Some(request) = own_request(core, has_waited).await
+        && let Some(request) = own_request(core).await
     {
         join_all(
             addresses

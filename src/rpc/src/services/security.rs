@@ -28,12 +28,19 @@ const MAX_LISTED_OBSTACLES: usize = 20;
 /// The report of each node, or `None` if it did not respond.
 type Reports = BTreeMap<NodeId, Option<SecurityReport>>;
 
+/// Whether a node that does not respond is an obstacle.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Unresponsive {
+    Ignore,
+    Report,
+}
+
 /// Returns the reasons why the nodes could not communicate with security on.
-fn node_obstacles(reports: &Reports, ignore_unresponsive: bool) -> BTreeSet<String> {
+fn node_obstacles(reports: &Reports, unresponsive: Unresponsive) -> BTreeSet<String> {
     let mut obstacles = BTreeSet::new();
     for (node, report) in reports {
         let Some(report) = report else {
-            if !ignore_unresponsive {
+            if unresponsive == Unresponsive::Report {
                 obstacles.insert(format!(
                     "node {node} is not responding; use --force to continue without it"
                 ));
@@ -109,15 +116,23 @@ impl GrpcServices {
         let deadline = Instant::now() + TLS_READY_TIMEOUT;
         let mut reports = self.security_reports(caller).await;
         // Wait for the nodes that respond. Those that do not respond are reported below.
-        let ignore_unresponsive = true;
-        while !node_obstacles(&reports, ignore_unresponsive).is_empty() && Instant::now() < deadline
+
+        while !node_obstacles(&reports, Unresponsive::Ignore).is_empty()
+            && Instant::now() < deadline
         {
             sleep(TLS_READY_TIMEOUT / 20).await;
             reports = self.security_reports(caller).await;
         }
         fail_on_obstacles(
             "the nodes are not ready for security to be turned on",
-            &node_obstacles(&reports, force),
+            &node_obstacles(
+                &reports,
+                if force {
+                    Unresponsive::Ignore
+                } else {
+                    Unresponsive::Report
+                },
+            ),
         )?;
 
         let refusals = reports

@@ -1,6 +1,6 @@
 //! The `Transactions` service: runs, ends, lists and aborts transactions.
 
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, ListScope};
 use quorate_macros::boxed_methods;
 use quorate_metadata::EndTransaction;
 use quorate_proto::v1;
@@ -89,7 +89,11 @@ impl Transactions for GrpcServices {
         let caller = caller_of(&request)?;
         let list = caller
             .transactions()
-            .list(request.get_ref().local)
+            .list(if request.get_ref().local {
+                ListScope::Node
+            } else {
+                ListScope::Cluster
+            })
             .await
             .map_err(into_status)?;
 

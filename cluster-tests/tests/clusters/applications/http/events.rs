@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_tests::http::{EventStream, HttpConnection, HttpRequest};
 use cluster_tests::{Cluster, eventually};
+use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::Endpoint;
@@ -195,7 +196,11 @@ async fn a_throttled_stream_does_not_delay_another(cluster: &Cluster) {
         value: Some(400.0),
         ..v1::Quota::default()
     });
-    cluster.client.alter_security([quota], false).await.unwrap();
+    cluster
+        .client
+        .alter_security([quota], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     // A node that knows the topic also knows the quota.
     let topic = "throttled";
     create_topic(cluster, topic, 1).await;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use cluster_tests::{by_tier, eventually, record_duration};
 use parking_lot::Mutex;
 use quorate_client::{
-    Client, ClientError, GroupEvent, GroupOptions, ProducerRecord, StartPosition, Transaction,
-    TransactionOptions, TransactionalProducer,
+    Client, ClientError, Detail, GroupEvent, GroupOptions, ProducerRecord, StartPosition,
+    Transaction, TransactionOptions, TransactionalProducer,
 };
 use quorate_proto::v1;
 use quorate_types::PartitionId;
@@ -243,8 +243,7 @@ async fn check_ledger(client: &Client, progress: &Progress, is_lost: impl Fn(u64
         .map(|record| (record.number, (record.partition, record.offset)))
         .collect();
     assert_eq!(places.len(), stored.len(), "a record is stored twice");
-    let history = true;
-    let states = client.describe_partitions(LEDGER, None, history).await;
+    let states = client.describe_partitions(LEDGER, None, Detail::Full).await;
     let states = states.unwrap().partitions;
 
     let mut kept = 0;

@@ -77,9 +77,8 @@ fn describe(
     let assignor = preferred_assignor(profiles.into_iter());
     let members = members.iter();
     let members = members.map(|(id, member)| describe_member(session, version, image, id, member));
-    let is_rebalancing = false;
     let description = DescribedGroup::default()
-        .with_group_state(text(state(group, is_rebalancing)))
+        .with_group_state(text(state(group)))
         .with_group_epoch(generation(group.epoch))
         .with_assignment_epoch(generation(group.epoch))
         .with_assignor_name(text(assignor.name()))

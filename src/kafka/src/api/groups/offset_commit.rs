@@ -16,8 +16,8 @@ use quorate_types::{
 
 use crate::api::transactions::{NEW_EPOCHS_FROM, read_key, required};
 use crate::api::{
-    committed_position, group_id_or_empty, leader_epoch, read_topic_key, topic_key_to_wire,
-    with_topics,
+    TopicNaming, committed_position, group_id_or_empty, leader_epoch, read_topic_key,
+    topic_key_to_wire, with_topics,
 };
 use crate::errors::{self, ApiFamily, NONE};
 use crate::reader::{Decoded, Reader};
@@ -59,8 +59,8 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
         let _retention = request.i64()?;
     }
 
-    let has_topic_ids = version >= 10;
-    let topics = read_offsets(request, has_topic_ids, |partition| match version {
+    let naming = TopicNaming::at(version, 10);
+    let topics = read_offsets(request, naming, |partition| match version {
         6.. => partition.i32(),
         1 => partition.i64().map(|_time| -1),
         _ => Ok(-1),
@@ -77,11 +77,11 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<CommitRequest<'
 
 fn read_offsets<'a>(
     request: &mut Reader<'a>,
-    has_topic_ids: bool,
+    naming: TopicNaming,
     leader_epoch: impl Fn(&mut Reader<'a>) -> Decoded<i32>,
 ) -> Decoded<Vec<(TopicKey<'a>, Vec<PartitionOffset<'a>>)>> {
     request.structs(|topic| {
-        let key = read_topic_key(topic, has_topic_ids)?;
+        let key = read_topic_key(topic, naming)?;
         let offsets = topic.structs(|partition| {
             Ok(PartitionOffset {
                 partition: partition.i32()?,
@@ -204,8 +204,7 @@ pub(crate) async fn in_transaction(
         3.. => (reader.i32()?, reader.string()?, reader.nullable_string()?),
         _ => (-1, "", None),
     };
-    let has_topic_ids = false;
-    let topics = read_offsets(&mut reader, has_topic_ids, |partition| {
+    let topics = read_offsets(&mut reader, TopicNaming::Name, |partition| {
         if version >= 2 {
             partition.i32()
         } else {

@@ -17,7 +17,8 @@ use quorate_types::{
 
 use crate::api::groups::classic::member_client_id;
 use crate::api::{
-    committed_offset_to_wire, distinct_partitions, read_topic_key, text, topic_name, uuid,
+    TopicNaming, committed_offset_to_wire, distinct_partitions, read_topic_key, text, topic_name,
+    uuid,
 };
 use crate::errors::NONE;
 use crate::reader::{Decoded, Reader};
@@ -61,7 +62,7 @@ fn partition_code(topic_code: i16, is_unstable: bool) -> i16 {
 
 fn topics<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<Option<Partitions<'a>>> {
     request.nullable_structs(|topic| {
-        let key = read_topic_key(topic, version >= TOPIC_IDS_FROM)?;
+        let key = read_topic_key(topic, TopicNaming::at(version, TOPIC_IDS_FROM))?;
         Ok((key, topic.list(Reader::i32)?))
     })
 }

@@ -80,9 +80,8 @@ fn describe(
         .into_iter()
         .flat_map(|members| &members.members);
     let workers = workers.map(|(id, member)| describe_worker(image, id, member));
-    let is_rebalancing = false;
     let description = DescribedGroup::default()
-        .with_group_state(text(state(group, is_rebalancing)))
+        .with_group_state(text(state(group)))
         .with_group_epoch(generation(group.epoch))
         .with_assignment_epoch(generation(group.epoch))
         .with_assignor_name(text(ASSIGNOR))

@@ -54,7 +54,7 @@ fn what_the_last_process_has_truncated_is_synced() {
         let mut dirty = log.dirty.iter();
         let is_last_dirty = dirty.any(|file| Arc::ptr_eq(file, &log.active.file));
         assert_eq!(usize::from(is_last_dirty), syncs);
-        log.sync_recovered(false).unwrap();
+        log.sync_recovered().unwrap();
         assert_eq!(dir.dir_syncs(), syncs);
         log.close().unwrap();
     }

@@ -186,7 +186,7 @@ fn a_transaction_does_not_evict_a_group_that_it_commits_to() {
     };
     let ended = cluster.change(End(EndTransaction {
         offsets: Some(new_group),
-        ..EndTransaction::new(key, true)
+        ..EndTransaction::commit(key)
     }));
 
     assert_eq!(ended, OffsetsRefused(ErrorCode::PolicyViolation));
@@ -258,7 +258,7 @@ fn groups_with_members_lock_out_only_their_tenant_even_in_a_transaction() {
     assert_eq!(staged, Refused(ErrorCode::PolicyViolation));
     let ended = cluster.change(End(EndTransaction {
         offsets: Some(new_group),
-        ..EndTransaction::new(key, true)
+        ..EndTransaction::commit(key)
     }));
     assert_eq!(ended, OffsetsRefused(ErrorCode::PolicyViolation));
 
@@ -364,9 +364,9 @@ fn aborts_and_staged_offsets_of_one_tenant_do_not_hold_up_another() {
 
     let busy = Refused(ErrorCode::CoordinatorLoadInProgress);
     assert_eq!(cluster.change(Stage(eve, offsets(None, 1))), busy);
-    assert_eq!(cluster.change(End(EndTransaction::new(eve, false))), busy);
+    assert_eq!(cluster.change(End(EndTransaction::abort(eve))), busy);
     assert_eq!(cluster.change(Stage(bob, offsets(None, 1))), Done(bob));
-    let aborted = cluster.change(End(EndTransaction::new(bob, false)));
+    let aborted = cluster.change(End(EndTransaction::abort(bob)));
     assert_eq!(aborted, Done(bob.next()));
 
     // A timeout is never refused, but the producer has to wait afterwards.

@@ -226,7 +226,7 @@ fn a_recovery_fences_transactional_producers_and_commits_nothing() {
     let committed = cluster.begin(init("a"));
     cluster.change(TransactionChange::End(EndTransaction {
         number: Some(4),
-        ..EndTransaction::new(committed, true)
+        ..EndTransaction::commit(committed)
     }));
     let open = committed.next();
     let later = open.next().next();
@@ -244,7 +244,7 @@ fn a_recovery_fences_transactional_producers_and_commits_nothing() {
     assert_eq!(successor.last_committed_number, 4);
     assert!(successor.open.id.transactional_number() >= Some(1 << 30));
 
-    let commit = cluster.change(TransactionChange::End(EndTransaction::new(open, true)));
+    let commit = cluster.change(TransactionChange::End(EndTransaction::commit(open)));
     let expired = TransactionResult::Refused(ErrorCode::InvalidProducerIdMapping);
     assert_eq!(commit, expired);
     let resumed = cluster.change(TransactionChange::Init(InitTransactions {

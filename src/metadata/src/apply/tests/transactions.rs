@@ -263,7 +263,7 @@ fn a_number_commits_once_and_a_fencing_aborts_the_transactions_of_its_node() {
     let numbered = |key| {
         End(EndTransaction {
             number: Some(7),
-            ..EndTransaction::new(key, true)
+            ..EndTransaction::commit(key)
         })
     };
     let first = cluster.begin(on(1));
@@ -312,7 +312,7 @@ fn a_full_image_takes_offsets_only_where_it_has_some() {
 
         let end = EndTransaction {
             offsets: Some(offsets(None, 1)),
-            ..EndTransaction::new(key, true)
+            ..EndTransaction::commit(key)
         };
         key = key.next();
         assert_eq!(

@@ -21,7 +21,7 @@ use quorate_auth::{
     Acl, CertificateRole, Mode, Operation, Permission, Policy, Principal, Resource, ScramKeys,
     ScramMechanism, Secret,
 };
-use quorate_client::{Client, ClientOptions, Credentials};
+use quorate_client::{Client, ClientOptions, Credentials, Detail, LockoutCheck};
 use quorate_net::tls::{
     Authority, CA_FILE, CERTIFICATE_FILE, Certificate, CertificateRequest, KEY_FILE, NodeTls,
 };
@@ -107,7 +107,7 @@ impl SecureNode {
         });
         eventually("TLS is optional", async || {
             let altered = admin
-                .alter_security([Change::SetPolicy(policy)], true)
+                .alter_security([Change::SetPolicy(policy)], LockoutCheck::Skip)
                 .await;
             altered.map_err(|error| error.to_string())
         })
@@ -133,7 +133,7 @@ impl SecureNode {
             is_super,
         };
         self.admin
-            .alter_security([Change::CreateUser(user)], false)
+            .alter_security([Change::CreateUser(user)], LockoutCheck::Enforce)
             .await
             .unwrap();
     }
@@ -419,7 +419,7 @@ pub(crate) async fn set_issuer(node: &SecureNode, url: &str, keys_url: Option<St
         keys_url,
     };
     node.admin
-        .alter_security([Change::SetIssuer(issuer)], false)
+        .alter_security([Change::SetIssuer(issuer)], LockoutCheck::Enforce)
         .await
         .unwrap();
 }
@@ -500,10 +500,13 @@ async fn a_denial_for_the_subject_of_a_certificate_holds() {
             ..Acl::allow(principal, Operation::Describe, Resource::CLUSTER)
         };
         let change = Change::AddAcl(quorate_wire::acl_to_proto(&acl));
-        node.admin.alter_security([change], false).await.unwrap();
+        node.admin
+            .alter_security([change], LockoutCheck::Enforce)
+            .await
+            .unwrap();
 
         assert_eq!(
-            bob.describe_security(false).await.is_ok(),
+            bob.describe_security(Detail::Summary).await.is_ok(),
             permission == Permission::Allow
         );
     }
@@ -523,12 +526,18 @@ async fn a_ca_that_nodes_would_still_trust_cannot_be_revoked() {
         })
     };
 
-    let refused = node.admin.alter_security([revocation(CA_FILE)], true).await;
+    let refused = node
+        .admin
+        .alter_security([revocation(CA_FILE)], LockoutCheck::Skip)
+        .await;
     let message = refused.unwrap_err().to_string();
     assert!(message.contains("Replacing the CA"), "{message}");
 
     let change = revocation(CERTIFICATE_FILE);
-    node.admin.alter_security([change], true).await.unwrap();
+    node.admin
+        .alter_security([change], LockoutCheck::Skip)
+        .await
+        .unwrap();
 
     stop(node.running).await;
 }

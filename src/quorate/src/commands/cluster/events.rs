@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ClientError, ClientOptions};
+use quorate_client::{Client, ClientError, ClientOptions, EventRange};
 use quorate_proto::v1;
 use quorate_types::{Endpoint, Timestamp};
 use serde_json::{Value, json};
@@ -97,9 +97,8 @@ pub(crate) async fn run(global: &Global, follow: bool) -> Outcome {
 /// differ.
 async fn print_history(global: &Global) -> Result<PrintedEvents, Failure> {
     let to_failure = |error| client_failure("cannot watch events", &error);
-    let follow = false;
     let mut stream = client(global)?
-        .watch_events(follow)
+        .watch_events(EventRange::Past)
         .await
         .map_err(to_failure)?;
     let mut printed = PrintedEvents::default();
@@ -194,8 +193,8 @@ async fn connect(
                 ..ClientOptions::default()
             };
             let client = global.client_of(vec![node.clone()], options)?;
-            let follow = true;
-            let response = timeout(NODE_TIMEOUT, client.watch_events(follow)).await;
+            let response =
+                timeout(NODE_TIMEOUT, client.watch_events(EventRange::PastAndFuture)).await;
             match response
                 .unwrap_or_else(|_| Err(ClientError::Connection(format!("{node}: no response"))))
             {

@@ -75,6 +75,13 @@ pub(super) fn run_on_object(object: &ObjectFile, args: &DumpArgs, format: Output
     printer.flush()
 }
 
+/// Whether a batch's checksum is right.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Crc {
+    Valid,
+    Invalid,
+}
+
 /// The state of printing one partition.
 struct PartitionDump<'a> {
     offline: &'a Offline,
@@ -218,8 +225,7 @@ impl PartitionDump<'_> {
                     header,
                 }) => {
                     if let Some(header) = &header {
-                        let crc_ok = false;
-                        self.out.header(position, header, crc_ok)?;
+                        self.out.header(position, header, Crc::Invalid)?;
                     }
                     let object = json!({
                         "position": position,
@@ -355,8 +361,7 @@ impl<'a> LogPrinter<'a> {
     }
 
     fn batch(&mut self, position: u64, batch: &Batch) -> Outcome {
-        let crc_ok = true;
-        self.header(position, batch.header(), crc_ok)?;
+        self.header(position, batch.header(), Crc::Valid)?;
         if !self.args.records {
             self.remaining -= 1;
             return Ok(());
@@ -383,7 +388,8 @@ impl<'a> LogPrinter<'a> {
         Ok(())
     }
 
-    fn header(&mut self, position: u64, header: &BatchHeader, crc_ok: bool) -> Outcome {
+    fn header(&mut self, position: u64, header: &BatchHeader, crc: Crc) -> Outcome {
+        let crc_ok = crc == Crc::Valid;
         let producer = header.producer;
         let transaction = match header.marker {
             Some(marker) if marker.commits => Some("commit marker"),

@@ -3,6 +3,7 @@
 use quorate_auth::{
     Acl, Hosts, Operation, Pattern, Permission, Principal, QuotaKind, Resource, ResourceType,
 };
+use quorate_client::LockoutCheck;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_types::InvalidValue;
@@ -128,11 +129,10 @@ pub(crate) async fn run(global: &Global, command: AclCommand) -> Outcome {
     };
 
     let lines: Vec<String> = rules.iter().map(|acl| format!("{verb}: {acl}")).collect();
-    let force = false;
     alter(
         global,
         rules.iter().map(acl_to_proto).map(change),
-        force,
+        LockoutCheck::Enforce,
         &lines.join("\n"),
     )
     .await
@@ -205,11 +205,10 @@ pub(crate) async fn run_quota(global: &Global, command: QuotaCommand) -> Outcome
         "the quotas of {} are {verb}",
         quota_entity_from_proto(&quotas[0])
     );
-    let force = false;
     alter(
         global,
         quotas.into_iter().map(Change::SetQuota),
-        force,
+        LockoutCheck::Enforce,
         &message,
     )
     .await

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::commands::security::args::{CertCommand, CertCreateArgs};
 use crate::commands::security::client_files::{write_file, write_kafka_settings};
-use crate::commands::security::{alter, day};
+use crate::commands::security::{alter, day, lockout_check};
 use crate::failure::{Failure, Outcome};
 use crate::global_args::{Global, OutputFormat};
 use crate::output::{self, Column};
@@ -56,7 +56,7 @@ pub(crate) async fn run(global: &Global, command: CertCommand) -> Outcome {
             alter(
                 global,
                 [Change::Revoke(v1::RevokedCertificate { fingerprint, name })],
-                force,
+                lockout_check(force),
                 &message,
             )
             .await

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use quorate_auth::{ScramKeys, ScramMechanism, Secret, draw_password};
+use quorate_client::LockoutCheck;
 use quorate_net::tls::{CA_FILE, LOGIN_FILE};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -40,8 +41,13 @@ pub(crate) async fn run(global: &Global, command: UserCommand) -> Outcome {
         }
         UserCommand::Delete { name } => {
             let message = format!("user {name} was deleted");
-            let force = false;
-            alter(global, [Change::DeleteUser(name)], force, &message).await
+            alter(
+                global,
+                [Change::DeleteUser(name)],
+                LockoutCheck::Enforce,
+                &message,
+            )
+            .await
         }
         UserCommand::List => list(global).await,
     }
@@ -136,11 +142,10 @@ async fn set_password(
     if let Some(folder) = &args.folder {
         create_folder(folder).map_err(|error| unwritable(folder, error))?;
     }
-    let force = false;
     propose(
         &client(global)?,
         [change(with_password(name, &password))],
-        force,
+        LockoutCheck::Enforce,
     )
     .await?;
 

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, Detail};
 use quorate_proto::v1;
 use quorate_types::{ByteSize, Timestamp, format_duration};
 
@@ -158,7 +158,10 @@ pub(super) async fn details(
                 )
             })
         }
-        View::Topics => match client.describe_partitions(name, None, false).await {
+        View::Topics => match client
+            .describe_partitions(name, None, Detail::Summary)
+            .await
+        {
             Ok(description) => format!(
                 "topic {name}\n\n{}",
                 partition_table(&description.partitions)

@@ -33,12 +33,12 @@ pub(super) fn transactions(life: &mut Life) {
     let b = open(life, "b");
     let numbered = |key| EndTransaction {
         number: Some(1),
-        ..EndTransaction::new(key, true)
+        ..EndTransaction::commit(key)
     };
     life.run(alter(vec![
         Stage(a, offsets(None, 5)),
-        End(EndTransaction::new(a, true)),
-        End(EndTransaction::new(a, false)),
+        End(EndTransaction::commit(a)),
+        End(EndTransaction::abort(a)),
         Begin {
             named: a.next(),
             coordinator: node(1),
@@ -46,7 +46,7 @@ pub(super) fn transactions(life: &mut Life) {
         End(EndTransaction {
             keeps_epoch: true,
             may_be_retry: true,
-            ..EndTransaction::new(a.next(), false)
+            ..EndTransaction::abort(a.next())
         }),
         End(numbered(b)),
         End(numbered(b.next())),

@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kafka_protocol::messages::*;
 use quorate_auth::{Operation, ResourceType};
+use quorate_client::LockoutCheck;
 use quorate_config::NodeSettings;
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
@@ -162,7 +163,10 @@ async fn a_quota_delays_records_but_no_acknowledgment() {
             value: Some(1e-9),
             ..v1::Quota::default()
         });
-        node.admin.alter_security([quota], false).await.unwrap();
+        node.admin
+            .alter_security([quota], LockoutCheck::Enforce)
+            .await
+            .unwrap();
         write(&mut node.connect_as("root").await, topic, &[b"c"]).await;
         assert_eq!(worker.fetch(&mut client).await, 1);
 
@@ -294,7 +298,10 @@ async fn a_revoked_login_ends_its_locks_without_a_failed_delivery() {
     grpc_worker.fetch().await;
 
     let delete = Change::DeleteUser("app".to_owned());
-    node.admin.alter_security([delete], false).await.unwrap();
+    node.admin
+        .alter_security([delete], LockoutCheck::Enforce)
+        .await
+        .unwrap();
     assert!(is_closed(&client).await);
 
     // A failure would have started the backoff.

@@ -8,7 +8,7 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic, Forgot
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{FetchRequest, FetchResponse};
 use quorate_auth::{Acl, Operation, Permission, Principal, Resource};
-use quorate_client::Client;
+use quorate_client::{Client, LockoutCheck};
 use quorate_proto::v1::security_change::Change;
 use quorate_types::{Endpoint, ErrorCode};
 use tempfile::TempDir;
@@ -440,7 +440,10 @@ async fn a_revoked_permission_also_ends_the_reads_of_idle_partitions() {
             ..Acl::allow(principal, Operation::Read, Resource::topic("t"))
         };
         let change = Change::AddAcl(quorate_wire::acl_to_proto(&acl));
-        node.admin.alter_security([change], false).await.unwrap();
+        node.admin
+            .alter_security([change], LockoutCheck::Enforce)
+            .await
+            .unwrap();
     };
     let denied = [ErrorCode::TopicAuthorizationFailed.number(); 2];
 
