@@ -5,19 +5,23 @@
 pub(crate) mod compacted_reader;
 mod conditional_appends;
 mod final_answers;
+mod idle_replicas;
 mod latest_values;
 pub(crate) mod monitor;
 pub(crate) mod observation;
 pub(crate) mod observed_batch;
 mod original_batches;
+mod steps;
 
 use quorate_metadata::{Delta, MetadataImage};
+use quorate_replication::Replica;
 use quorate_types::{NodeId, TopicPartition};
 
 use super::invariants::i27_retention_safety;
 use super::trace::note;
 use super::world::World;
 use crate::environment::clock::true_time;
+use crate::environment::disk::NodeDisk;
 use monitor::{Compaction, PartitionMonitor};
 use observation::{Observation, ObservedReplica, StepEvent, UnreportedLoss};
 
@@ -108,10 +112,7 @@ impl World {
     }
 
     /// Observes a replica that has stepped, then checks its partition once for each pending event.
-    pub(super) fn observe_replica(&mut self, id: TopicPartition, node: NodeId) {
-        if self.is_dying(node) {
-            return self.step_events.clear();
-        }
+    fn observe_replica(&mut self, id: TopicPartition, node: NodeId, core: &Replica<NodeDisk>) {
         let Some(monitor) = self.partitions.get_mut(&id) else {
             self.step_events.clear();
             return;
@@ -126,7 +127,7 @@ impl World {
         };
 
         // A failed journal can interrupt a truncation, which leaves the log unreadable until the node stops (J7).
-        if process.disk.failure().is_some() && !hosted.core.log().is_usable() {
+        if process.disk.failure().is_some() && !core.log().is_usable() {
             return self.step_events.clear();
         }
 
@@ -146,7 +147,7 @@ impl World {
             .originals
             .as_mut()
             .map(|originals| (originals, horizon));
-        let observe = || replica.observe(hosted, unreported, &state.disk, originals);
+        let observe = || replica.observe(core, hosted, unreported, &state.disk, originals);
         let result = state.disk.without_bit_rot(observe);
         let truncations = u64::from(replica.generation > generation);
         let positions = replica.log_end << 20 ^ replica.high_watermark << 10 ^ replica.flushed;
@@ -161,8 +162,8 @@ impl World {
             self.report_violation(Some(id), message);
         }
 
-        self.observe_remote_replica(id, node, truncations > 0);
-        self.check_retention_safety(id, node);
+        self.observe_remote_replica(id, node, core, truncations > 0);
+        self.check_retention_safety(id, node, core);
         let mut step_events = std::mem::take(&mut self.step_events);
         if step_events.is_empty() {
             self.check_partition(id, Some(node), StepEvent::None);
@@ -175,21 +176,20 @@ impl World {
     }
 
     /// Checks that a replica has removed only records that the topic's settings allow it to remove (I27).
-    fn check_retention_safety(&mut self, id: TopicPartition, node: NodeId) {
+    fn check_retention_safety(
+        &mut self,
+        id: TopicPartition,
+        node: NodeId,
+        replica: &Replica<NodeDisk>,
+    ) {
         if self.setting_changes.is_none() && self.remote.is_none() {
             return;
         }
 
         let time_lag_ms = self.time_lag_ms();
         let state = &self.nodes[&node];
-        let replica = state
-            .process
-            .as_ref()
-            .and_then(|process| process.replicas.get(&id));
         let topic = self.quorum.latest().topic(id.topic_id);
-        let (Some(replica), Some(topic), Some(monitor)) =
-            (replica, topic, self.partitions.get_mut(&id))
-        else {
+        let (Some(topic), Some(monitor)) = (topic, self.partitions.get_mut(&id)) else {
             return;
         };
 
@@ -198,7 +198,7 @@ impl World {
         let check = || {
             monitor
                 .retention_safety
-                .check(node, &replica.core, &topic.settings, now)
+                .check(node, replica, &topic.settings, now)
         };
         if let Err(reason) = state.disk.without_bit_rot(check) {
             self.report_violation(

@@ -1,16 +1,17 @@
-//! The simulated nodes: their processes, replicas, sessions and metadata quorum.
+//! The simulated nodes: their processes, replica loops, sessions and metadata quorum.
 
 pub(crate) mod controller;
 mod disk_work;
-pub(crate) mod hosted_replica;
-mod hosting;
 mod journal;
+pub(crate) mod loop_state;
 pub(crate) mod node;
 mod planning;
 mod process;
 mod proposals;
 mod pulses;
 pub(crate) mod quorum;
-mod replica;
+mod replica_loop;
 mod session;
+mod shell;
+mod startup;
 mod streams;

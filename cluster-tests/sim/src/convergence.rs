@@ -114,10 +114,9 @@ impl World {
     }
 
     fn has_damaged_replica(&self, node: NodeId) -> bool {
-        self.process(node).is_some_and(|process| {
-            let mut replicas = process.replicas.values();
-            replicas.any(|replica| replica.core.status() == Status::Damaged)
-        })
+        let ids = self.hosted_partitions(node).into_iter();
+        ids.filter_map(|id| self.replica(node, id))
+            .any(|replica| replica.status() == Status::Damaged)
     }
 
     /// Whether a node whose sync has failed recovers only by a restart. That is so if it has records that may be only

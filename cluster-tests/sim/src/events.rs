@@ -1,14 +1,14 @@
 //! The events of a run and the queue that orders them in simulated time.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer, Probe, ProbeResult, Pulse};
 use quorate_log::{CompactionTicket, FileWork, JournalCheckpoint, RepairTicket};
 use quorate_metadata::{Envelope, Outcome};
 use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader};
-use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicName, TopicPartition};
+use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
 use super::remote::task::RemoteEvent;
@@ -27,84 +27,24 @@ pub(super) enum SimEvent {
         node: NodeId,
         process_id: u64,
     },
-    Tick {
+    ReplicaLoop {
         node: NodeId,
         process_id: u64,
-        number: u64,
-    },
-    EndTurn {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
+        event: LoopEvent,
     },
     Resume {
         node: NodeId,
         process_id: u64,
         pause: Duration,
     },
-    UnblockReplicaLoop {
-        node: NodeId,
-        process_id: u64,
-    },
-    RunFlush {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-        flush: u64,
-    },
     Journal {
         node: NodeId,
         process_id: u64,
         step: JournalStep,
     },
-    OpenLogs {
-        node: NodeId,
-        process_id: u64,
-        logs: Vec<(TopicPartition, TopicName)>,
-    },
-    DeleteLogs {
-        node: NodeId,
-        process_id: u64,
-        ids: BTreeSet<TopicPartition>,
-    },
-    RunDiskStep {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-    },
-    RunRead {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-        ticket: ReadTicket<NodeDisk>,
-    },
-    RunCompaction {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-        ticket: CompactionTicket<NodeDisk>,
-    },
     /// A node checks its logs for damage.
     Scrub {
         node: NodeId,
-    },
-    RunRepair {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-        ticket: RepairTicket<NodeDisk>,
-        sources: Vec<NodeId>,
-    },
-    RunFileWork {
-        node: NodeId,
-        process_id: u64,
-        work: FileWork<NodeDisk>,
-    },
-    CompleteFlush {
-        node: NodeId,
-        process_id: u64,
-        id: TopicPartition,
-        flush: u64,
     },
     OpenStream {
         follower: NodeId,
@@ -270,6 +210,22 @@ pub(super) enum SimEvent {
     Group(GroupEvent),
     Transaction(TransactionEvent),
     Remote(Box<RemoteEvent>),
+}
+
+/// An event of a replica loop, or of the threads that work for it.
+pub(super) enum LoopEvent {
+    /// The timer fires, unless it is no longer set to this time.
+    Wake(Duration),
+    EndTurn,
+    Unblock,
+    RunFlush(u64),
+    ReportFlush(u64),
+    RunDiskJob(u64),
+    ReportDiskJob(u64),
+    RunRead(TopicPartition, ReadTicket<NodeDisk>),
+    RunCompaction(TopicPartition, CompactionTicket<NodeDisk>),
+    RunRepair(TopicPartition, RepairTicket<NodeDisk>, Vec<NodeId>),
+    RunFileWork(FileWork<NodeDisk>),
 }
 
 pub(super) enum JournalStep {

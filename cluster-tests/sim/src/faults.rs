@@ -117,6 +117,7 @@ impl World {
                     self.break_stream(stream);
                 }
             }
+            Fault::FlapStreams => self.flap_streams(node, until),
             Fault::ResetSession => self.reset_session(node),
             Fault::ElectPreferred => {
                 let partitions = self.partitions.keys().copied().collect();
@@ -282,6 +283,13 @@ impl World {
         if traffic != Some(Traffic::Control) && self.rng.random_bool(0.6) {
             self.break_streams_between(node, other);
         }
+    }
+
+    /// Breaks a node's streams, and then each new one within a few milliseconds.
+    fn flap_streams(&mut self, node: NodeId, until: Duration) {
+        note!(self, None, "node {node}: its streams keep breaking");
+        self.streams.flapping_until.insert(node, until);
+        self.break_streams_between(node, None);
     }
 
     pub(super) fn break_streams_between(&mut self, node: NodeId, other: Option<NodeId>) {

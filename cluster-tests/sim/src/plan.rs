@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate_liveness::{LivenessTiming, PulseTiming};
-use quorate_replication::Timing;
+use quorate_replication::{DeferralOptions, HostOptions, Timing};
 use quorate_types::{NodeId, TopicId, TopicName};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -19,6 +19,9 @@ pub(super) const PULSE_TIMING: PulseTiming = PulseTiming {
     silence: ms(40),
     session: SESSION_TIMEOUT,
 };
+
+/// The longest time from the beginning of a replica loop's turn to its end.
+pub(super) const MAX_TURN_TIME: Duration = ms(2);
 
 /// The settings of a topic to create.
 #[derive(Debug, Clone)]
@@ -100,6 +103,7 @@ pub(super) enum Fault {
     BlockReplicaLoop,
     Shutdown,
     BreakStream,
+    FlapStreams,
     ResetSession,
     Disconnect,
     FenceLiveBroker,
@@ -119,7 +123,7 @@ pub(super) enum Fault {
     Silence,
 }
 
-const FAULTS: [Fault; 24] = [
+const FAULTS: [Fault; 25] = [
     Fault::Kill,
     Fault::KillDuringWrite,
     Fault::KillAll,
@@ -129,6 +133,7 @@ const FAULTS: [Fault; 24] = [
     Fault::BlockReplicaLoop,
     Fault::Shutdown,
     Fault::BreakStream,
+    Fault::FlapStreams,
     Fault::ResetSession,
     Fault::Disconnect,
     Fault::FenceLiveBroker,
@@ -203,6 +208,9 @@ pub(super) struct Plan {
     pub(super) late_turn_end_rate: f64,
     pub(super) segment_bytes: u64,
     pub(super) timing: Timing,
+    pub(super) host: HostOptions,
+    /// Only the first partition of a topic has frequent writes, and the run ends with a check of idle followers.
+    pub(super) has_idle_partitions: bool,
     pub(super) liveness: LivenessTiming,
     pub(super) heartbeat_interval: Duration,
     /// Nodes send pulses. Otherwise only the session fences a broker and bounds its lease, as in a cluster of two.
@@ -220,6 +228,29 @@ pub(super) struct Plan {
     pub(super) permanent_fault: PermanentFault,
     /// Multiplies the number of steps during which faults are injected.
     pub(super) step_factor: u64,
+}
+
+/// Scales the thresholds of a replica loop to a run, which has a few partitions and lasts about a second.
+fn draw_host_options(rng: &mut StdRng, timing: &Timing) -> HostOptions {
+    let max_delay = timing.heartbeat_interval / 2;
+    HostOptions {
+        min_tick: ms(1),
+        max_tick: ms(10),
+        min_pause: timing.heartbeat_interval,
+        open_retry: ms(30),
+        settlement_interval: ms(rng.random_range(2..25)),
+        min_aborts_to_settle: 1,
+        deferral: DeferralOptions {
+            idle_after: ms([2, 10, 30, 60][rng.random_range(0..4)]),
+            ticks_per_turn: [1, 2, 3, 256][rng.random_range(0..4)],
+            replicas_per_turn: [1, 2, 64][rng.random_range(0..3)],
+            delay_after_close: rng.random_range(max_delay / 4..max_delay),
+            delay_after_many_views: rng.random_range(Duration::ZERO..max_delay / 2),
+            many_views: rng.random_range(0..3),
+            delay_per_replica: us(500),
+            max_delay,
+        },
+    }
 }
 
 impl Plan {
@@ -260,7 +291,7 @@ impl Plan {
         let topics = TopicPlan::draw_all(rng, nodes, is_small);
         let faults = Self::draw_faults(rng, &topics, has_pulses);
         let heartbeat_interval = ms(rng.random_range(20..50));
-        let timing = Timing {
+        let mut timing = Timing {
             replica_lag_time_max: ms(rng.random_range(70..250)),
             slow_flush: heartbeat_interval * 2,
             session_timeout: SESSION_TIMEOUT,
@@ -274,6 +305,14 @@ impl Plan {
             // The remaining defaults are longer than a run, so producers can retry throughout it.
             ..Timing::default()
         };
+
+        let has_idle_partitions = !small && rng.random_bool(0.3);
+        if has_idle_partitions {
+            // On a server, many beats fit into this time.
+            timing.replica_lag_time_max = timing
+                .replica_lag_time_max
+                .max(timing.heartbeat_interval * 4);
+        }
 
         let liveness = LivenessTiming {
             session_timeout: SESSION_TIMEOUT,
@@ -296,6 +335,8 @@ impl Plan {
             late_turn_end_rate: [0.0, 0.2, 0.6][rng.random_range(0..3)],
             segment_bytes: rng.random_range(400..3_000),
             timing,
+            host: draw_host_options(rng, &timing),
+            has_idle_partitions,
             liveness,
             heartbeat_interval,
             has_pulses,

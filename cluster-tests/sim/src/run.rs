@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_replication::{Event, StreamId};
+use quorate_replication::StreamId;
 use quorate_types::NodeId;
 use rand::Rng;
 
@@ -46,6 +46,7 @@ impl World {
             self.read_remote_logs();
             self.delete_remote_logs();
         }
+        self.check_idle_reconnects();
         self.check_failover_time();
     }
 
@@ -74,41 +75,10 @@ impl World {
     fn recipient(&self, event: &SimEvent) -> Option<(NodeId, Option<u64>)> {
         match event {
             SimEvent::Register { node, process_id }
-            | SimEvent::Tick {
-                node, process_id, ..
-            }
-            | SimEvent::UnblockReplicaLoop { node, process_id }
-            | SimEvent::EndTurn {
-                node, process_id, ..
-            }
-            | SimEvent::RunFlush {
-                node, process_id, ..
-            }
-            | SimEvent::CompleteFlush {
+            | SimEvent::ReplicaLoop {
                 node, process_id, ..
             }
             | SimEvent::Journal {
-                node, process_id, ..
-            }
-            | SimEvent::RunFileWork {
-                node, process_id, ..
-            }
-            | SimEvent::RunCompaction {
-                node, process_id, ..
-            }
-            | SimEvent::RunRepair {
-                node, process_id, ..
-            }
-            | SimEvent::RunRead {
-                node, process_id, ..
-            }
-            | SimEvent::RunDiskStep {
-                node, process_id, ..
-            }
-            | SimEvent::OpenLogs {
-                node, process_id, ..
-            }
-            | SimEvent::DeleteLogs {
                 node, process_id, ..
             }
             | SimEvent::ProposeIsrChanges { node, process_id }
@@ -181,7 +151,7 @@ impl World {
                 return;
             }
             if let Some(process) = self.process_mut(node)
-                && process.paused
+                && process.is_paused
             {
                 process.stash.push_back(event);
                 self.made_progress = false;
@@ -192,15 +162,7 @@ impl World {
         match event {
             SimEvent::Start { node } => self.start(node),
             SimEvent::Register { node, .. } => self.register(node),
-            SimEvent::Tick { node, number, .. } => {
-                let current = self.process(node).map(|process| process.tick_number);
-                self.made_progress = current == Some(number) && self.tick(node);
-            }
-            SimEvent::EndTurn { node, id, .. } => {
-                let actions_taken = self.actions_taken;
-                self.run_replica(node, id, None);
-                self.made_progress = self.actions_taken != actions_taken;
-            }
+            SimEvent::ReplicaLoop { node, event, .. } => self.handle_loop_event(node, event),
             SimEvent::Resume {
                 node,
                 process_id,
@@ -210,40 +172,8 @@ impl World {
                 self.resume(node);
             }
             SimEvent::Resume { .. } => {}
-            SimEvent::UnblockReplicaLoop { node, .. } => self.unblock_replica_loop(node),
-            SimEvent::RunFlush {
-                node, id, flush, ..
-            } => self.run_flush(node, id, flush),
             SimEvent::Journal { node, step, .. } => self.run_journal_step(node, step),
-            // A full or failing disk only makes the next start read more.
-            SimEvent::RunFileWork { node, work, .. } => {
-                if self.process(node).is_some() {
-                    drop(work.run());
-                }
-            }
-            SimEvent::RunCompaction {
-                node, id, ticket, ..
-            } => self.run_compaction(node, id, ticket),
             SimEvent::Scrub { node } => self.scrub(node),
-            SimEvent::RunRepair {
-                node,
-                id,
-                ticket,
-                sources,
-                ..
-            } => self.run_repair(node, id, ticket, &sources),
-            SimEvent::RunRead {
-                node, id, ticket, ..
-            } => {
-                let done = ticket.run(|_| Box::new(()));
-                self.step_replica(node, id, Event::Read(done));
-            }
-            SimEvent::OpenLogs { node, logs, .. } => self.open_logs(node, logs),
-            SimEvent::DeleteLogs { node, ids, .. } => self.delete_logs(node, ids),
-            SimEvent::RunDiskStep { node, id, .. } => self.run_disk_step(node, id),
-            SimEvent::CompleteFlush {
-                node, id, flush, ..
-            } => self.complete_flush(node, id, flush),
             SimEvent::OpenStream {
                 follower, leader, ..
             } => self.open_stream(follower, leader),

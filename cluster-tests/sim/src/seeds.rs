@@ -315,6 +315,16 @@ pub fn seeds_with_shutdowns() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.faults.contains(&Fault::Shutdown))
 }
 
+/// The seeds whose runs have idle partitions.
+pub fn seeds_with_idle_partitions() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_idle_partitions)
+}
+
+/// The seeds whose runs have idle partitions, and streams that break again and again.
+pub fn seeds_with_flapping_streams() -> impl Iterator<Item = u64> {
+    seeds_with(|plan| plan.has_idle_partitions && plan.faults.contains(&Fault::FlapStreams))
+}
+
 /// The seeds whose runs have moves.
 pub fn seeds_with_moves() -> impl Iterator<Item = u64> {
     SeedKind::Moves.seeds_in(0..u64::MAX)

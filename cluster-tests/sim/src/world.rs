@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_log::JournalOptions;
-use quorate_replication::Action;
 use quorate_types::{NodeId, TopicPartition};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -25,7 +24,7 @@ use crate::checks::observation::StepEvent;
 use crate::cluster::node::{Node, Process};
 use crate::cluster::quorum::Quorum;
 use crate::environment::clock::{NodeClock, ms, us};
-use crate::environment::disk::{NodeDisk, small_journal};
+use crate::environment::disk::small_journal;
 use crate::environment::network::{SimNetwork, Streams};
 use crate::invariants::rules::ops27_controlled_shutdowns::Shutdowns;
 use crate::workload::clients::Clients;
@@ -71,7 +70,6 @@ pub(super) struct World {
     pub(super) wrong_clock: Option<WrongClock>,
     /// Whether the faults have ended, so that the cluster must converge.
     pub(super) is_converging: bool,
-    pub(super) actions: Vec<Action<NodeDisk>>,
     /// Actions that replicas have decided on since the run began.
     pub(super) actions_taken: u64,
     /// Events of the current step that the checkers have not seen yet.
@@ -166,7 +164,6 @@ impl World {
             remote,
             wrong_clock,
             is_converging: false,
-            actions: Vec::new(),
             actions_taken: 0,
             step_events: Vec::new(),
             entry_checkers: invariants::entry_checkers(),
@@ -244,6 +241,12 @@ impl World {
     /// The ID of the node's running process, or 0 if the node is down. Each node numbers its processes from 1.
     pub(super) fn process_id(&self, node: NodeId) -> u64 {
         self.process(node).map_or(0, |process| process.process_id)
+    }
+
+    /// The process IDs of all nodes, to detect that any of them has restarted.
+    pub(super) fn process_ids(&self) -> Vec<u64> {
+        let nodes = self.nodes.keys();
+        nodes.map(|node| self.process_id(*node)).collect()
     }
 
     /// The time by the node's monotonic clock.

@@ -9,11 +9,12 @@ use quorate_sim::{
     first_failure, journal_seeds, queue_seeds, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_groups, seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves,
-    seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
-    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
-    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
-    seeds_with_transactions, with_wrong_clock,
+    seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
+    seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
+    seeds_with_shutdowns, seeds_with_slow_classic_groups, seeds_with_transactions,
+    with_wrong_clock,
 };
 use quorate_types::Bug;
 
@@ -122,6 +123,7 @@ mutants! {
         a_remote_load_whose_failure_counts_as_the_end: FailedLoadIsEnd,
         a_remote_producer_that_a_copy_does_not_get: CopyWithoutProducers,
         a_remote_deletion_without_a_listing: DeleteWithoutListing,
+        a_lookup_that_begins_during_a_truncation: LookupDuringTruncation,
     }
     seeds_with_remote_transactions().take(MAX_REMOTE_SEEDS) => {
         a_remote_plan_with_open_transactions: PlanOpenTransactions,
@@ -159,6 +161,12 @@ mutants! {
         held_back_records_that_a_new_leader_does_not_find: NoRescan,
         a_record_that_is_finished_before_its_successor_is_found: FinishBeforeRescan,
         a_queue_that_stops_behind_a_stuck_record: LimitOffsetRange,
+    }
+    seeds_with_idle_partitions().take(1_000) => {
+        beats_that_are_forgotten_before_idle_replicas_learn_of_a_close: ForgetBeatsEarly,
+    }
+    seeds_with_flapping_streams().take(1_000) => {
+        a_flapping_stream_that_keeps_idle_replicas_from_their_ticks: ExtendTickDelay,
     }
     seeds_with_duplicates() => {
         a_second_process_of_a_running_node_that_is_admitted: AdmitDuplicate,

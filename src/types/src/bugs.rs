@@ -373,6 +373,12 @@ pub enum Bug {
     CopyWithoutProducers,
     /// Objects are deleted by their numbers, without a listing (violates TS-23).
     DeleteWithoutListing,
+    /// The beats of a closed stream are forgotten before the idle replicas learn of the close (violates R23).
+    ForgetBeatsEarly,
+    /// Every close of a stream extends the time for which idle replicas get no ticks (violates R23).
+    ExtendTickDelay,
+    /// A lookup by time detects only the truncations that begin after it (violates R10).
+    LookupDuringTruncation,
 }
 
 #[cfg(all(test, debug_assertions))]

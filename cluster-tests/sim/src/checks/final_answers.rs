@@ -4,7 +4,7 @@
 //!
 //! This module must not draw random numbers or count steps. It only changes where a consumer resumes.
 
-use quorate_replication::{FetchPosition, Status, Tenure};
+use quorate_replication::{FetchPosition, Tenure};
 use quorate_types::{NodeId, TopicPartition};
 
 use crate::checks::observation::{FinalAnswer, UnconfirmedAnswer};
@@ -22,10 +22,8 @@ impl World {
         id: TopicPartition,
         answer: FinalAnswer,
     ) {
-        let replica = self
-            .process(node)
-            .and_then(|process| process.replicas.get(&id));
-        if let Some(Status::Leader { epoch, .. }) = replica.map(|replica| replica.core.status()) {
+        let replica = self.published(node, id);
+        if let Some((epoch, _)) = replica.and_then(|replica| replica.view.leading) {
             self.prepare_final_answer(node, Tenure::Leader(id, epoch), answer);
         }
     }

@@ -27,8 +27,7 @@ impl World {
     /// The current leader of a compacted partition, and the tombstone horizon.
     fn leader_of_compacted(&self, id: TopicPartition) -> Option<(&Replica<NodeDisk>, u64)> {
         let registration = self.quorum.latest().partition(&id)?;
-        let process = self.process(registration.leader?)?;
-        let replica = &process.replicas.get(&id)?.core;
+        let replica = self.replica(registration.leader?, id)?;
         let is_leader = matches!(replica.status(), Status::Leader { epoch, .. } if epoch == registration.leader_epoch);
         is_leader.then_some((replica, registration.tombstone_horizon.get()))
     }
@@ -43,21 +42,14 @@ impl World {
 
         let mut values = std::mem::take(latest_values);
         if let Some((leader, horizon)) = self.leader_of_compacted(id)
-            && let Some(hosted) = self
-                .process(node)
-                .and_then(|process| process.replicas.get(&id))
+            && let Some(replica) = self.replica(node, id)
         {
-            let view = hosted.core.read_view();
+            let view = replica.read_view();
             let registration = self.quorum.latest().partition(&id);
             let is_in_sync = registration.is_some_and(|partition| partition.isr.contains(&node));
             let serves = view.leading.is_some() || (view.serves_as_follower && is_in_sync);
             if serves && view.leader_epoch == leader.read_view().leader_epoch {
-                values.read(
-                    &hosted.core,
-                    horizon,
-                    view.high_watermark.get(),
-                    MAX_READ_BYTES,
-                );
+                values.read(replica, horizon, view.high_watermark.get(), MAX_READ_BYTES);
             }
         }
 
@@ -75,9 +67,9 @@ impl World {
         end: u64,
     ) -> Option<LatestValues> {
         let state = self.nodes.get(&node)?;
-        let replica = state.process.as_ref()?.replicas.get(&id)?;
-        let read_all = || LatestValues::read_all(&replica.core, horizon, end);
-        (replica.core.log().log_end().get() >= end).then(|| state.disk.without_bit_rot(read_all))
+        let replica = self.replica(node, id)?;
+        let read_all = || LatestValues::read_all(replica, horizon, end);
+        (replica.log().log_end().get() >= end).then(|| state.disk.without_bit_rot(read_all))
     }
 
     /// Compares the last values of the in-sync replicas of a compacted partition.
@@ -93,8 +85,8 @@ impl World {
         };
 
         let replicas = registration.isr.iter().filter_map(|node| {
-            let replica = self.process(*node)?.replicas.get(&id)?;
-            let log = replica.core.log();
+            let replica = self.replica(*node, id)?;
+            let log = replica.log();
             let compared_end = log.reader().compacted().compared_end.min(log.log_end());
             Some((*node, log.high_watermark().max(compared_end).get()))
         });

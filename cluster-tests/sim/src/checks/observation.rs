@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 use quorate_log::LogReader;
 use quorate_metadata::{DataLoss, Registration};
 use quorate_record::{Batch, BatchHeader};
-use quorate_replication::{FetchPosition, Status, Tenure};
+use quorate_replication::{FetchPosition, Replica, Status, Tenure};
 use quorate_types::{GroupId, LeaderEpoch, MemberId, NodeId, Offset, TopicPartition};
 
 use crate::checks::observed_batch::ObservedBatch;
 use crate::checks::original_batches::OriginalBatches;
-use crate::cluster::hosted_replica::HostedReplica;
+use crate::cluster::loop_state::PublishedReplica;
 use crate::environment::disk::{NodeDisk, SimDisk};
 
 /// The part of a log that a power loss would leave, as far as it was read.
@@ -92,12 +92,13 @@ impl ObservedReplica {
     /// Updates the observation after a step.
     pub(crate) fn observe(
         &mut self,
-        hosted: &HostedReplica,
+        replica: &Replica<NodeDisk>,
+        hosted: &PublishedReplica,
         unreported: UnreportedLoss,
         disk: &SimDisk,
         originals: Option<(&mut OriginalBatches, u64)>,
     ) -> Result<(), String> {
-        let log = hosted.core.log();
+        let log = replica.log();
         let start = log.start().batch.get();
         let end = log.log_end().get();
         let flushed = log.flushed_end().get();
@@ -152,11 +153,11 @@ impl ObservedReplica {
         }
 
         self.unreported = unreported;
-        self.status = hosted.core.status();
+        self.status = replica.status();
         self.log_start = start;
         self.client_log_start = log.log_start().get();
         self.flushed_start = log.flushed_start().get();
-        self.committed_log_start = hosted.core.settled_start().map(Offset::get);
+        self.committed_log_start = replica.settled_start().map(Offset::get);
         self.log_end = end;
         self.flushed = flushed;
         self.high_watermark = high_watermark;

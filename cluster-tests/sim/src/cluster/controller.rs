@@ -31,7 +31,7 @@ impl World {
     /// Elects a leader of the quorum among the running controllers.
     pub(crate) fn elect(&mut self) {
         let up = |node: &NodeId| {
-            let process = self.process(*node).filter(|process| !process.paused);
+            let process = self.process(*node).filter(|process| !process.is_paused);
             process.is_some() && !self.is_cut_off(*node)
         };
         let controllers = (1..=VOTER_COUNT).map(NodeId::new);
@@ -327,7 +327,7 @@ impl World {
         let result = match self.process(to) {
             _ if !reaches || self.node(to).is_powered_off => ProbeResult::Silent,
             None => ProbeResult::Refused,
-            Some(process) if process.paused => ProbeResult::Silent,
+            Some(process) if process.is_paused => ProbeResult::Silent,
             Some(process) => ProbeResult::Alive {
                 node: to,
                 incarnation: process.incarnation,

@@ -1,23 +1,24 @@
-//! Disk work beside the replica loops, and processes that are killed in the middle of it (S1).
+//! The disk work that runs beside the replica loops (S1), and processes that are killed in the middle of it.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use quorate_log::{
     Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairTicket,
 };
-use quorate_replication::{Context, Event, LeaderMessage, NoStreams, Replica};
+use quorate_replication::{DiskJob, DiskJobDone, Event, Input, Shell};
 use quorate_types::{NodeId, Offset, TopicPartition};
 use rand::Rng;
 
-use crate::cluster::hosted_replica::DiskStep;
-use crate::environment::clock::ms;
+use crate::cluster::loop_state::DiskJobState;
+use crate::cluster::shell::SimShell;
 use crate::environment::disk::NodeDisk;
 use crate::environment::network::Traffic;
-use crate::events::SimEvent;
+use crate::events::LoopEvent;
 use crate::trace::note;
 use crate::world::World;
 
-/// Keys that a pass of compaction can compare: fewer than a topic has, so that some passes do not reach their end.
+/// The number of keys that a compaction pass can track. A topic has more, so that some passes do not reach their end.
 const COMPACTED_KEYS: usize = 7;
 
 /// Checks the closed segments of a log.
@@ -33,127 +34,138 @@ fn first_damage(log: &LogReader<NodeDisk>) -> Option<Damage> {
 }
 
 impl World {
-    pub(crate) fn schedule_disk_step(&mut self, node: NodeId, id: TopicPartition) {
-        let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-        let (process_id, wait) = (self.process_id(node), stalled + self.draw_delay());
-        self.schedule(
-            wait,
-            SimEvent::RunDiskStep {
-                node,
-                process_id,
-                id,
-            },
-        );
+    /// How much longer no sync completes on the node's disk.
+    pub(super) fn remaining_stall(&self, node: NodeId) -> Duration {
+        self.node(node).stalled_until.saturating_sub(self.now)
     }
 
-    pub(crate) fn run_disk_step(&mut self, node: NodeId, id: TopicPartition) {
-        if self.is_blocked(node) {
-            // The replica loop cannot take the replica back.
-            let process_id = self.process_id(node);
-            return self.schedule(
-                ms(5),
-                SimEvent::RunDiskStep {
-                    node,
-                    process_id,
-                    id,
-                },
-            );
-        }
-        let clock = self.node(node).clock;
-        let now = self.now;
-        let Some(process) = self.process(node) else {
-            return;
-        };
-        let cx = Context {
-            now: clock.now(now),
-            wall: clock.wall(now),
-            controller_contact: process.controller_contact,
-            cluster_time: self.cluster_time(node),
-            streams: &NoStreams,
-            transactions: &Default::default(),
-            confirmed_image: None,
-        };
-        let mut actions = Vec::new();
-        let Some(replica) = self.replica_mut(node, id) else {
-            return;
-        };
-        let Some(DiskStep { event, waiting, .. }) = replica.disk_step.take() else {
-            return;
-        };
-        let has_records = |core: &Replica<NodeDisk>| core.log().last_record_epoch().is_some();
-        let may_start_over = has_records(&replica.core)
-            && matches!(
-                &event,
-                Event::FromLeader {
-                    message: LeaderMessage::OutOfRange(_),
-                    ..
-                }
-            );
-        let status = replica.core.status();
-        replica.core.handle(&cx, event, &mut actions);
-        if may_start_over
-            && !has_records(&replica.core)
-            && let Some(monitor) = self.partitions.get_mut(&id)
-            && !monitor.is_unaware_of_election(node, &status)
-        {
-            monitor.copies.insert(node);
-            let latest = self.quorum.latest();
-            let is_known = latest
-                .partition(&id)
-                .is_none_or(|it| it.incomplete.contains(&node) || !it.has_replica(node));
-            if !is_known {
-                let what = format!(
-                    "I26 no copy leads: node {node} has started over, and is not listed as a copy"
-                );
-                self.report_violation(Some(id), what);
+    pub(super) fn start_disk_job(&mut self, node: NodeId, job: DiskJob<NodeDisk>) {
+        let mut wait = self.draw_delay();
+        if let DiskJob::Step(id, _) = &job {
+            wait += self.remaining_stall(node);
+            if let Some(replica) = self.published_mut(node, *id) {
+                replica.tick_due_at = None;
             }
         }
-        for action in actions {
-            self.perform_replica_action(node, id, action);
+
+        let Some(replica_loop) = self.replica_loop(node) else {
+            return;
+        };
+        replica_loop.last_number += 1;
+        let number = replica_loop.last_number;
+        let job = DiskJobState::Waiting(job);
+        replica_loop.disk_jobs.insert(number, job);
+        self.schedule_for_loop(node, wait, LoopEvent::RunDiskJob(number));
+    }
+
+    /// Runs a job. Readers see its changes to the logs before the host receives its result.
+    pub(super) fn run_disk_job(&mut self, node: NodeId, number: u64) {
+        let Some(done) = self.finish_disk_job(node, number) else {
+            return;
+        };
+        if let Some(replica_loop) = self.replica_loop(node) {
+            let job = DiskJobState::Done(done);
+            replica_loop.disk_jobs.insert(number, job);
         }
-        // The step events of other partitions must not be taken for this one's.
-        self.observe_replica(id, node);
-        for event in waiting {
-            self.run_replica(node, id, event);
+
+        let wait = self.draw_delay();
+        self.schedule_for_loop(node, wait, LoopEvent::ReportDiskJob(number));
+    }
+
+    pub(super) fn report_disk_job(&mut self, node: NodeId, number: u64) {
+        if let Some(done) = self.finish_disk_job(node, number) {
+            self.deliver(node, Input::DiskJobDone(done));
         }
-        self.run_replica(node, id, None);
+    }
+
+    /// Removes a job and returns its result. Runs the job if it is still waiting.
+    pub(super) fn finish_disk_job(
+        &mut self,
+        node: NodeId,
+        number: u64,
+    ) -> Option<DiskJobDone<NodeDisk>> {
+        let job = match self.replica_loop(node)?.disk_jobs.remove(&number)? {
+            DiskJobState::Waiting(job) => job,
+            DiskJobState::Done(done) => return Some(done),
+        };
+
+        let mut before_step = None;
+        let mut cleared_paths = Vec::new();
+        match &job {
+            DiskJob::Step(id, step) => {
+                before_step = Some(self.before_disk_step(node, *id, &step.0, &step.1));
+            }
+            DiskJob::ClearDamageMarks(paths) => cleared_paths.clone_from(paths),
+            DiskJob::Open(..) | DiskJob::Delete(..) => {}
+        }
+
+        let clocks = SimShell { world: self, node }.clocks();
+        let done = job.run(&self.process(node)?.directory_state, clocks);
+
+        match (&done, before_step) {
+            (DiskJobDone::Stepped(id, replica, actions), Some(before)) => {
+                self.check_disk_step(node, *id, replica, &before);
+                self.check_step(node, *id, replica, actions);
+            }
+            (DiskJobDone::Opened(ids, Ok(results)), _) => {
+                for (id, result) in ids.iter().zip(results) {
+                    if let Ok((_, report)) = result
+                        && let Some(why) = &report.damaged
+                    {
+                        self.record_damage(node, *id, why);
+                    }
+                }
+            }
+            (DiskJobDone::DamageMarksCleared, _) => self.forget_damage_marks(node, &cleared_paths),
+            _ => {}
+        }
+        Some(done)
+    }
+
+    /// Records that the damage marks in these directories are gone, unless the disk may have failed to remove them.
+    fn forget_damage_marks(&mut self, node: NodeId, paths: &[String]) {
+        if self.is_dying(node) || self.node(node).has_failed_sync {
+            return;
+        }
+
+        for id in self.hosted_partitions(node) {
+            let replica = self.published(node, id);
+            if replica.is_some_and(|replica| paths.contains(&replica.path)) {
+                self.damage_marks.remove(&(node, id));
+            }
+        }
     }
 
     /// Checks the closed segments of a node's logs (R13).
     pub(crate) fn scrub(&mut self, node: NodeId) {
         for id in self.hosted_partitions(node) {
-            let found = self
-                .replica_mut(node, id)
-                .and_then(|replica| first_damage(&replica.core.log().reader()));
-            if let Some(damage) = found {
+            let replica = self.published(node, id);
+            if let Some(damage) = replica.and_then(|replica| first_damage(&replica.reader)) {
                 note!(self, Some(id), "node {node} finds damage: {damage:?}");
-                self.step_replica(node, id, Event::Unreadable(damage));
+                self.deliver_event(node, id, Event::Unreadable(damage));
             }
         }
     }
 
-    pub(crate) fn run_compaction(
+    pub(super) fn run_compaction(
         &mut self,
         node: NodeId,
         id: TopicPartition,
         ticket: CompactionTicket<NodeDisk>,
     ) {
-        if self.process(node).is_none() {
-            return;
-        }
         let log = ticket.log();
-        let done = ticket.run(OffsetMap::new(COMPACTED_KEYS), || true);
-        let result = done.map(|compacted| compacted.is_some());
+        let result = ticket.run(OffsetMap::new(COMPACTED_KEYS), || true);
+        let result = result.map(|compacted| compacted.is_some());
         note!(
             self,
             Some(id),
             "node {node} has compacted its log: {result:?}"
         );
-        self.step_replica(node, id, Event::Compacted { log, result });
+        self.deliver_event(node, id, Event::Compacted { log, result });
     }
 
     /// Repairs a damaged segment with batches from other nodes (R13).
-    pub(crate) fn run_repair(
+    pub(super) fn run_repair(
         &mut self,
         node: NodeId,
         id: TopicPartition,
@@ -161,66 +173,55 @@ impl World {
         sources: &[NodeId],
     ) {
         let log = ticket.log();
-        let result = ticket.run(|range| self.copy(node, id, sources, range));
+        let result = ticket.run(|range| {
+            let mut sources = sources.iter();
+            let copied = sources.find_map(|source| self.copy(node, *source, id, &range));
+            copied.ok_or_else(|| format!("no replica has offset {}", range.start))
+        });
         note!(
             self,
             Some(id),
             "node {node} has repaired its log: {result:?}"
         );
+
         if result.as_ref().is_ok_and(|done| !done.copied.is_empty()) {
             self.counts.repaired += 1;
             self.node_mut(node).has_flipped_bit = false;
             self.node(node).disk.forget_bit_rot();
-            if let Some(replica) = self.replica_mut(node, id) {
+            if let Some(replica) = self.published_mut(node, id) {
                 replica.repairs += 1;
             }
         }
-        self.step_replica(node, id, Event::Repaired { log, result });
+        self.deliver_event(node, id, Event::Repaired { log, result });
     }
 
-    /// Reads as `Broker::copy_for_repair` does.
+    /// Reads the start of a range from another node, as `Broker::copy_for_repair` does.
     fn copy(
         &self,
         node: NodeId,
+        source: NodeId,
         id: TopicPartition,
-        sources: &[NodeId],
-        range: Range<Offset>,
-    ) -> Result<Copied, String> {
-        for source in sources {
-            if !self
-                .network
-                .can_connect(node, *source, Traffic::Replication, self.now)
-            {
-                continue;
-            }
-            let process = self
-                .nodes
-                .get(source)
-                .and_then(|peer| peer.process.as_ref());
-            let Some(replica) = process.and_then(|running| running.replicas.get(&id)) else {
-                continue;
-            };
-            let log = replica.core.log();
-            let end = log.high_watermark();
-            let Ok(slice) = log.reader().read(range.start, range.end.min(end), 1_000) else {
-                continue;
-            };
-            let image = process.and_then(|running| self.quorum.images.get(running.image));
-            let Some(registration) = image.and_then(|known| known.partition(&id)) else {
-                continue;
-            };
-            if slice.to > range.start {
-                let compacted = Compacted {
-                    horizon: registration.tombstone_horizon,
-                    ..log.reader().compacted()
-                };
-                return Ok(Copied { slice, compacted });
-            }
+        range: &Range<Offset>,
+    ) -> Option<Copied> {
+        let network = &self.network;
+        if !network.can_connect(node, source, Traffic::Replication, self.now) {
+            return None;
         }
-        Err(format!("no replica has offset {}", range.start))
+
+        let replica = self.published(source, id)?;
+        let end = range.end.min(replica.view.high_watermark);
+        let slice = replica.reader.read(range.start, end, 1_000).ok()?;
+        replica.view.check_not_truncated(&replica.reader).ok()?;
+
+        let image = &self.quorum.images[self.process(source)?.image];
+        let compacted = Compacted {
+            horizon: image.partition(&id)?.tombstone_horizon,
+            ..replica.reader.compacted()
+        };
+        (slice.to > range.start).then_some(Copied { slice, compacted })
     }
 
-    /// Kills a process when it has changed its disk some more times: between any two writes, syncs and renames.
+    /// Kills a process after a few more changes to its disk, so between any two writes, syncs or renames.
     pub(crate) fn kill_during_write(&mut self, node: NodeId) {
         let changes = self.rng.random_range(0..40);
         note!(self, None, "node {node} dies after {changes} disk changes");
@@ -232,6 +233,7 @@ impl World {
         self.node(node).disk.is_killed()
     }
 
+    /// Ends the processes that were killed during the current event, and notices failed journals.
     pub(crate) fn end_killed(&mut self) {
         for node in self.node_ids() {
             if self.is_dying(node) {

@@ -4,68 +4,85 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_log::{CheckpointNeed, FlushTicket};
-use quorate_types::{NodeId, TopicPartition};
+use quorate_replication::Event;
+use quorate_types::NodeId;
 use rand::Rng;
 
-use crate::cluster::hosted_replica::FlushState;
+use crate::cluster::loop_state::FlushState;
 use crate::environment::clock::{ms, us};
 use crate::environment::disk::sync_checkpoint;
-use crate::events::{JournalStep, SimEvent};
+use crate::events::{JournalStep, LoopEvent, SimEvent};
 use crate::trace::note;
 use crate::world::World;
 
 impl World {
-    /// Runs a flush. If the run uses the journal, the node's other waiting flushes join it.
-    pub(crate) fn run_flush(&mut self, node: NodeId, id: TopicPartition, flush: u64) {
-        // The disk may have stalled since the flush was scheduled.
-        let stalled = self.node(node).stalled_until.saturating_sub(self.now);
-        let process_id = self.process_id(node);
-        if stalled > Duration::ZERO {
-            let runs = SimEvent::RunFlush {
-                node,
-                process_id,
-                id,
-                flush,
+    /// Starts the flushes that the host has added since the last call.
+    pub(super) fn submit_flushes(&mut self, node: NodeId) {
+        let flushes = self.replica_loop(node).map(|it| &mut it.next_flushes);
+        for (id, ticket) in flushes.map(std::mem::take).unwrap_or_default() {
+            let wait = self.remaining_stall(node) + self.draw_delay();
+            let Some(replica_loop) = self.replica_loop(node) else {
+                return;
             };
-            return self.schedule(stalled, runs);
+            replica_loop.last_number += 1;
+            let number = replica_loop.last_number;
+            let flush = (id, FlushState::Waiting(ticket));
+            replica_loop.flushes.insert(number, flush);
+            self.schedule_for_loop(node, wait, LoopEvent::RunFlush(number));
+        }
+    }
+
+    /// Runs a flush. If the run uses the journal, the node's other waiting flushes join it.
+    pub(super) fn run_flush(&mut self, node: NodeId, number: u64) {
+        // The disk may have stalled since the flush was scheduled.
+        let stall = self.remaining_stall(node);
+        if stall > Duration::ZERO {
+            return self.schedule_for_loop(node, stall, LoopEvent::RunFlush(number));
         }
 
         let uses_journal = self.journal_options.capacity_bytes > 0;
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        if process.replicas.get(&id).map(|replica| replica.flushes) != Some(flush) {
+        let flushes = &mut process.replica_loop.flushes;
+        if !matches!(flushes.get(&number), Some((_, FlushState::Waiting(_)))) {
             return;
         }
 
-        let mut replicas = Vec::new();
+        let mut members = Vec::new();
         let mut tickets = Vec::new();
-        for (other, replica) in &mut process.replicas {
-            let joins = |flush: &mut FlushState| {
-                matches!(flush, FlushState::ToRun(_)) && (uses_journal || *other == id)
-            };
-            if let Some(FlushState::ToRun(ticket)) = replica.flush.take_if(joins) {
-                replicas.push((*other, replica));
-                tickets.push(ticket);
+        for (other, (id, state)) in std::mem::take(flushes) {
+            match state {
+                FlushState::Waiting(ticket) if uses_journal || other == number => {
+                    members.push((other, id));
+                    tickets.push(ticket);
+                }
+                state => drop(flushes.insert(other, (id, state))),
             }
         }
 
         let results = FlushTicket::run_group(&process.disk, tickets);
-        let mut completions = Vec::new();
-        for ((id, replica), done) in replicas.into_iter().zip(results) {
-            replica.flush = Some(FlushState::Ended(done));
-            completions.push(SimEvent::CompleteFlush {
-                node,
-                process_id,
-                id,
-                flush: replica.flushes,
-            });
+        for ((number, id), done) in members.iter().zip(results) {
+            flushes.insert(*number, (*id, FlushState::Done(done)));
         }
-        for completion in completions {
+        for (number, _) in members {
             let wait = self.draw_delay();
-            self.schedule(wait, completion);
+            self.schedule_for_loop(node, wait, LoopEvent::ReportFlush(number));
         }
         self.schedule_checkpoint(node);
+    }
+
+    /// Passes the result of a flush to the replica loop. Runs the flush if it is still waiting.
+    pub(super) fn report_flush(&mut self, node: NodeId, number: u64) {
+        let replica_loop = self.replica_loop(node);
+        let Some((id, state)) = replica_loop.and_then(|it| it.flushes.remove(&number)) else {
+            return;
+        };
+        let done = match state {
+            FlushState::Waiting(ticket) => ticket.run(),
+            FlushState::Done(done) => done,
+        };
+        self.deliver_event(node, id, Event::Flushed(done));
     }
 
     fn schedule_checkpoint(&mut self, node: NodeId) {

@@ -7,14 +7,12 @@ use std::time::Duration;
 use quorate_liveness::{ConnectionId, Liveness, Pulses, Timekeeper};
 use quorate_log::DirectoryState;
 use quorate_metadata::{AlterPartition, DamagedReplica};
-use quorate_replication::{
-    Beats, Event, Hosting, KeptEpochs, NodeCounters, ProposalId, RequestId, Settlement,
-};
+use quorate_replication::{KeptEpochs, ProposalId, Replica, RequestId};
 use quorate_types::{
     BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
 };
 
-use crate::cluster::hosted_replica::HostedReplica;
+use crate::cluster::loop_state::{PublishedReplica, ReplicaLoop};
 use crate::cluster::planning::Planning;
 use crate::cluster::quorum::Election;
 use crate::environment::clock::NodeClock;
@@ -115,13 +113,9 @@ pub(crate) struct Process {
     pub(crate) is_checkpointing: bool,
     pub(crate) has_journal_failed: bool,
     pub(crate) directory_state: DirectoryState<NodeDisk>,
-    pub(crate) replicas: BTreeMap<TopicPartition, HostedReplica>,
-    /// For each removed replica whose directory has not been renamed yet, the function that cancels its tickets.
-    pub(crate) ticket_cancellers: BTreeMap<TopicPartition, Box<dyn FnOnce()>>,
-    pub(crate) beats: Beats,
-    pub(crate) hosting: Hosting,
+    pub(crate) replica_loop: ReplicaLoop,
+    pub(crate) replicas: BTreeMap<TopicPartition, PublishedReplica>,
     pub(crate) kept_epochs: KeptEpochs,
-    pub(crate) settlement: Option<Settlement>,
     /// Replicas that recovery found damaged, until the registration that reports them is applied.
     pub(crate) damaged: Vec<DamagedReplica>,
     /// Index of the metadata log that the process has applied.
@@ -139,10 +133,8 @@ pub(crate) struct Process {
     pub(crate) pulses: Pulses,
     pub(crate) wants_shutdown: bool,
     /// Stopped by a signal: events wait in `stash`.
-    pub(crate) paused: bool,
+    pub(crate) is_paused: bool,
     pub(crate) stash: VecDeque<SimEvent>,
-    pub(crate) blocked: Option<BlockedReplicaLoop>,
-    pub(crate) counters: Arc<NodeCounters>,
     /// The latest election of the quorum that the process has heard of.
     pub(crate) known_election: Election,
     pub(crate) session: Option<ControllerSession>,
@@ -150,8 +142,13 @@ pub(crate) struct Process {
     pub(crate) controller: Option<ActiveController>,
     /// None in runs without consumer groups.
     pub(crate) groups: Option<Box<GroupHost>>,
-    pub(crate) next_tick: Duration,
-    pub(crate) tick_number: u64,
+}
+
+impl Process {
+    /// See [`World::replica`](crate::world::World::replica).
+    pub(crate) fn replica(&self, id: TopicPartition) -> Option<&Replica<NodeDisk>> {
+        self.replica_loop.host.as_ref()?.replica(&id)
+    }
 }
 
 /// The recipient of a proposal's outcome.
@@ -164,8 +161,6 @@ pub(crate) enum ProposalPurpose {
     Replica(TopicPartition, ProposalId),
     /// Changes of ISRs that share a proposal.
     Isrs(Vec<(TopicPartition, ProposalId)>),
-    /// Reports a replica that is not hosted.
-    OfflineReplica(TopicPartition, ProposalId),
     /// By the controller of this term, about this node.
     Controller(Term, Option<NodeId>),
     Groups(GroupProposal),
@@ -185,18 +180,4 @@ pub(crate) struct ActiveController {
     pub(crate) term: Term,
     pub(crate) liveness: Liveness,
     pub(crate) planning: Planning,
-}
-
-/// A replica loop whose thread stands still, and the work that waits for it.
-pub(crate) struct BlockedReplicaLoop {
-    /// By the node's clock.
-    pub(crate) since: Duration,
-    /// Events by replica; none stands for a call to settle.
-    pub(crate) mail: VecDeque<(TopicPartition, Option<Event>)>,
-}
-
-impl BlockedReplicaLoop {
-    pub(crate) fn push(&mut self, id: TopicPartition, event: Option<Event>) {
-        self.mail.push_back((id, event));
-    }
 }

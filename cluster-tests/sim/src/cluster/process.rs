@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use quorate_replication::{Input, Shell};
 use quorate_types::NodeId;
 use rand::Rng;
 
-use crate::cluster::hosted_replica::FlushState;
 use crate::cluster::node::Process;
+use crate::cluster::shell::SimShell;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::trace::note;
@@ -27,36 +28,21 @@ impl World {
             return self.start_later(node);
         }
         self.counts.starts += 1;
-        for id in self.hosted_partitions(node) {
-            self.observe_replica(id, node);
-        }
+
         let process_id = self.process_id(node);
-        let image = self.process(node).map_or(0, |process| process.image);
-        self.replica_loop_catches_up(node);
-        let (latest, mut at) = (self.quorum.index(), image);
-        let mut lag = Duration::ZERO;
-        while at < latest {
-            at = (at + self.rng.random_range(1..=20)).min(latest);
-            lag += self.draw_delay();
-            let index = at;
-            self.schedule(
-                lag,
-                SimEvent::ImageArrives {
-                    node,
-                    process_id,
-                    index,
-                },
-            );
-        }
+        let image = SimShell { world: self, node }.newest_image();
+        self.deliver(node, Input::Image(image));
+        self.schedule_missed_images(node);
+
         let delay = self.draw_delay();
         self.schedule(delay, SimEvent::Register { node, process_id });
         self.schedule_heartbeat(node);
         self.schedule_pulses(node);
         self.start_coordinator(node);
-        self.tick_within(node, Duration::ZERO);
         if self.is_permanently_blocked(node) {
             self.block_replica_loop(node);
         }
+
         // Leader restore is off: a new process never leads in the term of the old one.
         let mut election = self.quorum.election;
         election.leader.take_if(|leader| *leader == node);
@@ -71,11 +57,32 @@ impl World {
         );
     }
 
+    /// Lets a new process catch up with the quorum, up to 20 entries at a time.
+    fn schedule_missed_images(&mut self, node: NodeId) {
+        let process_id = self.process_id(node);
+        let latest = self.quorum.index();
+        let mut index = self.process(node).map_or(0, |process| process.image);
+        let mut lag = Duration::ZERO;
+        while index < latest {
+            index = (index + self.rng.random_range(1..=20)).min(latest);
+            lag += self.draw_delay();
+            self.schedule(
+                lag,
+                SimEvent::ImageArrives {
+                    node,
+                    process_id,
+                    index,
+                },
+            );
+        }
+    }
+
     /// Ends a process; its files keep what the page cache has.
     pub(crate) fn end_process(&mut self, node: NodeId) -> Option<Process> {
         let process = self.node_mut(node).process.take()?;
         self.node(node).disk.forget_bit_rot();
         self.node_mut(node).last_image = process.image;
+
         if self.recoveries.is_some() && process.epoch.is_some() {
             self.keep_stopped_replicas(node);
         }
@@ -87,6 +94,7 @@ impl World {
         if let Some(remote) = &mut self.remote {
             remote.end_tasks_of(node);
         }
+
         self.break_all_of(node);
         self.fail_requests_of(node);
         self.end_session(node, &process);
@@ -114,6 +122,7 @@ impl World {
             let replica = monitor.replicas.get(&node);
             monitor.damaged |= unclean && replica.is_none_or(|held| held.flushed < held.log_end);
         }
+
         drop(self.end_process(node));
         let disk = self.node(node).disk.clone();
         disk.lose_power(&mut self.rng);
@@ -125,8 +134,8 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        if !process.paused {
-            process.paused = true;
+        if !process.is_paused {
+            process.is_paused = true;
             let process_id = process.process_id;
             note!(self, None, "node {node} is paused");
             self.schedule(
@@ -148,41 +157,62 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        process.paused = false;
+        process.is_paused = false;
         let stash = std::mem::take(&mut process.stash);
         note!(self, None, "node {node} continues");
         for event in stash {
             self.handle(event);
         }
+        self.run_turn(node);
     }
 
     /// Closes every log, and marks the stop as clean if none failed.
     pub(crate) fn stop_cleanly(&mut self, node: NodeId) {
-        let registered = self.process(node).and_then(|process| process.epoch);
         note!(self, None, "node {node} stops cleanly");
-        let Some(process) = self.end_process(node) else {
+        self.stop_replica_loop(node);
+        let Some(mut process) = self.end_process(node) else {
             return;
         };
-        let mut closed = true;
-        for (id, replica) in process.replicas {
-            let mut log = replica.core.into_log();
-            let flushed = replica.flush.map_or(Ok(()), |under_way| {
-                log.complete_flush(match under_way {
-                    FlushState::ToRun(ticket) => ticket.run(),
-                    FlushState::Ended(done) => done,
-                })
-            });
-            if let Err(error) = flushed.and_then(|()| log.close()) {
-                note!(self, Some(id), "node {node}: not closed: {error}");
-                closed = false;
-            }
+
+        let host = process.replica_loop.host.take();
+        let shell = &mut SimShell { world: self, node };
+        let is_clean = host.is_some_and(|host| host.close(shell, &process.disk, || {}));
+        if is_clean && !process.replica_loop.disk_jobs.is_empty() {
+            let why = format!("R9 node {node} calls its stop clean while a disk job is running");
+            self.report_violation(None, why);
         }
-        if let (true, Some(epoch)) = (closed, registered)
+
+        if is_clean
+            && let Some(epoch) = process.epoch
             && process.disk.close().is_ok()
             && let Err(error) = process.directory_state.mark_clean_shutdown(epoch)
         {
             note!(self, None, "node {node}: no clean mark: {error}");
         }
         self.start_later(node);
+    }
+
+    /// Runs the last turn of a replica loop, and completes its disk jobs and flushes at once.
+    fn stop_replica_loop(&mut self, node: NodeId) {
+        // The request to stop is the last input of its turn.
+        self.handle_mail(node);
+        self.call_host(node, |host, _| host.begin_stop());
+        let Some(replica_loop) = self.replica_loop(node) else {
+            return;
+        };
+        replica_loop.is_in_turn = true;
+
+        for number in Vec::from_iter(replica_loop.disk_jobs.keys().copied()) {
+            self.report_disk_job(node, number);
+        }
+        self.handle_mail(node);
+        self.call_host(node, |host, shell| host.end_turn(shell));
+
+        self.submit_flushes(node);
+        let flushes = self.replica_loop(node).map(|it| it.flushes.keys().copied());
+        for number in Vec::from_iter(flushes.into_iter().flatten()) {
+            self.report_flush(node, number);
+        }
+        self.handle_mail(node);
     }
 }

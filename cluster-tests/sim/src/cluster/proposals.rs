@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Delta, Envelope, MetadataImage, Origin, Outcome};
-use quorate_replication::{ProposalId, ProposalResult};
+use quorate_replication::{Event, ProposalId, ProposalResult};
 use quorate_types::{DirectoryId, ErrorCode, Incarnation, NodeId, Term, Timestamp, TopicPartition};
 use rand::Rng;
 
@@ -346,10 +346,6 @@ impl World {
                     self.replica_proposal_done(node, id, number, result);
                 }
             }
-            Some(ProposalPurpose::OfflineReplica(id, number)) => {
-                let result = ProposalResult::Applied;
-                process.hosting.on_proposal_ended(&id, number, &result);
-            }
             Some(ProposalPurpose::Transaction(request)) => {
                 self.transaction_proposal_done(request, &outcome)
             }
@@ -363,6 +359,22 @@ impl World {
                 self.controller_proposal_done(node, term, about)
             }
         }
+    }
+
+    fn replica_proposal_done(
+        &mut self,
+        node: NodeId,
+        partition: TopicPartition,
+        id: ProposalId,
+        result: ProposalResult,
+    ) {
+        note!(
+            self,
+            Some(partition),
+            "node {node}: proposal {} {result:?}",
+            id.0
+        );
+        self.deliver_event(node, partition, Event::ProposalEnded { id, result });
     }
 
     /// Gives up waiting for an outcome; false if it had come already.
@@ -383,10 +395,6 @@ impl World {
                 for (id, number) in changes {
                     self.replica_proposal_done(node, id, number, ProposalResult::Unknown);
                 }
-            }
-            Some(ProposalPurpose::OfflineReplica(id, number)) => {
-                let result = ProposalResult::Unknown;
-                process.hosting.on_proposal_ended(&id, number, &result);
             }
             Some(ProposalPurpose::Groups(proposed)) => {
                 self.groups_proposal_done(node, proposed, None)

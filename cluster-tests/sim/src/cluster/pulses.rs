@@ -231,13 +231,6 @@ impl World {
         false
     }
 
-    fn lives(&self) -> Vec<u64> {
-        self.nodes
-            .keys()
-            .map(|node| self.process_id(*node))
-            .collect()
-    }
-
     /// I32: in a cluster that is well, a machine vanishes. It must lose its roles as soon as its observers miss it.
     pub(crate) fn check_failover_time(&mut self) {
         if !self.plan.has_pulses || self.plan.permanent_fault != PermanentFault::None {
@@ -245,7 +238,7 @@ impl World {
         }
         // Late commands may still change the brokers.
         self.run_until(self.now + SESSION_TIMEOUT);
-        let (before, lives) = (Arc::clone(self.quorum.latest()), self.lives());
+        let (before, lives) = (Arc::clone(self.quorum.latest()), self.process_ids());
         self.run_until(self.now + CALM);
         let brokers = self.quorum.latest().brokers();
         let is_well = brokers.ptr_eq(before.brokers())
@@ -284,7 +277,7 @@ impl World {
             .broker(node)
             .is_none_or(Broker::is_gone);
         // A process may still have been due to die at its next write. If it has died since the calm began, it is no witness.
-        if !is_fenced && self.lives() == lives {
+        if !is_fenced && self.process_ids() == lives {
             let what = format!(
                 "I32: node {node} vanished {:?} ago with a limit of {limit:?}, and is not fenced",
                 self.now - began

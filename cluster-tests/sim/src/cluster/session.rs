@@ -1,9 +1,11 @@
 //! A broker's side of its session with the controller: registration, heartbeats, controlled shutdown.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Heartbeat, HeartbeatAnswer};
-use quorate_metadata::{Command, RegisterBroker};
+use quorate_metadata::{Command, DamagedReplica, RegisterBroker};
+use quorate_replication::Input;
 use quorate_types::{BrokerEpoch, Endpoint, NodeId, RaftIndex};
 use rand::Rng;
 
@@ -52,33 +54,50 @@ impl World {
             return self.schedule(ms(10), SimEvent::Register { node, process_id });
         }
         process.epoch = Some(epoch);
-        let told = std::mem::take(&mut process.damaged);
-        for id in told.into_iter().map(|replica| replica.partition) {
-            let hosted = self.process(node).and_then(|p| p.replicas.get(&id));
-            if hosted.is_none() && self.quorum.latest().partition(&id).is_none() {
-                // The topic was deleted, but a power loss may bring the directory back with its mark.
-                continue;
-            }
-            match hosted.map_or(Ok(()), |replica| replica.core.log().clear_damage_mark()) {
-                Ok(()) => {
-                    self.damage_marks.remove(&(node, id));
-                }
-                Err(error) => {
-                    note!(
-                        self,
-                        Some(id),
-                        "node {node}: the next start reports it again: {error}"
-                    );
-                    self.damage_marks.insert((node, id));
-                }
+
+        // The host clears the marks of the logs that it has. If the topic was deleted, a power loss may bring the directory
+        // back with its mark.
+        for DamagedReplica { partition, .. } in std::mem::take(&mut process.damaged) {
+            let is_hosted = self.published(node, partition).is_some();
+            if !is_hosted && self.quorum.latest().partition(&partition).is_some() {
+                self.damage_marks.remove(&(node, partition));
             }
         }
+
         let state = self.node_mut(node);
         state.seen = seen;
         state.has_replaced_disk = false;
         state.may_have_damage_mark = state.has_failed_sync;
-        self.replica_loop_catches_up(node);
+        self.deliver(node, Input::Registered(epoch));
         self.continue_rolling_restart(node);
+    }
+
+    /// A node's metadata store has applied the entries up to this position.
+    pub(crate) fn image_arrives(&mut self, node: NodeId, index: usize) {
+        let image = Arc::clone(&self.quorum.images[index]);
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        if index <= process.image {
+            return;
+        }
+        process.image = index;
+
+        if let Some(epoch) = process.epoch
+            && image
+                .broker(node)
+                .is_some_and(|broker| broker.epoch > epoch)
+        {
+            note!(self, None, "node {node} was registered by another process");
+            self.kill(node);
+            return self.start_later(node);
+        }
+
+        self.update_controller_contact(node);
+        self.update_controller_image(node, &image);
+        self.deliver(node, Input::Image(image));
+        self.report_progress(node);
+        self.update_coordinator_image(node);
     }
 
     /// Acts like an impatient operator, who stops more nodes as soon as a restarted one has registered.

@@ -4,13 +4,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_replication::{
-    Event, FollowerMessage, LeaderMessage, Peer, StreamId, ToFollower, ToLeader,
-};
-use quorate_types::{NodeId, TopicPartition};
+use quorate_replication::{FollowerMessage, Input, LeaderMessage, StreamId, ToFollower, ToLeader};
+use quorate_types::NodeId;
 use rand::Rng;
 
-use crate::checks::observation::{AcceptedSubscription, StepEvent};
 use crate::environment::clock::{ms, us};
 use crate::environment::network::{Stream, StreamToLeader, Traffic};
 use crate::events::SimEvent;
@@ -19,165 +16,158 @@ use crate::world::World;
 
 impl World {
     /// Sends a follower's message. Without a stream the message is lost, and a stream is opened.
-    pub(crate) fn send_to_leader(&mut self, from: NodeId, to: NodeId, message: ToLeader) {
-        let now = self.now;
+    pub(crate) fn send_to_leader(&mut self, follower: NodeId, leader: NodeId, message: ToLeader) {
         if let ToLeader::Replica(FollowerMessage::Subscribe(subscribe)) = &message {
-            let asked = &mut self.streams.asked;
-            asked.insert((from, subscribe.subscription), subscribe.leader_epoch);
+            let subscription = (follower, subscribe.subscription);
+            self.streams
+                .asked
+                .insert(subscription, subscribe.leader_epoch);
         }
-        match self.streams.to_leaders.get(&(from, to)) {
+
+        match self.streams.to_leaders.get(&(follower, leader)).copied() {
             Some(StreamToLeader::Opening) => {}
             Some(StreamToLeader::Open(stream)) => {
-                let stream = *stream;
-                let delay = self.draw_stream_delay();
-                let blocked = self
-                    .network
-                    .blocked_until(from, to, Traffic::Replication, now);
-                let Some(state) = self.streams.open.get_mut(&stream) else {
-                    return;
-                };
-                let arrives = blocked.unwrap_or_default().max(now + delay);
-                state.up_at = state.up_at.max(arrives);
-                let wait = state.up_at - now;
-                self.schedule(wait, SimEvent::FollowerMessageArrives { stream, message });
+                let arrival = self.draw_arrival(follower, leader);
+                if let Some(state) = self.streams.open.get_mut(&stream) {
+                    state.up_at = state.up_at.max(arrival);
+                    let wait = state.up_at - self.now;
+                    self.schedule(wait, SimEvent::FollowerMessageArrives { stream, message });
+                }
             }
             None => {
-                self.streams
-                    .to_leaders
-                    .insert((from, to), StreamToLeader::Opening);
-                let process_id = self.process_id(from);
+                let to_leaders = &mut self.streams.to_leaders;
+                to_leaders.insert((follower, leader), StreamToLeader::Opening);
                 let wait = self.draw_delay();
-                let open = SimEvent::OpenStream {
-                    follower: from,
-                    process_id,
-                    leader: to,
+                let event = SimEvent::OpenStream {
+                    follower,
+                    process_id: self.process_id(follower),
+                    leader,
                 };
-                self.schedule(wait, open);
+                self.schedule(wait, event);
             }
         }
     }
 
-    /// Sends a leader's message on a follower's stream; it is lost if the stream has ended.
-    pub(crate) fn send_to_follower(&mut self, from: NodeId, stream: StreamId, message: ToFollower) {
-        let (now, process_id) = (self.now, self.process_id(from));
-        let delay = self.draw_stream_delay();
-        if let ToFollower::Replica(LeaderMessage::Accepted(accepted)) = &message
-            && let Some(state) = self.streams.open.get(&stream)
-            && let asked = (state.follower, accepted.subscription)
-            && let Some(requested_epoch) = self.streams.asked.get(&asked).copied()
-        {
-            let node = from;
-            self.step_events
-                .push(StepEvent::SubscriptionAccepted(AcceptedSubscription {
-                    node,
-                    requested_epoch,
-                }));
+    /// Sends a leader's message on a follower's stream. It is lost if the stream has ended.
+    pub(crate) fn send_to_follower(
+        &mut self,
+        leader: NodeId,
+        stream: StreamId,
+        message: ToFollower,
+    ) {
+        let Some(state) = self.streams.open.get(&stream) else {
+            return;
+        };
+        if !state.follower_has_it {
+            return;
         }
-        if let Some(state) = self.streams.open.get_mut(&stream)
-            && (state.leader, state.leader_process_id) == (from, process_id)
-            && state.follower_has_it
-        {
-            let to = state.follower;
-            let blocked = self
-                .network
-                .blocked_until(from, to, Traffic::Replication, now);
-            let arrives = blocked.unwrap_or_default().max(now + delay);
-            state.down_at = state.down_at.max(arrives);
-            let wait = state.down_at - now;
+
+        let arrival = self.draw_arrival(leader, state.follower);
+        if let Some(state) = self.streams.open.get_mut(&stream) {
+            state.down_at = state.down_at.max(arrival);
+            let wait = state.down_at - self.now;
             self.schedule(wait, SimEvent::LeaderMessageArrives { stream, message });
         }
     }
 
+    /// When a message arrives, unless it has to wait for an earlier one.
+    fn draw_arrival(&mut self, from: NodeId, to: NodeId) -> Duration {
+        let arrival = self.now + self.draw_stream_delay();
+        let blocked_until = self
+            .network
+            .blocked_until(from, to, Traffic::Replication, self.now);
+        arrival.max(blocked_until.unwrap_or_default())
+    }
+
     /// Opens a stream if both ends run and reach each other.
     pub(crate) fn open_stream(&mut self, follower: NodeId, leader: NodeId) {
-        let reached = self.process(leader).is_some_and(|process| !process.paused)
+        let is_reachable = self
+            .process(leader)
+            .is_some_and(|process| !process.is_paused)
             && self
                 .network
                 .can_connect(follower, leader, Traffic::Replication, self.now);
-        if !reached {
+        if !is_reachable {
             self.streams.to_leaders.remove(&(follower, leader));
-            return self.step_all_replicas(follower, || Event::LeaderStreamClosed { leader });
+            return self.deliver(follower, Input::LeaderStreamClosed(leader));
         }
-        // On some streams the leader's first messages take longer.
-        let slow = !self.is_converging && self.rng.random_bool(0.6);
-        let slow_start = us(if slow {
-            self.rng.random_range(0..25_000)
-        } else {
-            0
-        });
+
         self.streams.next_stream += 1;
         let stream = StreamId(self.streams.next_stream);
+        let mut down_at = self.now;
+        if self.is_flapping(follower) || self.is_flapping(leader) {
+            let lifetime = us(self.rng.random_range(2_000..8_000));
+            self.schedule(lifetime, SimEvent::BreakStream { stream });
+        } else if !self.is_converging && self.rng.random_bool(0.6) {
+            // The leader's first messages take longer.
+            down_at += us(self.rng.random_range(0..25_000));
+        }
+
         let state = Stream {
             follower,
             follower_process_id: self.process_id(follower),
             leader,
             leader_process_id: self.process_id(leader),
             up_at: self.now,
-            down_at: self.now + slow_start,
+            down_at,
             follower_has_it: true,
             held: None,
         };
         self.streams.open.insert(stream, state);
-        self.streams
-            .to_leaders
-            .insert((follower, leader), StreamToLeader::Open(stream));
+        let to_leaders = &mut self.streams.to_leaders;
+        to_leaders.insert((follower, leader), StreamToLeader::Open(stream));
         note!(self, None, "stream {}: {follower} -> {leader}", stream.0);
-        for (node, peer) in [
-            (follower, Peer::Leader(leader)),
-            (leader, Peer::Follower(stream)),
-        ] {
-            if let Some(process) = self.process_mut(node) {
-                process.beats.on_opened(peer);
-            }
-        }
-        self.step_all_replicas(follower, || Event::LeaderStreamOpened { leader });
+
+        self.deliver(leader, Input::FollowerStreamOpened(stream));
+        self.deliver(follower, Input::LeaderStreamOpened(leader));
     }
 
-    pub(crate) fn follower_message_arrives(&mut self, stream: StreamId, received: ToLeader) {
-        let found = self.streams.open.get_mut(&stream);
-        match found.and_then(|state| state.held.as_mut()) {
-            Some(held) => held.push_back(received),
-            None => self.leader_receives(stream, received),
+    fn is_flapping(&self, node: NodeId) -> bool {
+        let until = self.streams.flapping_until.get(&node);
+        !self.is_converging && until.is_some_and(|until| self.now < *until)
+    }
+
+    pub(crate) fn follower_message_arrives(&mut self, stream: StreamId, message: ToLeader) {
+        let state = self.streams.open.get_mut(&stream);
+        match state.and_then(|state| state.held.as_mut()) {
+            Some(held) => held.push_back(message),
+            None => self.leader_receives(stream, message),
         }
     }
 
-    fn leader_receives(&mut self, stream: StreamId, received: ToLeader) {
+    fn leader_receives(&mut self, stream: StreamId, message: ToLeader) {
         let Some(state) = self.streams.open.get(&stream) else {
             return;
         };
-        let (from, to, process_id) = (state.follower, state.leader, state.leader_process_id);
-        if self.process_id(to) != process_id {
+        let from = state.follower;
+        let to = state.leader;
+        if self.process_id(to) != state.leader_process_id {
             return;
         }
-        let message = match received {
-            ToLeader::Replica(message) => message,
-            ToLeader::Beat(answer) => {
-                self.made_progress = false;
-                let process = self.process_mut(to).filter(|p| p.blocked.is_none());
-                let others = process.map(|running| running.beats.on_answer(stream, &answer));
-                for id in others.unwrap_or_default() {
-                    self.step_replica(to, id, Event::HeartbeatDue { stream });
+
+        match &message {
+            ToLeader::Beat(_) => self.made_progress = false,
+            ToLeader::Replica(message) => {
+                if matches!(message, FollowerMessage::Subscribe(_)) {
+                    self.release_where(|state| state.follower == from && state.leader == to);
                 }
-                return;
+                note!(
+                    self,
+                    Some(message.partition()),
+                    "{from} -> {to} on {}: {}",
+                    stream.0,
+                    describe_follower_message(message)
+                );
             }
-        };
-        if matches!(message, FollowerMessage::Subscribe(_)) {
-            self.release_where(|state| (state.follower, state.leader) == (from, to));
         }
-        let id = message.partition();
-        note!(
-            self,
-            Some(id),
-            "{from} -> {to} on {}: {}",
-            stream.0,
-            describe_follower_message(&message)
+        self.deliver(
+            to,
+            Input::FromFollower {
+                stream,
+                from,
+                message,
+            },
         );
-        let event = Event::FromFollower {
-            stream,
-            from,
-            message,
-        };
-        self.step_replica(to, id, event);
     }
 
     /// Holds back a follower's messages until its next subscription.
@@ -193,8 +183,8 @@ impl World {
         self.release_where(|state| state.follower == follower);
     }
 
-    fn release_where(&mut self, concerned: impl Fn(&Stream) -> bool) {
-        for stream in self.streams_where(|state| state.held.is_some() && concerned(state)) {
+    fn release_where(&mut self, is_selected: impl Fn(&Stream) -> bool) {
+        for stream in self.streams_where(|state| state.held.is_some() && is_selected(state)) {
             let wait = us(self.rng.random_range(0..4_000));
             self.schedule(wait, SimEvent::HeldMessageArrives { stream });
         }
@@ -214,36 +204,29 @@ impl World {
         self.leader_receives(stream, message);
     }
 
-    pub(crate) fn leader_message_arrives(&mut self, stream: StreamId, received: ToFollower) {
+    pub(crate) fn leader_message_arrives(&mut self, stream: StreamId, message: ToFollower) {
         let Some(state) = self.streams.open.get(&stream) else {
             return;
         };
-        let (from, to, process_id) = (state.leader, state.follower, state.follower_process_id);
-        if self.process_id(to) != process_id || !state.follower_has_it {
+        let from = state.leader;
+        let to = state.follower;
+        if self.process_id(to) != state.follower_process_id || !state.follower_has_it {
             return;
         }
-        let message = match received {
-            ToFollower::Replica(message) => message,
-            ToFollower::Beat(beat) => {
-                self.made_progress = false;
-                let now = self.clock_of(to);
-                let process = self.process_mut(to).filter(|p| p.blocked.is_none());
-                let due = process.map(|running| running.beats.on_beat(from, &beat, now));
-                if let Some(answer) = due {
-                    self.send_to_leader(to, from, ToLeader::Beat(answer));
-                }
-                return;
+
+        match &message {
+            ToFollower::Beat(_) => self.made_progress = false,
+            ToFollower::Replica(message) => {
+                note!(
+                    self,
+                    Some(message.partition()),
+                    "{from} -> {to} on {}: {}",
+                    stream.0,
+                    describe_leader_message(message)
+                );
             }
-        };
-        let id = message.partition();
-        note!(
-            self,
-            Some(id),
-            "{from} -> {to} on {}: {}",
-            stream.0,
-            describe_leader_message(&message)
-        );
-        self.step_replica(to, id, Event::FromLeader { from, message });
+        }
+        self.deliver(to, Input::FromLeader { from, message });
     }
 
     /// Breaks a stream. The follower notices at once; messages that it had sent may still reach the
@@ -256,44 +239,30 @@ impl World {
             return;
         }
         state.follower_has_it = false;
-        let (follower, leader, process_id) =
-            (state.follower, state.leader, state.follower_process_id);
+        let follower = state.follower;
+        let leader = state.leader;
+        let process_id = state.follower_process_id;
         self.streams.congested.remove(&stream);
-        let under_way = state.up_at.saturating_sub(self.now);
+
+        let in_transit = state.up_at.saturating_sub(self.now);
         let drain_time = if state.held.is_some() {
-            under_way + ms(250)
+            in_transit + ms(250)
         } else if self.is_converging || self.rng.random_bool(0.4) {
             Duration::ZERO
         } else if self.rng.random_bool(0.5) {
             state.held = Some(VecDeque::new());
-            under_way + ms(250)
+            in_transit + ms(250)
         } else {
-            under_way
+            in_transit
         };
-        let lingers = drain_time + self.draw_delay();
-        self.schedule(lingers, SimEvent::StreamEndReachesLeader { stream });
+        let wait = drain_time + self.draw_delay();
+        self.schedule(wait, SimEvent::StreamEndReachesLeader { stream });
         note!(self, None, "stream {} breaks", stream.0);
+
         if self.process_id(follower) == process_id {
             self.streams.to_leaders.remove(&(follower, leader));
-            self.step_all_replicas(follower, || Event::LeaderStreamClosed { leader });
-            self.forget_beats(follower, Peer::Leader(leader));
+            self.deliver(follower, Input::LeaderStreamClosed(leader));
         }
-    }
-
-    fn forget_beats(&mut self, node: NodeId, peer: Peer) {
-        if let Some(process) = self.process_mut(node) {
-            process.beats.on_closed(peer);
-        }
-    }
-
-    /// Sends the beats that are due. Returns the partitions whose streams have fallen silent.
-    pub(crate) fn send_beats(&mut self, node: NodeId, now: Duration) -> Vec<TopicPartition> {
-        let beats = self.process_mut(node).map(|process| process.beats.due(now));
-        let due = beats.unwrap_or_default();
-        for (stream, beat) in due.beats {
-            self.send_to_follower(node, stream, ToFollower::Beat(beat));
-        }
-        due.silent
     }
 
     pub(crate) fn stream_end_reaches_leader(&mut self, stream: StreamId) {
@@ -301,16 +270,14 @@ impl World {
             return;
         };
         if self.process_id(state.leader) == state.leader_process_id {
-            self.step_all_replicas(state.leader, || Event::FollowerStreamClosed { stream });
-            self.forget_beats(state.leader, Peer::Follower(stream));
+            self.deliver(state.leader, Input::FollowerStreamClosed(stream));
         }
     }
 
     pub(crate) fn stream_writable(&mut self, stream: StreamId) {
         self.streams.congested.remove(&stream);
         if let Some(state) = self.streams.open.get(&stream) {
-            let leader = state.leader;
-            self.step_all_replicas(leader, || Event::StreamWritable { stream });
+            self.deliver(state.leader, Input::FollowerStreamWritable(stream));
         }
     }
 
@@ -325,17 +292,10 @@ impl World {
         }
     }
 
-    pub(crate) fn streams_where(&self, concerned: impl Fn(&Stream) -> bool) -> Vec<StreamId> {
+    pub(crate) fn streams_where(&self, is_selected: impl Fn(&Stream) -> bool) -> Vec<StreamId> {
         let streams = self.streams.open.iter();
-        let found = streams.filter(|(_, state)| concerned(state));
-        found.map(|(stream, _)| *stream).collect()
-    }
-
-    /// Feeds an event to every replica on a node.
-    pub(crate) fn step_all_replicas(&mut self, node: NodeId, event: impl Fn() -> Event) {
-        for id in self.hosted_partitions(node) {
-            self.step_replica(node, id, event());
-        }
+        let selected = streams.filter(|(_, state)| is_selected(state));
+        selected.map(|(stream, _)| *stream).collect()
     }
 }
 

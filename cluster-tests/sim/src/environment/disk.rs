@@ -630,6 +630,11 @@ impl Dir for SimDisk {
         Ok(entries)
     }
 
+    /// Threads would make the order of the changes depend on more than the seed.
+    fn threads(&self) -> usize {
+        1
+    }
+
     fn claim_space(&self, _bytes: u64) -> Result<(), DiskFull> {
         if self.state().is_full {
             Err(DiskFull {

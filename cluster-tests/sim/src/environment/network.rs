@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_replication::{Beats, Peer, StreamId, ToLeader};
+use quorate_replication::{StreamId, ToLeader};
 use quorate_types::{LeaderEpoch, NodeId, SubscriptionId};
 
 /// A kind of traffic. Each kind has its own connections.
@@ -107,30 +107,6 @@ pub(crate) struct Streams {
     pub(crate) asked: BTreeMap<(NodeId, SubscriptionId), LeaderEpoch>,
     /// Streams whose send buffer is full.
     pub(crate) congested: BTreeSet<StreamId>,
-}
-
-/// The streams as a node's replicas see them.
-pub(crate) struct NodeStreams<'a> {
-    pub(crate) all: &'a Streams,
-    pub(crate) beats: &'a Beats,
-    /// Whether pulses show that the link to a node is cut.
-    pub(crate) is_link_cut: &'a dyn Fn(NodeId) -> bool,
-}
-
-impl quorate_replication::Streams for NodeStreams<'_> {
-    fn free_bytes(&self, stream: StreamId) -> usize {
-        if self.all.congested.contains(&stream) {
-            0
-        } else {
-            1 << 20
-        }
-    }
-
-    fn confirmed_at(&self, peer: Peer) -> Option<Duration> {
-        self.beats.confirmed_at(peer)
-    }
-
-    fn is_link_cut(&self, node: NodeId) -> bool {
-        (self.is_link_cut)(node)
-    }
+    /// Until when the new streams of a node break soon after they have opened.
+    pub(crate) flapping_until: BTreeMap<NodeId, Duration>,
 }

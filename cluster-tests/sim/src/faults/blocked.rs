@@ -1,55 +1,49 @@
 //! Blocked replica loops: the thread that owns a node's partitions stands still, as on a hanging disk, while
 //! the rest of the process runs and sends heartbeats.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_types::NodeId;
 
-use crate::cluster::node::BlockedReplicaLoop;
-use crate::events::SimEvent;
+use crate::events::LoopEvent;
 use crate::plan::PermanentFault;
 use crate::trace::note;
 use crate::world::World;
 
 impl World {
     pub(crate) fn block_replica_loop(&mut self, node: NodeId) {
-        let since = self.clock_of(node);
-        let Some(process) = self.process_mut(node).filter(|p| p.blocked.is_none()) else {
-            return;
-        };
-        process.blocked = Some(BlockedReplicaLoop {
-            since,
-            mail: VecDeque::new(),
-        });
-        note!(self, None, "node {node}: its replica loop is blocked");
+        let now = self.clock_of(node);
+        if let Some(replica_loop) = self.replica_loop(node) {
+            replica_loop.blocked_since.get_or_insert(now);
+            note!(self, None, "node {node}: its replica loop is blocked");
+        }
     }
 
     pub(crate) fn block_replica_loop_for(&mut self, node: NodeId, time: Duration) {
         self.block_replica_loop(node);
-        let process_id = self.process_id(node);
-        self.schedule(time, SimEvent::UnblockReplicaLoop { node, process_id });
+        self.schedule_for_loop(node, time, LoopEvent::Unblock);
     }
 
-    /// Resumes a replica loop: it handles the waiting events, then the latest image.
+    /// Lets a replica loop end the turn in which it was blocked, if any, and handle the waiting inputs.
     pub(crate) fn unblock_replica_loop(&mut self, node: NodeId) {
         if self.is_permanently_blocked(node) {
             return;
         }
-        let Some(blocked) = self.process_mut(node).and_then(|p| p.blocked.take()) else {
-            return;
-        };
-        note!(self, None, "node {node}: its replica loop continues");
-        for (id, event) in blocked.mail {
-            self.run_replica(node, id, event);
+
+        let replica_loop = self.replica_loop(node);
+        if replica_loop
+            .and_then(|it| it.blocked_since.take())
+            .is_some()
+        {
+            note!(self, None, "node {node}: its replica loop continues");
+            self.end_turn(node);
+            self.run_turn(node);
         }
-        self.replica_loop_catches_up(node);
-        self.tick_within(node, Duration::ZERO);
     }
 
     pub(crate) fn is_blocked(&self, node: NodeId) -> bool {
         self.process(node)
-            .is_some_and(|process| process.blocked.is_some())
+            .is_some_and(|process| process.replica_loop.blocked_since.is_some())
     }
 
     pub(crate) fn is_permanently_blocked(&self, node: NodeId) -> bool {
@@ -61,10 +55,16 @@ impl World {
         let Some(process) = self.process(node) else {
             return Duration::ZERO;
         };
-        let replicas = process.replicas.values();
-        let steps = replicas.filter_map(|replica| replica.disk_step.as_ref());
-        let blocked = process.blocked.iter().map(|blocked| blocked.since);
-        let since = blocked.chain(steps.map(|step| step.since)).min();
+        let replica_loop = &process.replica_loop;
+        let disk_wait_since = replica_loop
+            .host
+            .as_ref()
+            .and_then(|host| host.disk_wait_since());
+        let since = replica_loop
+            .blocked_since
+            .into_iter()
+            .chain(disk_wait_since)
+            .min();
         since.map_or(Duration::ZERO, |start| {
             self.clock_of(node).saturating_sub(start)
         })

@@ -1,12 +1,11 @@
 //! Faults of stored data: flipped bits, replaced disks and restored backups. This module also deletes records on
 //! purpose, as a client or retention would.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_log::{Dir, LogStart};
 use quorate_record::{Batch, BatchHeader};
-use quorate_replication::{Event, Status};
+use quorate_replication::{Event, Replica, Status};
 use quorate_types::{NodeId, Offset, RaftIndex};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -46,14 +45,17 @@ impl World {
             return;
         }
 
-        let replicas = self.process(node).map(|process| &process.replicas);
-        let replicas = replicas.into_iter().flat_map(BTreeMap::values);
-        let hosted = replicas.map(|replica| {
-            let path = replica.path.clone();
-            let log = replica.core.log();
-            (path, log.start().batch, log.high_watermark())
-        });
-        let hosted: Vec<_> = hosted.collect();
+        let ids = self.hosted_partitions(node).into_iter();
+        let logs = ids.filter_map(|id| Some(self.replica(node, id)?.log()));
+        let hosted: Vec<_> = logs
+            .map(|log| {
+                (
+                    log.path().to_owned(),
+                    log.start().batch,
+                    log.high_watermark(),
+                )
+            })
+            .collect();
         let Some((folder, start, high_watermark)) = hosted.choose(&mut self.rng).cloned() else {
             return;
         };
@@ -237,10 +239,7 @@ impl World {
                 continue;
             }
 
-            let replica = self
-                .process(node)
-                .and_then(|process| process.replicas.get(&id));
-            let Some(log) = replica.map(|replica| replica.core.log()) else {
+            let Some(log) = self.replica(node, id).map(Replica::log) else {
                 continue;
             };
 
@@ -250,11 +249,8 @@ impl World {
                 let number = self.rng.random_range(start..=high_watermark);
                 note!(self, Some(id), "node {node}: deletion up to {number}");
                 let offset = Offset::new(number);
-                let replica = self
-                    .process(node)
-                    .and_then(|process| process.replicas.get(&id));
 
-                if let Some(core) = replica.map(|replica| &replica.core)
+                if let Some(core) = self.replica(node, id)
                     && let Status::Leader { epoch, .. } = core.status()
                     && let Ok(batch) = core.log().base_of_batch_at(offset)
                 {
@@ -262,7 +258,7 @@ impl World {
                         monitor.retention_safety.on_delete_request(offset);
                     }
                     let start = LogStart { offset, batch };
-                    self.step_replica(node, id, Event::DeleteBefore { epoch, start });
+                    self.deliver_event(node, id, Event::DeleteBefore { epoch, start });
                 }
             }
         }

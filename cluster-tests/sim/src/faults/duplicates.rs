@@ -104,7 +104,7 @@ impl World {
 
         match self.process(node) {
             Some(_) if !is_reachable && self.nodes.len() > 1 => Sighting::Absent,
-            Some(process) if process.paused => Sighting::Hangs,
+            Some(process) if process.is_paused => Sighting::Hangs,
             Some(process) => Sighting::Process {
                 incarnation: process.incarnation,
                 directory: process.directory,

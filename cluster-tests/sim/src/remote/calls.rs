@@ -46,7 +46,7 @@ impl World {
             }
             TaskCall::Notify(event) => {
                 if self.snapshot(owner).is_some() {
-                    self.step_replica(owner.node, owner.id, *event);
+                    self.deliver_event(owner.node, owner.id, *event);
                 }
                 self.reply_after(Duration::ZERO, id, TaskReply::Done);
             }
@@ -67,7 +67,7 @@ impl World {
         let clock = self.node(owner.node).clock;
         let now = clock.now(self.now);
         Some(Box::new(Snapshot {
-            view: hosted.core.read_view(),
+            view: hosted.view,
             image: Arc::clone(&self.quorum.images[process.image]),
             has_contact: now.saturating_sub(process.controller_contact) <= SESSION_TIMEOUT,
             now: now + run.skipped_time,

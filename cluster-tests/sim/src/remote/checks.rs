@@ -1,10 +1,11 @@
 //! Runs the checkers of remote logs when the image, a replica or the store changes.
 
 use quorate_metadata::{MetadataImage, RemoteLog};
-use quorate_replication::LATE_WRITE_WAIT;
+use quorate_replication::{LATE_WRITE_WAIT, Replica};
 use quorate_types::{NodeId, Offset, TopicPartition};
 
 use crate::environment::clock::ms;
+use crate::environment::disk::NodeDisk;
 use crate::invariants::Violation;
 use crate::invariants::remote::{
     i07_producer_state as producers, i27_size_retention as size_limit,
@@ -97,11 +98,7 @@ impl World {
         image: &MetadataImage,
     ) -> Option<Result<(), String>> {
         let committed = self.remote.as_ref()?.logs.get(&id)?;
-        let leader = &self
-            .process(image.partition(&id)?.leader?)?
-            .replicas
-            .get(&id)?
-            .core;
+        let leader = self.replica(image.partition(&id)?.leader?, id)?;
         if committed.start <= self.partitions.get(&id)?.retention_safety.requested_start
             || leader.read_view().leading.is_none()
         {
@@ -144,13 +141,13 @@ impl World {
         &mut self,
         id: TopicPartition,
         node: NodeId,
+        core: &Replica<NodeDisk>,
         was_truncated: bool,
     ) {
         if self.remote.is_none() {
             return;
         }
-        self.update_leader_tasks(node, id);
-        if let Some(Err(reason)) = self.check_remote_replica(id, node, was_truncated) {
+        if let Some(Err(reason)) = self.check_remote_replica(id, node, core, was_truncated) {
             self.report_violation(Some(id), format!("{reason}: node {node}"));
         }
     }
@@ -159,10 +156,10 @@ impl World {
         &mut self,
         id: TopicPartition,
         node: NodeId,
+        core: &Replica<NodeDisk>,
         was_truncated: bool,
     ) -> Option<Result<(), String>> {
         let state = &self.nodes[&node];
-        let core = &state.process.as_ref()?.replicas.get(&id)?.core;
         let committed = self.remote.as_mut()?.logs.get_mut(&id)?;
         let image = self.quorum.latest();
         let view = core.read_view();

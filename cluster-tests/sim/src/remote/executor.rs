@@ -56,7 +56,7 @@ impl World {
     ) where
         F: Future<Output = TaskOutput> + 'static,
     {
-        let Some(hosted) = self.replica_mut(node, id) else {
+        let Some(hosted) = self.published(node, id) else {
             return;
         };
 
@@ -69,7 +69,7 @@ impl World {
         let future = Box::pin(start(SimHost {
             owner,
             channel: channel.clone(),
-            reader: hosted.core.log().reader().clone(),
+            reader: hosted.reader.clone(),
         }));
 
         let run = self.remote_run();
@@ -91,13 +91,13 @@ impl World {
     }
 
     /// Starts or stops the loops of a replica that has gained or lost the leadership of a remote log.
-    pub(super) fn update_leader_tasks(&mut self, node: NodeId, id: TopicPartition) {
-        let Some(hosted) = self.replica_mut(node, id) else {
+    pub(crate) fn update_leader_tasks(&mut self, node: NodeId, id: TopicPartition) {
+        let Some(hosted) = self.published(node, id) else {
             return;
         };
 
         let replica = hosted.number;
-        let epoch = hosted.core.read_view().remote_leader_epoch();
+        let epoch = hosted.view.remote_leader_epoch();
         let run = self.remote_run();
         let Some(epoch) = epoch else {
             run.leaders.remove(&(node, id));

@@ -171,17 +171,16 @@ impl World {
     /// Tells a replica that its disk is filling up. The replica itself must refuse to delete what is not uploaded.
     fn delete_uploaded(&mut self, id: TopicPartition) {
         let node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
-        let Some(hosted) = self.replica_mut(node, id) else {
+        let Some(hosted) = self.published(node, id) else {
             return;
         };
 
-        let log = hosted.core.log();
-        let segments = log.reader().segments(None);
+        let segments = hosted.reader.segments(None);
         let bases = segments.iter().skip(1).map(|segment| segment.base);
-        let ends: Vec<Offset> = bases.chain([log.log_end()]).collect();
+        let ends: Vec<Offset> = bases.chain([hosted.view.log_end]).collect();
         if let Some(&before) = ends.choose(&mut self.rng) {
             note!(self, Some(id), "node {node} needs the space up to {before}");
-            self.step_replica(node, id, Event::DeleteUploaded { before });
+            self.deliver_event(node, id, Event::DeleteUploaded { before });
         }
     }
 

@@ -7,6 +7,7 @@ use quorate_metadata::{RemoteLog, Writers};
 use quorate_record::{AbortedBatches, Batch};
 use quorate_replication::{
     Event, FetchPosition, OffsetPosition, ReadView, Readable, RemoteData, RemoteHost, RemoteReader,
+    TimeLookup,
 };
 use quorate_types::{Isolation, NodeId, Offset, Timestamp, TopicPartition};
 use rand::Rng;
@@ -52,16 +53,9 @@ async fn load_block(host: SimHost, position: FetchPosition, log: Arc<RemoteLog>)
 async fn look_up(host: SimHost, position: OffsetPosition, isolation: Isolation) -> Option<Lookup> {
     let view = host.snapshot().await?.view;
     let (leader_epoch, _) = view.leading?;
-    let up_to = view.readable_end(isolation);
-    let local_reader = host.reader.starting_at(view.log_start);
-    let search = move || match position {
-        OffsetPosition::Timestamp(time) => local_reader.offset_for_timestamp(time, up_to),
-        _ => local_reader.offset_of_max_timestamp(up_to),
-    };
-    let local = host.read_log(search).await.ok()?;
-    if host.reader.generation() != view.generation {
-        return None;
-    }
+    let lookup = TimeLookup::new(view, &host.reader, position, isolation)?;
+    let up_to = lookup.up_to;
+    let local = host.read_log(|| lookup.run()).await.ok()?.ok()?;
 
     let local_start = host.reader.log_start();
     let log = Arc::clone(host.snapshot().await?.image.remote_log(&host.owner.id)?);
@@ -87,7 +81,7 @@ impl World {
                 .process(node)
                 .into_iter()
                 .flat_map(|process| &process.replicas);
-            let views = replicas.map(|(id, hosted)| (*id, node, hosted.core.read_view()));
+            let views = replicas.map(|(id, hosted)| (*id, node, hosted.view));
             leaders.extend(views.filter(|(_, _, view)| view.leading.is_some()));
         }
         leaders
@@ -163,7 +157,7 @@ impl World {
     /// At the end of a run, empties the leaders' local logs, and reads from the store instead.
     pub(crate) fn read_remote_logs(&mut self) {
         for (id, node, view) in working_leaders(self) {
-            self.step_replica(
+            self.deliver_event(
                 node,
                 id,
                 Event::DeleteUploaded {
@@ -223,7 +217,7 @@ impl World {
         let position = load.position;
         let snapshot = self.snapshot(owner)?;
         let view = snapshot.view;
-        let history = self.replica_mut(node, id)?.core.read_history();
+        let history = self.published(node, id)?.history.clone();
         let log = snapshot.image.remote_log(&id)?;
         let committed = self.remote.as_ref()?.logs.get(&id)?;
         let is_current = committed.is_current(log, id.partition)

@@ -50,14 +50,14 @@ impl World {
         let replica = state
             .process
             .as_ref()
-            .and_then(|process| process.replicas.get(&id));
-        let (Some(transactions), Some(hosted), Some(monitor)) =
+            .and_then(|process| process.replica(id));
+        let (Some(transactions), Some(replica), Some(monitor)) =
             (&mut self.transactions, replica, self.partitions.get(&id))
         else {
             return;
         };
 
-        let view = hosted.core.read_view();
+        let view = replica.read_view();
         let previous_last_stable = match view.leading {
             // A start that only the remote log has also raises the last stable offset, but ends if that log is switched off.
             Some(_) if view.last_stable <= view.log_start && view.log_start > view.local_start => {
@@ -73,7 +73,7 @@ impl World {
 
         let violation = match state
             .disk
-            .without_bit_rot(|| transactions.oracle.read(&hosted.core))
+            .without_bit_rot(|| transactions.oracle.read(replica))
         {
             _ if previous_last_stable > Some(view.last_stable) => Some(format!(
                 "I16 the last stable offset decreases from {previous_last_stable:?}"
@@ -138,7 +138,7 @@ impl World {
     /// (I16).
     pub(crate) fn open_transaction(&self) -> Option<Violation> {
         self.healthy_leaders().into_iter().find_map(|(id, node)| {
-            let core = &self.process(node)?.replicas.get(&id)?.core;
+            let core = self.replica(node, id)?;
             core.read_view().leading?;
             let open = core.log().producers().open_transactions().next()?;
             Some((

@@ -41,10 +41,6 @@ pub(super) enum TransactionEvent {
         id: RequestId,
         answer: Answer,
     },
-    /// A node reports that it no longer needs the outcomes of aborted transactions (TX-11).
-    ReportSettlement {
-        node: NodeId,
-    },
     /// The pipeline's input gets a new owner.
     Rebalance,
 }

@@ -52,10 +52,6 @@ impl World {
             }
             self.schedule_transaction_event(ms(1), TransactionEvent::Turn { client, step: 0 });
         }
-
-        for node in self.node_ids() {
-            self.schedule_transaction_event(ms(5), TransactionEvent::ReportSettlement { node });
-        }
         self.schedule_transaction_event(ms(1), TransactionEvent::Rebalance);
     }
 
@@ -78,11 +74,6 @@ impl World {
             TransactionEvent::Turn { client, step } => self.transaction_client_turn(client, step),
             TransactionEvent::Arrives { id, waits } => self.serve_transaction_request(id, waits),
             TransactionEvent::Answered { id, answer } => self.on_transaction_answer(id, answer),
-            TransactionEvent::ReportSettlement { node } => {
-                self.report_settlement(node);
-                let wait = us(self.rng.random_range(2_000..25_000));
-                self.schedule_transaction_event(wait, TransactionEvent::ReportSettlement { node });
-            }
             TransactionEvent::Rebalance => {
                 self.rebalance_pipeline();
                 let wait = ms(self.rng.random_range(10..150));

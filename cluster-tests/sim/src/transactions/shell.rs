@@ -4,7 +4,7 @@ use quorate_metadata::{Command, Outcome, TransactionChange, TransactionResult};
 use quorate_record::ProducerTag;
 use quorate_replication::{
     Event, FirstSequence, KeptEpochError, KeptEpochs, KeptRequest, Produce, ProduceError, Produced,
-    RequestId, Settlement,
+    RequestId,
 };
 use quorate_types::{Acks, Bug, ErrorCode, NodeId, TransactionKey, is_injected};
 use rand::Rng;
@@ -147,7 +147,7 @@ impl World {
 
     fn execute_call(&mut self, node: NodeId, id: RequestId, call: TransactionCall) {
         match call {
-            TransactionCall::Produce(to, batch) if self.replica_mut(node, to).is_some() => {
+            TransactionCall::Produce(to, batch) => {
                 note!(
                     self,
                     Some(to),
@@ -167,9 +167,8 @@ impl World {
                     expected_end: None,
                     size_limit: quorate_replication::SizeLimit::Topic,
                 };
-                self.step_replica(node, to, Event::Produce(produce));
+                self.deliver_event(node, to, Event::Produce(produce));
             }
-            TransactionCall::Produce(..) => self.send_answer(id, Answer::Retry),
             TransactionCall::Change(change) => self.propose_change(node, Some(id), change),
         }
     }
@@ -241,28 +240,5 @@ impl World {
         };
         self.send_answer(id, answer);
         true
-    }
-
-    pub(super) fn report_settlement(&mut self, node: NodeId) {
-        let process = self.process_mut(node);
-        let Some(process) = process.filter(|process| process.blocked.is_none() && !process.paused)
-        else {
-            return;
-        };
-
-        let replica_of = |id: &_| {
-            process
-                .replicas
-                .get(id)
-                .filter(|replica| replica.disk_step.is_none())
-                .map(|replica| &replica.core)
-        };
-        let image = process.hosting.image();
-        let next = Settlement::begin(node, image, replica_of)
-            .filter(|_| image.transactions().aborts() > 0);
-        let last = std::mem::replace(&mut process.settlement, next);
-        if let Some(report) = last.and_then(|settlement| settlement.finish(replica_of)) {
-            self.propose(node, ProposalPurpose::Transaction(None), None, report);
-        }
     }
 }

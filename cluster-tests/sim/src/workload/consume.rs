@@ -70,15 +70,12 @@ impl World {
     fn consume(&mut self, node: NodeId, id: TopicPartition) -> bool {
         let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
         let replica = process.and_then(|process| process.replicas.get(&id));
-        let (Some(monitor), Some(core)) = (
-            self.partitions.get_mut(&id),
-            replica.map(|hosted| &hosted.core),
-        ) else {
+        let (Some(monitor), Some(replica)) = (self.partitions.get_mut(&id), replica) else {
             return false;
         };
 
-        let view = core.read_view();
-        let history = core.read_history();
+        let view = replica.view;
+        let history = replica.history.clone();
         // The consumer's metadata never regresses, so a former leader refuses it once it knows of a later one.
         let current_epoch = monitor.reader.current_epoch;
         monitor.reader.current_epoch = current_epoch.max(Some(view.leader_epoch));
@@ -94,8 +91,10 @@ impl World {
                     return true;
                 }
                 if offset < end {
-                    let read = core.log().reader().read(offset, end, MAX_READ_BYTES);
-                    self.on_read_result(node, id, position, history, read);
+                    let read = replica.reader.read(offset, end, MAX_READ_BYTES);
+                    if view.check_not_truncated(&replica.reader).is_ok() {
+                        self.on_read_result(node, id, position, history, read);
+                    }
                     return true;
                 }
                 // A client may look up the end of the log, and begin there.
@@ -150,7 +149,7 @@ impl World {
             // As in the broker, the reader reports it to the replica.
             Err(error) => {
                 if let Some(damage) = error.damage() {
-                    self.step_replica(node, id, Event::Unreadable(damage));
+                    self.deliver_event(node, id, Event::Unreadable(damage));
                 }
             }
         }

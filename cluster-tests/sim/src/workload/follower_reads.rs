@@ -47,12 +47,16 @@ impl World {
         id: TopicPartition,
         position: FetchPosition,
     ) -> Option<ConsumerRead> {
-        let core = &self.process(node)?.replicas.get(&id)?.core;
-        let history = core.read_history();
-        let view = core.read_view();
-        let end = view.next_follower_read(&position, || &history).ok()?;
-        let reader = core.log().reader();
-        let slice = reader.read(position.offset, end, MAX_READ_BYTES).ok()?;
+        let replica = self.published(node, id)?;
+        let view = replica.view;
+        let end = view
+            .next_follower_read(&position, || &replica.history)
+            .ok()?;
+        let slice = replica
+            .reader
+            .read(position.offset, end, MAX_READ_BYTES)
+            .ok()?;
+        view.check_not_truncated(&replica.reader).ok()?;
 
         (slice.to > position.offset).then(|| ConsumerRead {
             node,

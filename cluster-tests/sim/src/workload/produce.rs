@@ -63,6 +63,7 @@ impl World {
             // The batches of a slow producer are often only in the remote log.
             Load::Heavy if self.remote.is_some() => vec![fast, fast, idempotent(400_000), plain],
             Load::Heavy => vec![fast, fast, plain],
+            Load::Light if self.plan.has_idle_partitions => vec![idempotent(400_000)],
             Load::Light => vec![idempotent(max_pause_us * 4)],
         };
 
@@ -302,11 +303,6 @@ impl World {
         if self.process(node).is_none() {
             return;
         }
-
-        if self.replica_mut(node, partition).is_none() {
-            let wait = self.draw_delay();
-            return self.schedule(wait, SimEvent::ProduceAnswered { id, ok: false });
-        }
         if request.acks != Acks::All && !self.admit_leader_only_write(node, partition, id) {
             return;
         }
@@ -322,15 +318,32 @@ impl World {
             size_limit: quorate_replication::SizeLimit::Topic,
         };
         self.deliver_condition(partition, id);
-        self.step_replica(node, partition, Event::Produce(produce));
+        self.deliver_event(node, partition, Event::Produce(produce));
     }
 
-    /// Handles a replica's answer. The checkers treat an acknowledgment as binding from now on, even if the answer is
-    /// lost.
-    pub(crate) fn replica_answered(
+    /// Handles a response that a replica has decided on. The checkers treat an acknowledgment as binding from now on, even
+    /// if the response is lost.
+    pub(crate) fn on_answer_decided(
         &mut self,
         node: NodeId,
         partition: TopicPartition,
+        id: RequestId,
+        result: &Result<Produced, ProduceError>,
+    ) {
+        let Some(request) = self.clients.requests.get(&id).copied() else {
+            return;
+        };
+
+        self.record_reported_end(node, to, id, result);
+        if let Ok(produced) = result {
+            self.on_acknowledged(node, to, &request, produced);
+        }
+    }
+
+    /// A node sends a response, at the end of a turn.
+    pub(crate) fn replica_answered(
+        &mut self,
+        node: NodeId,
         id: RequestId,
         result: Result<Produced, ProduceError>,
     ) {
@@ -338,9 +351,9 @@ impl World {
             return;
         }
         let Some(request) = self.clients.requests.get_mut(&id) else {
-            return self
-                .report_violation(Some(partition), format!("request {} is not known", id.0));
+            return self.report_violation(None, format!("request {} is not known", id.0));
         };
+        let partition = self.clients.producers[request.client].partition;
         if std::mem::replace(&mut request.is_answered, true) {
             return self.report_violation(
                 Some(partition),
@@ -349,10 +362,8 @@ impl World {
         }
 
         let request = *request;
-        self.record_reported_end(node, partition, id, &result);
-        match &result {
-            Ok(produced) => self.on_acknowledged(node, partition, &request, produced),
-            Err(error) => self.on_refused(node, partition, &request, error),
+        if let Err(error) = &result {
+            self.on_refused(node, partition, &request, error);
         }
 
         if self.is_converging || !self.rng.random_bool(0.03) {

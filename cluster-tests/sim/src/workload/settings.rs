@@ -9,7 +9,7 @@ use quorate_config::TopicSettings;
 use quorate_log::LogOptions;
 use quorate_metadata::{AlterTopic, Command, Outcome, Registration, Tenant};
 use quorate_record::Batch;
-use quorate_replication::{PartitionView, log_options};
+use quorate_replication::log_options;
 use quorate_types::{NodeId, Timestamp, TopicId, TopicPartition};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -231,35 +231,33 @@ impl World {
         wait
     }
 
-    /// Passes a topic's settings to a replica's log, as the broker does with each view.
-    pub(crate) fn update_log_options(
-        &mut self,
-        node: NodeId,
-        id: TopicPartition,
-        view: &PartitionView,
-    ) {
+    /// The options for the logs of a topic, with sizes that a run reaches.
+    pub(crate) fn log_options(&self, settings: &TopicSettings) -> LogOptions {
+        let mut options = LogOptions {
+            segment_bytes: self.plan.segment_bytes,
+            index_interval_bytes: 200,
+            tail_cache_bytes: 1_000,
+            save_bytes: self.plan.segment_bytes / 4,
+            ..LogOptions::default()
+        };
         if self.setting_changes.is_none() {
-            return;
+            return options;
         }
 
-        let topic_options = log_options(&view.settings);
-        let mut options = LogOptions {
-            segment_ms: topic_options.segment_ms,
-            ..self.log_options()
-        };
+        let topic_options = log_options(settings);
+        options.segment_ms = topic_options.segment_ms;
         // No run would fill a larger segment.
         if topic_options.segment_bytes < LogOptions::EARLY_BYTES {
             options.segment_bytes = topic_options.segment_bytes;
         }
-
-        if let Some(replica) = self.replica_mut(node, id) {
-            replica.core.set_log_options(options);
-        }
+        options
     }
 
     /// Applies `compression.type` to a batch, as the broker does before the replica gets it.
     pub(crate) fn recompress(&self, node: NodeId, id: TopicPartition, batch: Batch) -> Batch {
-        let image = self.process(node).map(|process| process.hosting.image());
+        let image = self
+            .process(node)
+            .map(|process| &self.quorum.images[process.image]);
         let Some(topic) = image.and_then(|image| image.topic(id.topic_id)) else {
             return batch;
         };

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_types::{NodeId, TopicPartition};
+use quorate_types::{Bug, NodeId, TopicPartition, is_injected};
 
 use crate::events::{Event, StreamId};
 use crate::host::options::DeferralOptions;
@@ -125,7 +125,7 @@ impl DeferredEvents {
         self.sweep_due_at =
             now + self.scaled_delay(self.options.delay_after_close, replicas.unwrap_or(0));
         // A stream that keeps breaking must not extend the delay, or idle replicas would never get a tick.
-        if replicas.is_some() && now >= self.ticks_due_at {
+        if replicas.is_some() && (now >= self.ticks_due_at || is_injected(Bug::ExtendTickDelay)) {
             self.ticks_due_at = self.sweep_due_at;
         }
     }

@@ -2,7 +2,7 @@
 //! exception is a *beat*, which is one heartbeat for all partitions on a stream.
 
 use quorate_log::Dir;
-use quorate_types::{ErrorCode, NodeId};
+use quorate_types::{Bug, ErrorCode, NodeId, is_injected};
 
 use crate::events::{Event, Peer, StreamId};
 use crate::host::ReplicaHost;
@@ -24,6 +24,9 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         // The stream's beats are kept until the idle replicas have been notified too.
         self.on_stream_change(shell, StreamChange::FollowerClosed(stream));
         self.follower_streams.remove(&stream);
+        if is_injected(Bug::ForgetBeatsEarly) {
+            self.beats.on_closed(Peer::Follower(stream));
+        }
     }
 
     pub(super) fn on_follower_message(

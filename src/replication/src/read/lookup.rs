@@ -1,7 +1,7 @@
 //! Looks up offsets by time in the local log. A lookup runs outside the replica loop, against a published [`ReadView`].
 
 use quorate_log::{Dir, LogReader, ReadError};
-use quorate_types::{Isolation, Offset, Timestamp};
+use quorate_types::{Bug, Isolation, Offset, Timestamp, is_injected};
 
 use crate::read::fetch::{FetchError, OffsetPosition};
 use crate::read::reads::ReadView;
@@ -20,7 +20,7 @@ pub struct TimeLookup<D: Dir> {
 impl<D: Dir> TimeLookup<D> {
     /// Prepares the search of the log that `view` describes. Returns `None` if the position needs no search.
     pub fn new(
-        view: ReadView,
+        mut view: ReadView,
         reader: &LogReader<D>,
         position: OffsetPosition,
         isolation: Isolation,
@@ -34,6 +34,9 @@ impl<D: Dir> TimeLookup<D> {
             | OffsetPosition::Latest
             | OffsetPosition::RecordsEnd => return None,
         };
+        if is_injected(Bug::LookupDuringTruncation) {
+            view.generation = reader.generation();
+        }
 
         Some(Self {
             view,

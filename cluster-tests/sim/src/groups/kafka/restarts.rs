@@ -102,7 +102,7 @@ impl World {
         };
 
         let is_healthy = self.violation.is_none()
-            && !process.paused
+            && !process.is_paused
             && process.image >= index
             && self.quorum_wait().is_zero()
             && self.check_coordinator(node, KAFKA_GROUP)?.is_ok();

@@ -19,7 +19,7 @@ pub(crate) fn working_leaders(world: &World) -> Vec<(TopicPartition, NodeId, Rea
             .partition(id)?
             .leader
             .filter(|node| world.is_healthy(*node))?;
-        let view = world.process(node)?.replicas.get(id)?.core.read_view();
+        let view = world.published(node, *id)?.view;
         Some((*id, node, view))
     });
     leaders.collect()

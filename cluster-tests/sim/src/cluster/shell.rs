@@ -1,0 +1,220 @@
+//! Carries out the outputs of a node's host with the simulated network, disk and quorum. It must decide nothing about
+//! replicas, because the broker does not run it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_config::TopicSettings;
+use quorate_log::{LogOptions, PartitionLog};
+use quorate_metadata::{MetadataImage, TransactionChange};
+use quorate_replication::{
+    Action, Clocks, Event, Output, ReadHistory, ReadView, Replica, Shell, StreamId,
+};
+use quorate_types::{NodeId, TopicPartition};
+
+use crate::cluster::loop_state::PublishedReplica;
+use crate::cluster::node::{Process, ProposalPurpose};
+use crate::environment::disk::NodeDisk;
+use crate::events::LoopEvent;
+use crate::trace::note;
+use crate::world::World;
+
+/// The world as one node's host sees it.
+pub(crate) struct SimShell<'a> {
+    pub(crate) world: &'a mut World,
+    pub(crate) node: NodeId,
+}
+
+impl SimShell<'_> {
+    fn process(&self) -> &Process {
+        let process = self.world.process(self.node);
+        process.expect("a host runs only in its process")
+    }
+
+    /// Runs work on another simulated thread.
+    fn spawn(&mut self, event: LoopEvent) {
+        let wait = self.world.draw_delay();
+        self.world.schedule_for_loop(self.node, wait, event);
+    }
+}
+
+impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
+    fn perform(&mut self, output: Output<'_, NodeDisk, TopicPartition>) {
+        let world = &mut *self.world;
+        let node = self.node;
+        if world.is_dying(node) {
+            return;
+        }
+
+        match output {
+            Output::ToFollower(stream, message) => world.send_to_follower(node, stream, message),
+            Output::ToLeader(leader, message, _) => world.send_to_leader(node, leader, message),
+            Output::Propose(id, number, command) => {
+                world.propose_for_replica(node, id, number, command);
+            }
+            Output::ProposeAndForget(command) => {
+                world.propose(node, ProposalPurpose::Transaction(None), None, command);
+            }
+            Output::AbortTransaction(key) => {
+                world.propose_change(node, None, TransactionChange::Abort(key));
+            }
+            Output::Flush(id, ticket) => {
+                if let Some(replica_loop) = world.replica_loop(node) {
+                    replica_loop.next_flushes.push((id, ticket));
+                }
+            }
+            Output::SubmitFlushes => world.submit_flushes(node),
+            Output::Read(id, ticket) => self.spawn(LoopEvent::RunRead(id, ticket)),
+            Output::FileWork(work) => self.spawn(LoopEvent::RunFileWork(work)),
+            Output::Compact(id, ticket, _) => {
+                let wait = world.draw_delay() + world.queue_compaction(node, id);
+                world.schedule_for_loop(node, wait, LoopEvent::RunCompaction(id, ticket));
+            }
+            Output::Repair(id, ticket, sources) => {
+                self.spawn(LoopEvent::RunRepair(id, ticket, sources));
+            }
+            Output::DiskJob(job) => world.start_disk_job(node, job),
+            Output::Publish {
+                published: id,
+                view,
+                ..
+            } => {
+                if let Some(replica) = world.published_mut(node, *id)
+                    && std::mem::replace(&mut replica.view, view) != view
+                {
+                    world.on_published(node, *id);
+                }
+            }
+            Output::PublishHistory(id, history) => {
+                if let Some(replica) = world.published_mut(node, *id) {
+                    replica.history = history;
+                }
+            }
+            Output::Retire(id) => world.retire_replica(node, id),
+            Output::Respond(request, result) => world.replica_answered(node, request, result),
+            Output::MarkersWritten { .. } => {}
+        }
+    }
+
+    fn add_replica(&mut self, id: TopicPartition, log: &PartitionLog<NodeDisk>) -> TopicPartition {
+        let node = self.node;
+        let end = log.log_end();
+        note!(
+            self.world,
+            Some(id),
+            "node {node} opens its log, which ends at {end}"
+        );
+
+        let replica = PublishedReplica {
+            view: ReadView::default(),
+            history: ReadHistory::default(),
+            reader: log.reader(),
+            number: log.instance(),
+            path: log.path().to_owned(),
+            repairs: 0,
+            tick_due_at: None,
+        };
+        if let Some(process) = self.world.process_mut(node) {
+            process.replicas.insert(id, replica);
+        }
+        id
+    }
+
+    fn now(&self) -> Duration {
+        self.world.clock_of(self.node)
+    }
+
+    fn clocks(&self) -> Clocks {
+        Clocks {
+            now: self.now(),
+            wall: self.world.node(self.node).clock.wall(self.world.now),
+            controller_contact: self.process().controller_contact,
+            cluster_time: self.world.cluster_time(self.node),
+        }
+    }
+
+    fn newest_image(&self) -> Arc<MetadataImage> {
+        Arc::clone(&self.world.quorum.images[self.process().image])
+    }
+
+    fn confirmed_image(&self) -> (Arc<MetadataImage>, Duration) {
+        // Most runs are too short to wait for a heartbeat before each compaction.
+        let changes = self.world.setting_changes.as_ref();
+        let is_confirmed_at_once = self.process().image == self.world.quorum.index()
+            && changes.is_none_or(|changes| !changes.waits_for_heartbeats);
+        let as_of = if is_confirmed_at_once {
+            self.now()
+        } else {
+            self.process().controller_contact
+        };
+        (self.newest_image(), as_of)
+    }
+
+    fn free_bytes(&self, stream: StreamId) -> usize {
+        if self.world.streams.congested.contains(&stream) {
+            0
+        } else {
+            1 << 20
+        }
+    }
+
+    fn is_link_cut(&self, node: NodeId) -> bool {
+        let process = self.process();
+        let controller = process.known_election.leader;
+        controller.is_some_and(|id| process.pulses.is_link_cut(node, id, self.now()))
+    }
+
+    fn take_broken_links(&mut self) -> BTreeSet<NodeId> {
+        BTreeSet::new()
+    }
+
+    fn take_follower_reads(&self, _id: &TopicPartition) -> bool {
+        false
+    }
+
+    fn log_options(&self, settings: &TopicSettings) -> LogOptions {
+        self.world.log_options(settings)
+    }
+
+    fn before_step(&mut self, id: &TopicPartition, event: Option<&Event>, _now: Duration) {
+        if matches!(event, Some(Event::Tick))
+            && let Some(replica) = self.world.published_mut(self.node, *id)
+        {
+            replica.tick_due_at = None;
+        }
+    }
+
+    fn after_step(
+        &mut self,
+        id: TopicPartition,
+        replica: &Replica<NodeDisk>,
+        actions: &[Action<NodeDisk>],
+    ) {
+        self.world.note_deadline(self.node, id, replica);
+        self.world.check_step(self.node, id, replica, actions);
+    }
+}
+
+impl World {
+    /// Called when readers see a new state of a replica, or that it is gone. The node's host is running, so this may only
+    /// schedule events.
+    fn on_published(&mut self, node: NodeId, id: TopicPartition) {
+        if self.remote.is_some() {
+            self.update_leader_tasks(node, id);
+        }
+    }
+
+    fn retire_replica(&mut self, node: NodeId, id: TopicPartition) {
+        let Some(process) = self.process_mut(node) else {
+            return;
+        };
+        process.replicas.remove(&id);
+        note!(self, Some(id), "node {node} removes its replica");
+
+        if let Some(monitor) = self.partitions.get_mut(&id) {
+            monitor.replicas.remove(&node);
+        }
+        self.on_published(node, id);
+    }
+}
