@@ -1,4 +1,4 @@
-//! Controllers: the elected node runs the shipped `Liveness`. A former active controller continues in its
+//! Controllers: the elected node runs the production `Liveness`. A former active controller continues in its
 //! old term until it hears of the next election.
 
 use std::sync::Arc;
@@ -24,21 +24,21 @@ use crate::world::World;
 /// Nodes 1 to 3 can be elected leader of the quorum.
 pub(crate) const VOTER_COUNT: u32 = 3;
 pub(crate) const TICK: Duration = ms(12);
-/// Timeout of a probe.
-const PROBE: Duration = ms(15);
+const PROBE_TIMEOUT: Duration = ms(15);
 
 impl World {
     /// Elects a leader of the quorum among the running controllers.
     pub(crate) fn elect(&mut self) {
-        let up = |node: &NodeId| {
+        let is_up = |node: &NodeId| {
             let process = self.process(*node).filter(|process| !process.is_paused);
             process.is_some() && !self.is_cut_off(*node)
         };
         let controllers = (1..=VOTER_COUNT).map(NodeId::new);
-        let candidates: Vec<NodeId> = controllers.filter(up).collect();
+        let candidates: Vec<NodeId> = controllers.filter(is_up).collect();
         let Some(leader) = candidates.choose(&mut self.rng).copied() else {
             return self.schedule_election();
         };
+
         self.quorum.election = Election {
             term: self.quorum.election.term.next(),
             leader: Some(leader),
@@ -50,17 +50,20 @@ impl World {
             "the quorum's term {}: node {leader} leads",
             election.term
         );
+
         let mut image = MetadataImage::clone(self.quorum.latest());
         image.apply_blank(self.quorum.next_log_id());
         self.publish(image);
+
         for node in self.node_ids() {
             let process_id = self.process_id(node);
             if process_id == 0 {
                 continue;
             }
+
             // A former leader may keep believing that it leads.
-            let late = !self.is_converging && self.rng.random_bool(0.25);
-            let wait = if late {
+            let is_late = !self.is_converging && self.rng.random_bool(0.25);
+            let wait = if is_late {
                 ms(self.rng.random_range(1..120))
             } else {
                 self.draw_delay()
@@ -93,12 +96,15 @@ impl World {
         if election.term <= process.known_election.term {
             return;
         }
-        let before = std::mem::replace(&mut process.known_election, election);
+
+        let previous = std::mem::replace(&mut process.known_election, election);
         process.controller = None;
         if election.leader != Some(node) {
             return self.send_heartbeat(node);
         }
-        let (process_id, index) = (process.process_id, process.image);
+
+        let process_id = process.process_id;
+        let index = process.image;
         let image = Arc::clone(&self.quorum.images[index]);
         let mut liveness = Liveness::new(timing, Arc::clone(&image), clock);
         let mut actions = Vec::new();
@@ -108,14 +114,16 @@ impl World {
             None,
             "node {node} is the active controller of term {term}"
         );
+
         // The process of the former leader is gone: that is why there was an election.
-        if let Some(gone) = before.leader.filter(|gone| *gone != node)
-            && self.process(gone).is_none()
-            && !self.node(gone).is_powered_off
-            && let Some(broker) = image.broker(gone)
+        if let Some(old_leader) = previous.leader.filter(|old_leader| *old_leader != node)
+            && self.process(old_leader).is_none()
+            && !self.node(old_leader).is_powered_off
+            && let Some(broker) = image.broker(old_leader)
         {
-            liveness.on_process_gone(gone, broker.epoch, clock, &mut actions);
+            liveness.on_process_gone(old_leader, broker.epoch, clock, &mut actions);
         }
+
         if let Some(process) = self.process_mut(node) {
             process.controller = Some(ActiveController {
                 term,
@@ -137,14 +145,17 @@ impl World {
 
     pub(crate) fn update_controller_image(&mut self, node: NodeId, image: &Arc<MetadataImage>) {
         let clock = self.clock_of(node);
-        if let Some(active) = self.process_mut(node).and_then(|p| p.controller.as_mut()) {
+        if let Some(active) = self
+            .process_mut(node)
+            .and_then(|process| process.controller.as_mut())
+        {
             active.liveness.take_image(Arc::clone(image), clock);
         }
     }
 
     fn active(&mut self, node: NodeId, term: Term) -> Option<&mut ActiveController> {
         let active = self.process_mut(node)?.controller.as_mut();
-        active.filter(|known| known.term == term)
+        active.filter(|active| active.term == term)
     }
 
     /// Returns whether `Liveness` decided on an action.
@@ -160,10 +171,11 @@ impl World {
         let Some(active) = process
             .controller
             .as_mut()
-            .filter(|known| known.term == term)
+            .filter(|active| active.term == term)
         else {
             return false;
         };
+
         let mut actions = Vec::new();
         if is_current {
             active
@@ -171,7 +183,8 @@ impl World {
                 .check_pulses(&process.pulses, clock, &mut actions);
         }
         active.liveness.tick(clock, &mut actions);
-        let acted = !actions.is_empty();
+
+        let has_acted = !actions.is_empty();
         self.perform_liveness_actions(node, term, actions);
         if is_current && self.plan.has_moves {
             self.run_planner(node, term);
@@ -184,7 +197,7 @@ impl World {
                 term,
             },
         );
-        acted
+        has_acted
     }
 
     pub(crate) fn heartbeat_arrives(
@@ -199,6 +212,7 @@ impl World {
         if self.is_cut_off(beat.node) && beat.node != controller {
             return;
         }
+
         let clock = self.clock_of(controller);
         let image = self.process(controller).map_or(0, |process| process.image);
         let applied_term = self.quorum.images[image].applied().term;
@@ -207,13 +221,14 @@ impl World {
             .map(|node| (node, self.node(node).directory))
             .collect();
         let process = self.process_mut(controller);
-        let Some(active) = process.and_then(|running| running.controller.as_mut()) else {
+        let Some(active) = process.and_then(|process| process.controller.as_mut()) else {
             return;
         };
         // A real controller has applied the entries of earlier terms, so it knows the shutdowns that they began.
         if beat.wants_shutdown && applied_term < active.term {
             return;
         }
+
         active.liveness.set_voters(voters);
         let mut actions = Vec::new();
         let answer = active
@@ -224,9 +239,10 @@ impl World {
         if answer.must_withhold {
             return;
         }
+
         // The answer is sent only if the quorum confirms that this controller still leads.
         let wait = self.quorum_wait() + self.draw_delay();
-        let confirmed = SimEvent::LeadershipConfirmed {
+        let event = SimEvent::LeadershipConfirmed {
             controller,
             term,
             to: beat.node,
@@ -234,7 +250,7 @@ impl World {
             sent,
             answer,
         };
-        self.schedule(wait, confirmed);
+        self.schedule(wait, event);
     }
 
     pub(crate) fn leadership_confirmed(
@@ -246,24 +262,25 @@ impl World {
         sent: Duration,
         answer: HeartbeatAnswer,
     ) {
-        let leads = self.quorum.election.leader == Some(controller)
+        let is_leader = self.quorum.election.leader == Some(controller)
             && self.quorum.election.term == term
             && self.now >= self.quorum.available_at
             && self.active(controller, term).is_some();
-        let arrives = self
+        let is_reachable = self
             .network
             .blocked_until(controller, to, Traffic::Control, self.now)
             .is_none();
-        if leads && arrives {
+
+        if is_leader && is_reachable {
             let wait = self.draw_delay();
-            let answered = SimEvent::HeartbeatAnswered {
+            let event = SimEvent::HeartbeatAnswered {
                 node: to,
                 process_id,
                 sent,
                 answer,
                 applied: self.quorum.index(),
             };
-            self.schedule(wait, answered);
+            self.schedule(wait, event);
         }
     }
 
@@ -275,7 +292,7 @@ impl World {
     ) {
         let clock = self.clock_of(controller);
         let process = self.process_mut(controller);
-        if let Some(active) = process.and_then(|running| running.controller.as_mut()) {
+        if let Some(active) = process.and_then(|process| process.controller.as_mut()) {
             active.liveness.connection_ended(connection, reset, clock);
         }
     }
@@ -286,13 +303,13 @@ impl World {
             match action {
                 Action::Probe(probe) => {
                     let wait = self.draw_delay();
-                    let arrives = SimEvent::ProbeArrives {
+                    let event = SimEvent::ProbeArrives {
                         controller: node,
                         process_id,
                         term,
                         probe: Box::new(probe),
                     };
-                    self.schedule(wait, arrives);
+                    self.schedule(wait, event);
                 }
                 Action::Propose {
                     node: about,
@@ -321,11 +338,11 @@ impl World {
         probe: Box<Probe>,
     ) {
         let to = probe.node;
-        let reaches = self
+        let is_reachable = self
             .network
             .can_connect(controller, to, Traffic::Control, self.now);
         let result = match self.process(to) {
-            _ if !reaches || self.node(to).is_powered_off => ProbeResult::Silent,
+            _ if !is_reachable || self.node(to).is_powered_off => ProbeResult::Silent,
             None => ProbeResult::Refused,
             Some(process) if process.is_paused => ProbeResult::Silent,
             Some(process) => ProbeResult::Alive {
@@ -333,18 +350,19 @@ impl World {
                 incarnation: process.incarnation,
             },
         };
+
         let wait = match result {
-            ProbeResult::Silent => PROBE,
+            ProbeResult::Silent => PROBE_TIMEOUT,
             _ => self.draw_delay(),
         };
-        let probed = SimEvent::ProbeAnswered {
+        let event = SimEvent::ProbeAnswered {
             controller,
             process_id,
             term,
             probe,
             result,
         };
-        self.schedule(wait, probed);
+        self.schedule(wait, event);
     }
 
     pub(crate) fn probe_answered(
@@ -375,7 +393,7 @@ impl World {
         }
     }
 
-    /// Fences a broker although it lives.
+    /// Fences a broker although it is healthy.
     pub(crate) fn fence_live_broker(&mut self, node: NodeId) {
         let Some(epoch) = self.quorum.latest().broker(node).map(|broker| broker.epoch) else {
             return;

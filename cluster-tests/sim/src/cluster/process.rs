@@ -116,11 +116,12 @@ impl World {
         // process ended. Nobody can tell which of them it loses with its page cache.
         let image = self.quorum.latest();
         for (id, monitor) in &mut self.partitions {
-            let unclean = image.partition(id).is_some_and(|registration| {
+            let had_unclean_election = image.partition(id).is_some_and(|registration| {
                 registration.has_replica(node) && registration.unclean_epoch.is_some()
             });
             let replica = monitor.replicas.get(&node);
-            monitor.damaged |= unclean && replica.is_none_or(|held| held.flushed < held.log_end);
+            monitor.damaged |= had_unclean_election
+                && replica.is_none_or(|replica| replica.flushed < replica.log_end);
         }
 
         drop(self.end_process(node));

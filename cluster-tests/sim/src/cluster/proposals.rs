@@ -1,5 +1,5 @@
-//! Proposals on their way to the quorum, late, twice or never; their outcomes on the way back; and the
-//! new images, which reach each node after its own delay.
+//! Carries proposals to the quorum, where they may arrive late, twice or never. Carries their outcomes back, and the new
+//! images to each node after its own delay.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::world::World;
 const PROPOSAL_TIMEOUT: Duration = ms(40);
 
 /// The origin of an operator's commands.
-const OUTSIDE: Origin = Origin {
+const OPERATOR: Origin = Origin {
     node: NodeId::new(100),
     directory: DirectoryId::from_bytes([9; 16]),
     incarnation: Incarnation {
@@ -39,13 +39,13 @@ impl World {
         self.quorum.available_at.saturating_sub(self.now)
     }
 
-    /// Sends a proposal from a node's process to the quorum. With `required`, it is applied in that term
+    /// Sends a proposal from a node's process to the quorum. With `required_term`, it is applied in that term
     /// only.
     pub(crate) fn propose(
         &mut self,
         node: NodeId,
         purpose: ProposalPurpose,
-        required: Option<Term>,
+        required_term: Option<Term>,
         command: Command,
     ) {
         if self.is_dying(node) {
@@ -54,15 +54,18 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
+
         process.next_sequence += 1;
-        let (process_id, sequence) = (process.process_id, process.next_sequence);
+        let process_id = process.process_id;
+        let sequence = process.next_sequence;
         process.proposals.insert(sequence, purpose);
+
         let origin = Origin {
             node,
             directory: process.directory,
             incarnation: process.incarnation,
         };
-        let envelope = self.envelope(origin, sequence, required, command);
+        let envelope = self.envelope(origin, sequence, required_term, command);
         self.schedule(
             PROPOSAL_TIMEOUT,
             SimEvent::ProposalTimeout {
@@ -71,18 +74,19 @@ impl World {
                 sequence,
             },
         );
+
         let leader = self.quorum.election.leader;
-        let reached = leader.is_some_and(|id| {
+        let is_reachable = leader.is_some_and(|id| {
             self.network
                 .blocked_until(node, id, Traffic::Control, self.now)
                 .is_none()
         });
-        if reached {
+        if is_reachable {
             self.send_proposal(envelope);
         }
     }
 
-    /// Proposes what a replica wants. Changes of ISRs wait a moment for others of the same node.
+    /// Proposes what a replica wants. ISR changes wait a moment, so that a node can batch them.
     pub(crate) fn propose_for_replica(
         &mut self,
         node: NodeId,
@@ -93,6 +97,7 @@ impl World {
         let Command::AlterPartition(change) = command else {
             return self.propose(node, ProposalPurpose::Replica(id, number), None, command);
         };
+
         let wait = self.draw_delay();
         let Some(process) = self.process_mut(node) else {
             return;
@@ -108,19 +113,20 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        let gathered = std::mem::take(&mut process.isr_changes).into_iter();
-        let (changed, changes) = gathered
+        let entries = std::mem::take(&mut process.isr_changes).into_iter();
+        let (proposals, changes) = entries
             .map(|(id, number, change)| ((id, number), change))
             .unzip();
         let command = Command::AlterPartitions { changes };
-        self.propose(node, ProposalPurpose::Isrs(changed), None, command);
+        self.propose(node, ProposalPurpose::Isrs(proposals), None, command);
     }
 
     /// Sends an operator's proposal to the quorum.
     pub(crate) fn propose_as_operator(&mut self, command: Command, delivery: Delivery) {
         self.quorum.next_sequence += 1;
         let sequence = self.quorum.next_sequence;
-        let envelope = self.envelope(OUTSIDE, sequence, None, command);
+        let envelope = self.envelope(OPERATOR, sequence, None, command);
+
         let extra = if delivery == Delivery::Late {
             ms(self.rng.random_range(0..40))
         } else {
@@ -147,8 +153,8 @@ impl World {
     }
 
     fn send_proposal(&mut self, envelope: Envelope) {
-        let lossy = !self.is_converging;
-        if lossy && self.rng.random_bool(0.05) {
+        let is_lossy = !self.is_converging;
+        if is_lossy && self.rng.random_bool(0.05) {
             note!(
                 self,
                 None,
@@ -157,18 +163,20 @@ impl World {
             );
             return;
         }
-        if lossy && self.rng.random_bool(0.1) {
-            let later = self.draw_delay() + us(self.rng.random_range(0..150_000));
-            let again = SimEvent::ProposalArrives(Box::new(envelope.clone()));
-            self.schedule(later, again);
+
+        if is_lossy && self.rng.random_bool(0.1) {
+            let delay = self.draw_delay() + us(self.rng.random_range(0..150_000));
+            let duplicate = SimEvent::ProposalArrives(Box::new(envelope.clone()));
+            self.schedule(delay, duplicate);
         }
-        let slow = lossy && self.rng.random_bool(0.08);
-        let late = us(if slow {
+
+        let is_slow = is_lossy && self.rng.random_bool(0.08);
+        let extra = us(if is_slow {
             self.rng.random_range(0..80_000)
         } else {
             0
         });
-        let delay = late + self.draw_delay();
+        let delay = extra + self.draw_delay();
         self.schedule(delay, SimEvent::ProposalArrives(Box::new(envelope)));
     }
 
@@ -179,19 +187,20 @@ impl World {
             let wait = quorum_wait + self.draw_delay();
             return self.schedule(wait, SimEvent::ProposalArrives(envelope));
         }
+
         let outcome = self.apply(&envelope);
         if self.is_converging || !self.rng.random_bool(0.05) {
             let delay = self.draw_delay();
             let Origin {
                 node, incarnation, ..
             } = envelope.origin;
-            let answered = SimEvent::ProposalAnswered {
+            let event = SimEvent::ProposalAnswered {
                 node,
                 incarnation,
                 sequence: envelope.sequence,
                 outcome: Box::new(outcome),
             };
-            self.schedule(delay, answered);
+            self.schedule(delay, event);
         }
     }
 
@@ -203,8 +212,9 @@ impl World {
         let Origin {
             node, directory, ..
         } = envelope.origin;
-        let proposed = (node, directory, start, random, envelope.sequence);
-        let repeat = !self.quorum.applied.insert(proposed);
+        let proposal = (node, directory, start, random, envelope.sequence);
+        let repeat = !self.quorum.applied.insert(proposal);
+
         let mut applied = image.apply(envelope, at);
         let outcome = applied.outcomes.pop().unwrap_or(Outcome::Done);
         note!(
@@ -219,6 +229,7 @@ impl World {
                 other => format!("{other:?}"),
             }
         );
+
         let entry = AppliedEntry {
             before: &before,
             after: &image,
@@ -227,40 +238,49 @@ impl World {
             outcome: &outcome,
             repeat,
         };
+        self.check_entry(&entry);
+        self.publish(image);
+        outcome
+    }
+
+    /// Runs the checkers of the metadata log, before any node can see the entry.
+    fn check_entry(&mut self, entry: &AppliedEntry<'_>) {
         for checker in &mut self.entry_checkers {
-            if let Err((partition, why)) = checker.check(&entry) {
-                let what = format!("{}: {why}", checker.name());
-                self.violation.get_or_insert((partition, what));
+            if let Err((partition, why)) = checker.check(entry) {
+                let why = format!("{}: {why}", checker.name());
+                self.violation.get_or_insert((partition, why));
             }
         }
+
         if let Some(groups) = &mut self.groups {
-            let deleted = groups.deletions.check_entry(&entry);
-            let offsets = groups.offsets.check_entry(&entry);
-            let offsets = offsets.and_then(|()| running_members::check_commits(groups, &entry));
+            let deleted = groups.deletions.check_entry(entry);
+            let offsets = groups.offsets.check_entry(entry);
+            let offsets = offsets.and_then(|()| running_members::check_commits(groups, entry));
             match deleted.and_then(|topic| offsets.map(|()| topic)) {
                 Ok(count) => self.counts.groups_deleted += count,
-                Err(found) => {
-                    self.violation.get_or_insert(found);
+                Err(violation) => {
+                    self.violation.get_or_insert(violation);
                 }
             }
         }
+
         if let Err((partition, why)) =
             self.shutdowns
-                .check_entry(&entry, &self.quorum.images, self.now)
+                .check_entry(entry, &self.quorum.images, self.now)
         {
             self.report_violation(partition, why);
         }
-        let found = self.missed_pulses.on_entry(&entry, self.now);
+
+        let result = self.missed_pulses.on_entry(entry, self.now);
         self.counts.vanished_brokers = self.missed_pulses.fencings();
-        if let Err(why) = found {
+        if let Err(why) = result {
             self.report_violation(None, why);
         }
-        if let Command::FenceBroker { node: fenced, .. } = envelope.commands[0] {
+
+        if let Command::FenceBroker { node: fenced, .. } = entry.envelope.commands[0] {
             self.check_lease(fenced);
         }
-        self.check_transactions_of_entry(&image);
-        self.publish(image);
-        outcome
+        self.check_transactions_of_entry(entry.after);
     }
 
     /// Appends the image after the next entry and sends it to every node.
@@ -269,6 +289,7 @@ impl World {
         let image = Arc::new(applied);
         self.quorum.images.push(Arc::clone(&image));
         let index = self.quorum.index();
+
         let leader = self.quorum.election.leader;
         for node in self.node_ids() {
             let process_id = self.process_id(node);
@@ -290,7 +311,9 @@ impl World {
                 },
             );
         }
+
         self.check_numbers(&before, &image);
+
         if let Some(groups) = &mut self.groups
             && let Err((partition, why)) =
                 running_members::check_image(groups, &before, &image, self.now, &mut self.counts)
@@ -308,10 +331,11 @@ impl World {
         sequence: u64,
         outcome: Outcome,
     ) {
-        let found = self.process_mut(node);
-        let Some(process) = found.filter(|p| p.incarnation == incarnation) else {
+        let process = self.process_mut(node);
+        let Some(process) = process.filter(|process| process.incarnation == incarnation) else {
             return;
         };
+
         match process.proposals.remove(&sequence) {
             None | Some(ProposalPurpose::Plan) => {}
             Some(ProposalPurpose::Registration) => match outcome {
@@ -349,8 +373,8 @@ impl World {
             Some(ProposalPurpose::Transaction(request)) => {
                 self.transaction_proposal_done(request, &outcome)
             }
-            Some(ProposalPurpose::Groups(proposed)) => {
-                self.groups_proposal_done(node, proposed, Some(&outcome))
+            Some(ProposalPurpose::Groups(proposal)) => {
+                self.groups_proposal_done(node, proposal, Some(&outcome))
             }
             Some(ProposalPurpose::RemoteLog(call)) => {
                 self.remote_proposal_done(call, Some(&outcome))
@@ -377,12 +401,13 @@ impl World {
         self.deliver_event(node, partition, Event::ProposalEnded { id, result });
     }
 
-    /// Gives up waiting for an outcome; false if it had come already.
+    /// Gives up waiting for an outcome. Returns `false` if nothing was waiting for it.
     pub(crate) fn proposal_timed_out(&mut self, node: NodeId, sequence: u64) -> bool {
         let Some(process) = self.process_mut(node) else {
             return false;
         };
         let process_id = process.process_id;
+
         match process.proposals.remove(&sequence) {
             None | Some(ProposalPurpose::Transaction(_) | ProposalPurpose::Plan) => return false,
             Some(ProposalPurpose::Registration) => {
@@ -396,8 +421,8 @@ impl World {
                     self.replica_proposal_done(node, id, number, ProposalResult::Unknown);
                 }
             }
-            Some(ProposalPurpose::Groups(proposed)) => {
-                self.groups_proposal_done(node, proposed, None)
+            Some(ProposalPurpose::Groups(proposal)) => {
+                self.groups_proposal_done(node, proposal, None)
             }
             Some(ProposalPurpose::RemoteLog(call)) => self.remote_proposal_done(call, None),
             Some(ProposalPurpose::Controller(term, about)) => {
@@ -410,7 +435,7 @@ impl World {
     /// Applies a command at once, without the network.
     pub(crate) fn apply_now(&mut self, command: Command) -> Outcome {
         self.quorum.next_sequence += 1;
-        let envelope = self.envelope(OUTSIDE, self.quorum.next_sequence, None, command);
+        let envelope = self.envelope(OPERATOR, self.quorum.next_sequence, None, command);
         self.apply(&envelope)
     }
 }

@@ -1,4 +1,4 @@
-//! Pulses between the nodes: every process runs the shipped `Pulses`. Also the faults that silence a node, and I32.
+//! Pulses between the nodes: every process runs the production `Pulses`. Also the faults that silence a node, and I32.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::trace::note;
 use crate::world::World;
 
 /// After this time without a change of the brokers, all of them are witnesses (M28).
-const CALM: Duration = ms(SESSION_TIMEOUT.as_millis() as u64 * 4 / 3);
+const CALM_TIME: Duration = ms(SESSION_TIMEOUT.as_millis() as u64 * 4 / 3);
 
 pub(crate) fn new_pulses(node: NodeId, incarnation: Incarnation, clock: Duration) -> Pulses {
     let mut pulses = Pulses::new(node, incarnation, PULSE_TIMING, clock);
@@ -57,28 +57,30 @@ impl World {
         let Some(process) = self.process(node) else {
             return;
         };
+
         let incarnation = process.incarnation;
-        let known = process.known_election;
+        let election = process.known_election;
         let has_vanished = |leader| process.pulses.has_leader_vanished(leader, clock);
-        if known.term == self.quorum.election.term && known.leader.is_some_and(has_vanished) {
+        if election.term == self.quorum.election.term && election.leader.is_some_and(has_vanished) {
             self.schedule_election();
         }
+
         for (to, pulse) in due {
-            let blocked = self
+            let blocked_until = self
                 .network
                 .blocked_until(node, to, Traffic::Control, self.now);
-            let late = blocked.map_or(Duration::ZERO, |until| until - self.now);
+            let blocked_for = blocked_until.map_or(Duration::ZERO, |until| until - self.now);
             // A blocked connection delivers late, unless it ends before.
-            if late < SESSION_TIMEOUT {
-                let wait = late + self.draw_stream_delay();
-                let arrives = SimEvent::PulseArrives {
+            if blocked_for < SESSION_TIMEOUT {
+                let wait = blocked_for + self.draw_stream_delay();
+                let event = SimEvent::PulseArrives {
                     node: to,
                     process_id: self.process_id(to),
                     from: node,
                     incarnation,
                     pulse: Box::new(pulse),
                 };
-                self.schedule(wait, arrives);
+                self.schedule(wait, event);
             }
         }
     }
@@ -99,6 +101,7 @@ impl World {
         let Ok(has_new_echo) = pulses.on_pulse(from, incarnation, pulse, clock) else {
             return;
         };
+
         self.missed_pulses.on_pulse(node, from, sent, self.now);
         if was_silent {
             note!(self, None, "node {node} hears node {from} again");
@@ -112,7 +115,7 @@ impl World {
     /// Lets the brokers become witnesses before the faults begin.
     pub(crate) fn warm_up_pulses(&mut self) {
         if self.plan.has_pulses {
-            self.run_until(self.now + CALM);
+            self.run_until(self.now + CALM_TIME);
         }
     }
 
@@ -132,20 +135,20 @@ impl World {
             2 => vec![node, other],
             _ => vec![node],
         };
+
         note!(self, None, "nobody hears {silenced:?} for {time:?}");
         for from in silenced {
-            let (to, traffic) = (None, None);
             self.network.add(BlockRule {
                 from: Some(from),
-                to,
-                traffic,
+                to: None,
+                traffic: None,
                 until,
             });
             if kind == 3 {
                 self.network.add(BlockRule {
                     from: None,
                     to: Some(from),
-                    traffic,
+                    traffic: None,
                     until,
                 });
             }
@@ -171,14 +174,16 @@ impl World {
     pub(crate) fn check_lease(&mut self, node: NodeId) {
         let Some(index) = self.process(node).and_then(|process| {
             let image = &self.quorum.images[process.image];
-            let own = image
+            let broker = image
                 .broker(node)
                 .filter(|broker| broker.incarnation == process.incarnation)?;
             let fenced = self.missed_pulses.last_fencing(node)?;
-            (own.state == BrokerState::Active && image.applied().index < fenced).then_some(fenced)
+            (broker.state == BrokerState::Active && image.applied().index < fenced)
+                .then_some(fenced)
         }) else {
             return;
         };
+
         let clock = self.clock_of(node);
         let contact = self
             .process(node)
@@ -187,14 +192,14 @@ impl World {
             .update_pulses(node)
             .is_some_and(|pulses| clock <= pulses.leased_until(contact))
         {
-            let what = format!(
+            let why = format!(
                 "I31: node {node} has a lease, but entry {index} has fenced it for silence"
             );
-            self.report_violation(None, what);
+            self.report_violation(None, why);
         }
     }
 
-    /// M29: whether a node takes a write that does not wait for the followers. If not, it holds or refuses the request.
+    /// M29: whether a node accepts a write that does not wait for the followers. If not, it holds or refuses the request.
     pub(crate) fn admit_leader_only_write(
         &mut self,
         node: NodeId,
@@ -206,22 +211,21 @@ impl World {
         let Some(process) = self.process(node) else {
             return false;
         };
-        let (contact, image) = (
-            process.controller_contact,
-            &self.quorum.images[process.image],
-        );
-        let leads = image
+        let contact = process.controller_contact;
+        let image = &self.quorum.images[process.image];
+        let is_leader = image
             .partition(&to)
-            .is_some_and(|known| known.leader == Some(node));
+            .is_some_and(|registration| registration.leader == Some(node));
         let lease_end = if self.plan.has_pulses {
             process.pulses.leased_until(contact)
         } else {
             contact + PULSE_TIMING.session
         };
-        if leads && clock <= lease_end {
+        if is_leader && clock <= lease_end {
             return true;
         }
-        let next = if leads && clock <= contact + SESSION_TIMEOUT {
+
+        let next = if is_leader && clock <= contact + SESSION_TIMEOUT {
             SimEvent::RequestArrives { id }
         } else {
             SimEvent::ProduceAnswered { id, ok: false }
@@ -231,29 +235,32 @@ impl World {
         false
     }
 
-    /// I32: in a cluster that is well, a machine vanishes. It must lose its roles as soon as its observers miss it.
+    /// I32: in a healthy cluster, a machine vanishes. It must lose its roles as soon as its observers miss it.
     pub(crate) fn check_failover_time(&mut self) {
         if !self.plan.has_pulses || self.plan.permanent_fault != PermanentFault::None {
             return;
         }
         // Late commands may still change the brokers.
         self.run_until(self.now + SESSION_TIMEOUT);
-        let (before, lives) = (Arc::clone(self.quorum.latest()), self.process_ids());
-        self.run_until(self.now + CALM);
+        let before = Arc::clone(self.quorum.latest());
+        let process_ids = self.process_ids();
+        self.run_until(self.now + CALM_TIME);
         let brokers = self.quorum.latest().brokers();
-        let is_well = brokers.ptr_eq(before.brokers())
+        let is_healthy = brokers.ptr_eq(before.brokers())
             && brokers
                 .values()
                 .all(|broker| broker.state == BrokerState::Active);
-        if self.violation.is_some() || !is_well {
+        if self.violation.is_some() || !is_healthy {
             return;
         }
+
         let node = NodeId::new(self.rng.random_range(1..=self.plan.nodes));
         let limits = self
             .nodes
             .values()
             .filter_map(|other| other.process.as_ref()?.pulses.limit(node));
         let limit = limits.max().unwrap_or(SESSION_TIMEOUT);
+
         note!(self, None, "node {node} vanishes");
         let was_controller = self.quorum.election.leader == Some(node);
         self.plan.permanent_fault = PermanentFault::CutOff(node);
@@ -262,27 +269,30 @@ impl World {
         if let Some(process) = self.process_mut(node) {
             process.controller = None;
         }
+
         // By the slowest clock, the observers miss it, and their next pulses say so.
         let missed_at = self.now + limit * 9 / 8 + PULSE_TIMING.interval * 2;
-        let began = self.now;
+        let vanished_at = self.now;
         while was_controller
             && self.quorum.election.leader == Some(node)
             && self.run_next_event(missed_at + SESSION_TIMEOUT)
         {}
+
         // The pulses of the new term arrive, and the controller decides.
         self.run_until(missed_at.max(self.now + PULSE_TIMING.interval) + TICK + ms(8));
+
         let is_fenced = self
             .quorum
             .latest()
             .broker(node)
             .is_none_or(Broker::is_gone);
         // A process may still have been due to die at its next write. If it has died since the calm began, it is no witness.
-        if !is_fenced && self.process_ids() == lives {
-            let what = format!(
+        if !is_fenced && self.process_ids() == process_ids {
+            let why = format!(
                 "I32: node {node} vanished {:?} ago with a limit of {limit:?}, and is not fenced",
-                self.now - began
+                self.now - vanished_at
             );
-            self.report_violation(None, what);
+            self.report_violation(None, why);
         }
     }
 }

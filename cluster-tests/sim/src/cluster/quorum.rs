@@ -1,4 +1,4 @@
-//! The metadata quorum as one log that all nodes agree on, with the shipped image and commands.
+//! The metadata quorum as one log that all nodes agree on, with the production image and commands.
 //! `cluster/proposals.rs` delays, repeats and loses what goes to it and comes from it.
 
 use std::collections::BTreeSet;
@@ -45,7 +45,7 @@ pub(crate) struct Quorum {
     pub(crate) election: Election,
     /// Proposals are not applied before this time.
     pub(crate) available_at: Duration,
-    /// Origin and sequence of every applied proposal, to recognise repeats.
+    /// Origin and sequence of every applied proposal, to recognize repeats.
     pub(crate) applied: BTreeSet<(NodeId, DirectoryId, u64, u64, u64)>,
     pub(crate) next_sequence: u64,
 }
@@ -78,7 +78,8 @@ impl Quorum {
     }
 
     pub(crate) fn concerns_only_groups(&self, index: usize) -> bool {
-        let (before, after) = (&self.images[index - 1], &self.images[index]);
+        let before = &self.images[index - 1];
+        let after = &self.images[index];
         let groups = !before.groups().ptr_eq(after.groups());
         let rest = before.partitions().ptr_eq(after.partitions())
             && before.topics().ptr_eq(after.topics())

@@ -29,11 +29,14 @@ impl World {
     /// The registration of a process that has none yet.
     pub(crate) fn registration_of(&self, node: NodeId) -> Option<RegisterBroker> {
         let state = self.node(node);
-        let process = self.process(node).filter(|p| p.epoch.is_none())?;
+        let process = self
+            .process(node)
+            .filter(|process| process.epoch.is_none())?;
         let endpoint = Endpoint {
             host: "node".into(),
             port: node.get() as u16,
         };
+
         Some(RegisterBroker {
             boot: process.directory_state.boot_id(),
             clean_epoch: process.directory_state.clean_shutdown_epoch(),
@@ -48,7 +51,8 @@ impl World {
         let Some(process) = self.process_mut(node) else {
             return;
         };
-        let (process_id, seen) = (process.process_id, RaftIndex::new(epoch.get()));
+        let process_id = process.process_id;
+        let seen = RaftIndex::new(epoch.get());
         if let Err(error) = process.directory_state.note_seen(seen) {
             note!(self, None, "node {node} takes no part yet: {error}");
             return self.schedule(ms(10), SimEvent::Register { node, process_id });
@@ -130,22 +134,24 @@ impl World {
         let (Some(epoch), Some(controller)) = (process.epoch, process.known_election.leader) else {
             return;
         };
+
         let applied = self.quorum.log_index(process.image);
         let controller_process_id = self.process_id(controller);
-        let same = |session: &ControllerSession| {
+        let is_current = |session: &ControllerSession| {
             session.controller == controller
                 && session.controller_process_id == controller_process_id
         };
-        let existing = process.session.filter(same);
+        let session = process.session.filter(is_current);
         if controller_process_id == 0
-            || existing.is_none()
+            || session.is_none()
                 && !self
                     .network
                     .can_connect(node, controller, Traffic::Control, self.now)
         {
             return;
         }
-        let session = existing.unwrap_or_else(|| {
+
+        let session = session.unwrap_or_else(|| {
             self.last_connection += 1;
             ControllerSession {
                 controller,
@@ -153,16 +159,19 @@ impl World {
                 connection: ConnectionId(self.last_connection),
             }
         });
-        let (now, sent) = (self.now, self.clock_of(node));
+
+        let now = self.now;
+        let sent = self.clock_of(node);
         let wall = self.node(node).clock.wall(now);
         let stalled_for = self.stalled_for(node);
         let insists = self.shutdowns.insists(epoch, now);
-        let blocked = self
+        let blocked_until = self
             .network
             .blocked_until(node, controller, Traffic::Control, now);
         let Some(process) = self.process_mut(node) else {
             return;
         };
+
         process.session = Some(session);
         let beat = Heartbeat {
             node,
@@ -176,9 +185,10 @@ impl World {
             clock: Some(process.timekeeper.reading(sent, wall)),
         };
         let sender_process_id = process.process_id;
+
         // A blocked connection delivers late, unless it ends before.
-        let wait = blocked.map_or(Duration::ZERO, |until| until - now) + self.draw_delay();
-        let arrives = SimEvent::HeartbeatArrives {
+        let wait = blocked_until.map_or(Duration::ZERO, |until| until - now) + self.draw_delay();
+        let event = SimEvent::HeartbeatArrives {
             controller,
             process_id: controller_process_id,
             connection: session.connection,
@@ -186,7 +196,7 @@ impl World {
             sender_process_id,
             beat,
         };
-        self.schedule(wait, arrives);
+        self.schedule(wait, event);
     }
 
     pub(crate) fn heartbeat_answered(
@@ -201,9 +211,10 @@ impl World {
             return;
         };
         process.early_answers.push_back((sent, applied));
-        let stops = answer.may_stop && process.wants_shutdown;
+        let must_stop = answer.may_stop && process.wants_shutdown;
         self.update_controller_contact(node);
-        if stops {
+
+        if must_stop {
             if self.is_blocked(node) {
                 // A blocked replica loop cannot close its logs.
                 self.kill(node);
@@ -214,7 +225,7 @@ impl World {
         }
     }
 
-    /// As in the shipped shell, an answer counts as contact only once the node's image has reached the one
+    /// As in the broker, a response counts as contact only once the node's image has reached the one
     /// that the controller had.
     pub(crate) fn update_controller_contact(&mut self, node: NodeId) {
         let Some(process) = self.process_mut(node) else {
@@ -239,8 +250,8 @@ impl World {
             return;
         };
         let applied = self.quorum.log_index(process.image);
-        let reached = process.epoch.map(BrokerEpoch::get) == Some(applied.get());
-        if reached || process.wants_shutdown {
+        let has_reached_registration = process.epoch.map(BrokerEpoch::get) == Some(applied.get());
+        if has_reached_registration || process.wants_shutdown {
             self.send_heartbeat(node);
         }
     }
@@ -250,37 +261,39 @@ impl World {
         if let Some(session) = process.session
             && !self.node(node).is_powered_off
         {
-            self.connection_breaks(node, session, true);
+            self.connection_breaks(node, session);
         }
     }
 
-    fn connection_breaks(&mut self, node: NodeId, session: ControllerSession, reset: bool) {
+    fn connection_breaks(&mut self, node: NodeId, session: ControllerSession) {
         let controller = session.controller;
-        let reaches = self
+        let is_reachable = self
             .network
             .can_connect(node, controller, Traffic::Control, self.now);
-        if reaches {
+        if is_reachable {
             let wait = self.draw_delay();
-            let ends = SimEvent::ConnectionEnds {
+            let event = SimEvent::ConnectionEnds {
                 controller,
                 process_id: session.controller_process_id,
                 connection: session.connection,
-                reset,
+                reset: true,
             };
-            self.schedule(wait, ends);
+            self.schedule(wait, event);
         }
     }
 
     /// Resets a node's connection to the controller while both ends live.
     pub(crate) fn reset_session(&mut self, node: NodeId) {
-        let taken = self.process_mut(node).and_then(|p| p.session.take());
-        if let Some(session) = taken {
+        let session = self
+            .process_mut(node)
+            .and_then(|process| process.session.take());
+        if let Some(session) = session {
             note!(
                 self,
                 None,
                 "node {node}: the connection to its controller is reset"
             );
-            self.connection_breaks(node, session, true);
+            self.connection_breaks(node, session);
         }
     }
 
@@ -291,11 +304,12 @@ impl World {
         let Some(epoch) = process.epoch else {
             return;
         };
+
         process.wants_shutdown = true;
         let process_id = process.process_id;
         let patience = ms(self.rng.random_range(0..300));
         self.shutdowns.on_request(epoch, self.now + patience);
-        note!(self, None, "node {node} wishes to stop");
+        note!(self, None, "node {node} asks to stop");
         self.schedule(ms(1), SimEvent::SendHeartbeat { node, process_id });
     }
 }

@@ -301,40 +301,43 @@ impl World {
 
 fn describe_follower_message(message: &FollowerMessage) -> String {
     match message {
-        FollowerMessage::Subscribe(m) => format!(
+        FollowerMessage::Subscribe(message) => format!(
             "subscribe {} epoch {} at {} after epoch {:?}",
-            m.subscription,
-            m.leader_epoch,
-            m.fetch_offset,
-            m.last_fetched_epoch.map(|epoch| epoch.get())
+            message.subscription,
+            message.leader_epoch,
+            message.fetch_offset,
+            message.last_fetched_epoch.map(|epoch| epoch.get())
         ),
-        FollowerMessage::Ack(m) => {
+        FollowerMessage::Ack(message) => {
             format!(
                 "ack {} leo {} flushed {}",
-                m.subscription, m.leo, m.flushed_leo
+                message.subscription, message.leo, message.flushed_leo
             )
         }
-        FollowerMessage::Unsubscribe(m) => format!("unsubscribe {}", m.subscription),
+        FollowerMessage::Unsubscribe(message) => format!("unsubscribe {}", message.subscription),
     }
 }
 
 fn describe_leader_message(message: &LeaderMessage) -> String {
     match message {
-        LeaderMessage::Accepted(m) => format!("accepted {}", m.subscription),
-        LeaderMessage::Batches(m) => format!(
+        LeaderMessage::Accepted(message) => format!("accepted {}", message.subscription),
+        LeaderMessage::Batches(message) => format!(
             "batches {} hw {}, {} bytes",
-            m.subscription,
-            m.high_watermark,
-            m.bytes.len()
+            message.subscription,
+            message.high_watermark,
+            message.bytes.len()
         ),
-        LeaderMessage::Heartbeat(m) => {
-            format!("heartbeat {} hw {}", m.subscription, m.high_watermark)
+        LeaderMessage::Heartbeat(message) => {
+            format!(
+                "heartbeat {} hw {}",
+                message.subscription, message.high_watermark
+            )
         }
-        LeaderMessage::Diverged(m) => format!(
+        LeaderMessage::Diverged(message) => format!(
             "diverged {} epoch {:?} end {}",
-            m.subscription, m.epoch, m.end_offset
+            message.subscription, message.epoch, message.end_offset
         ),
-        LeaderMessage::OutOfRange(m) => format!("out of range {}", m.subscription),
-        LeaderMessage::Error(m) => format!("error {} {}", m.subscription, m.code),
+        LeaderMessage::OutOfRange(message) => format!("out of range {}", message.subscription),
+        LeaderMessage::Error(message) => format!("error {} {}", message.subscription, message.code),
     }
 }
