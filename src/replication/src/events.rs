@@ -108,7 +108,7 @@ pub trait Streams {
     /// The number of bytes that can be queued on a stream to a follower, or 0 if the stream is full or closed.
     fn free_bytes(&self, stream: StreamId) -> usize;
 
-    /// See [`Beats::confirmed_at`](crate::Beats::confirmed_at).
+    /// When the last confirmed beat was sent to a follower, or received from a leader.
     fn confirmed_at(&self, peer: Peer) -> Option<Duration>;
 
     /// Whether this node misses another node's pulses (node-to-node heartbeats) although the controller receives them
@@ -401,8 +401,7 @@ pub enum Action<D: Dir> {
         /// The other replicas in the ISR and ELR.
         sources: Vec<NodeId>,
     },
-    /// Report the next change of this transactional producer in the image with [`Event::ProducerChanged`]
-    /// ([`Hosting::watch`](crate::Hosting::watch)).
+    /// Report the next change of this transactional producer in the image with [`Event::ProducerChanged`].
     WatchProducer(ProducerId),
     /// Propose to abort this transaction (TX-9). No result is reported.
     AbortTransaction(TransactionKey),

@@ -1,7 +1,7 @@
 //! Decides which replicas a node hosts: which logs to open, create and delete for each metadata image, and when to
 //! report a log that cannot be opened.
 //!
-//! This module performs no I/O. The broker and the simulator both carry out its decisions.
+//! This module performs no I/O. [`ReplicaHost`](crate::ReplicaHost) carries out its decisions.
 //!
 //! A *stray* is a replica that this node has on disk although the image does not assign it to the node. A *copy* is a
 //! new replica that a reassignment (move) has added and that is still catching up.

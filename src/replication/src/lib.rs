@@ -1,4 +1,4 @@
-//! Kafka's ISR replication protocol for one partition, as pure state machines.
+//! Kafka's ISR replication protocol, as pure state machines.
 //!
 //! The state machines receive the time and [`Event`]s, and return [`Action`]s for the caller to carry out. They use no
 //! sockets, clocks, tasks or locks, and access files only through the partition's log. This lets the simulator run
@@ -7,8 +7,8 @@
 //! The main types are:
 //! - [`Replica`], which owns the log of one partition and acts as its leader or as a follower. Start reading at
 //!   [`Replica::handle`], which applies an event, and [`Replica::settle`], which acts on the resulting state.
-//! - [`Hosting`], which decides from the metadata image which logs a node opens and deletes.
-//! - [`Beats`], the heartbeats that cover all partitions on a stream between two nodes.
+//! - [`ReplicaHost`], which owns all replicas of a replica loop, decides from the metadata image which logs to open and
+//!   delete, and passes events to the replicas. A [`Shell`] carries out its commands.
 //! - [`ReadView`], which decides what a consumer may read.
 //! - [`Uploader`], [`RemoteCleaner`] and [`RemoteReader`], which write, delete and read the objects of a remote log.
 //!
@@ -34,7 +34,6 @@ mod settlement;
 mod test_cluster;
 mod view;
 
-pub use beats::{Beats, DueBeats};
 pub use cleanup::preview::RetentionPreview;
 pub use copying::NodeCounters;
 pub use events::{
@@ -49,7 +48,6 @@ pub use host::recovery::{RecoveredLog, Recovery};
 pub use host::shell::{Input, Output, Shell};
 pub use host::transactions::PartitionTransaction;
 pub use hosting::log_options::log_options;
-pub use hosting::{Hosting, HostingAction, OpenFailure};
 pub use leader::kept_epochs::{ClientConnection, KeptEpochError, KeptEpochs, KeptRequest};
 pub use leader::produce::check_timestamp;
 pub use messages::{
@@ -77,5 +75,4 @@ pub use remote::recovery::{FoundLog, LocalLogs, find_remote_log};
 pub use remote::store::{Creation, ObjectStore, StoreError};
 pub use remote::uploader::{UploadWait, Uploader};
 pub use replica::Replica;
-pub use settlement::Settlement;
 pub use view::{MoveThrottles, PartitionView};

@@ -109,7 +109,7 @@ pub struct Replica<D: Dir> {
     pub(crate) damaged_from: Option<Offset>,
     /// The segment in which the last repair found no damage.
     pub(crate) intact_segment: Option<IntactSegment>,
-    /// A checksum of the subscriptions that were last passed to [`Beats`](crate::Beats), the node's stream heartbeats.
+    /// A checksum of the subscriptions that were last passed to [`Beats`](crate::beats::Beats), the node's stream heartbeats.
     pub(crate) subscriptions_checksum: u64,
 }
 
