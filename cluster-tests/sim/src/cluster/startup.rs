@@ -45,7 +45,7 @@ impl World {
             }
         };
         for replica in &recovery.damaged {
-            self.record_damage(node, replica.partition, &replica.found);
+            self.record_damage(node, replica.partition, &replica.description);
         }
         process.damaged = recovery.damaged;
         self.node_mut(node).has_flipped_bit = false;
