@@ -49,11 +49,10 @@ pub(crate) struct Console {
 
 impl Console {
     pub(crate) fn new(gateway: Gateway, insight: Insight, config: ConsoleConfig) -> Self {
-        let may_forward = true;
         let anonymous = Login::anonymous([0; 4].into());
         Self {
             // A placeholder: `for_caller` replaces it before any request is served.
-            caller: gateway.caller(anonymous, may_forward),
+            caller: gateway.caller(anonymous).forwarding(),
             state: Arc::new(ConsoleState {
                 failover: FailoverWatch::new(config.dev_socket.clone()),
                 insight,

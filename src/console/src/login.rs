@@ -21,8 +21,7 @@ pub(crate) const LOGIN_PAGE: &str = "/login";
 
 /// The name of the session cookie. It includes the cluster ID, because browsers send a cookie to every port of a host.
 fn cookie_name(gateway: &Gateway) -> String {
-    let may_forward = false;
-    let caller = gateway.caller(Login::node(), may_forward);
+    let caller = gateway.caller(Login::node());
     let cluster = caller.metadata().cluster_id();
     format!(
         "quorate-{}",
@@ -55,14 +54,13 @@ pub(crate) async fn identify(
         Some(cookie) if header.is_none() => gateway.security_settings().read_cookie(&login, cookie),
         _ => None,
     };
-    let may_forward = true;
-    if let Some(caller) = session.map(|session| gateway.caller(session, may_forward))
+    if let Some(caller) = session.map(|session| gateway.caller(session).forwarding())
         && caller.check_login().await.is_ok()
     {
         return Ok(caller);
     }
 
-    Ok(gateway.caller(login, may_forward))
+    Ok(gateway.caller(login).forwarding())
 }
 
 /// Converts an authentication, authorization or quota error to a plain-text response.

@@ -422,12 +422,7 @@ impl<'a> Topics<'a> {
             && self.caller.may(Operation::Delete, Resource::CLUSTER);
         let topic = if uses_cluster_permission {
             // The lookup was denied for the topic, so repeat it with this node's own permissions.
-            let may_forward = false;
-            gateway
-                .caller(Login::node(), may_forward)
-                .topics()
-                .find(key)
-                .await?
+            gateway.caller(Login::node()).topics().find(key).await?
         } else {
             lookup?
         };

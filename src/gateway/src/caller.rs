@@ -66,16 +66,14 @@ pub struct Replicas<'a> {
 }
 
 impl Gateway {
-    /// Creates the caller for a request.
-    ///
-    /// `may_forward` says whether the request may be forwarded to another node. It is false for clients that look up
-    /// leaders themselves and expect an error instead, and for requests that have already been forwarded once.
-    pub fn caller(&self, login: Login, may_forward: bool) -> Caller {
+    /// Creates the caller for a request that must not be forwarded to another node. That suits a client that looks up leaders
+    /// itself, and a request that has already been forwarded once. For others, see [`Caller::forwarding`].
+    pub fn caller(&self, login: Login) -> Caller {
         Caller {
             gateway: self.clone(),
             login: Arc::new(login),
             charged_to: None,
-            may_forward,
+            may_forward: false,
             request_time: None,
             producer_owner: OnceLock::new(),
         }
@@ -88,7 +86,7 @@ impl Caller {
         &self.login
     }
 
-    /// The same caller with forwarding allowed, for requests that this node makes on its behalf.
+    /// The same caller, whose requests are forwarded if another node must handle them.
     #[must_use]
     pub fn forwarding(&self) -> Self {
         Self {

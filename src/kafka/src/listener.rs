@@ -229,8 +229,7 @@ impl Connections {
         let Some(accepted) = accepted else { return };
 
         let logins = Logins::new(&self.gateway, &accepted.peer);
-        let may_forward = false;
-        let caller = self.gateway.caller(logins.by_connection(), may_forward);
+        let caller = self.gateway.caller(logins.by_connection());
         let mut session = Session {
             fetches: FetchState::default(),
             fetch_set: caller.logs().fetch_set(),

@@ -147,8 +147,7 @@ impl Session {
                 client_id: client_id[..end].into(),
                 ..self.caller.login().clone()
             };
-            let may_forward = false;
-            self.caller = self.gateway().caller(login, may_forward);
+            self.caller = self.gateway().caller(login);
         }
     }
 

@@ -194,8 +194,7 @@ fn log_in_by_certificate(gateway: &Gateway, peer: &Peer) -> Option<Tenant> {
     peer.certificate.as_ref()?;
 
     let login = Logins::new(gateway, peer).by_connection();
-    let may_forward = false;
-    let caller = gateway.caller(login, may_forward);
+    let caller = gateway.caller(login);
     // Count the connection toward the principal's share of connections. If that share is used up, the error is ignored
     // here, because each call on the connection will fail with it, unless the call has other credentials.
     caller.on_connection(peer).claim().ok().flatten()

@@ -130,8 +130,7 @@ impl<'a> Topics<'a> {
         let topics = tightened_topics(&old, &new);
 
         // A user who may delete the records may also learn their number, even without the permission to describe the topics.
-        let may_forward = true;
-        let node = self.gateway.caller(Login::node(), may_forward);
+        let node = self.gateway.caller(Login::node()).forwarding();
         let counts = count_records(&node, &topics).await;
 
         let mut preview = DeletionPreview::default();

@@ -104,8 +104,7 @@ impl Logins {
     /// `THROTTLING_QUOTA_EXCEEDED` if it would have to wait for more than 10 s.
     #[boxed]
     pub async fn throttle_connection(&self) -> Result<(), RequestError> {
-        let may_forward = false;
-        let caller = self.gateway.caller(self.by_connection(), may_forward);
+        let caller = self.gateway.caller(self.by_connection());
         caller
             .quotas()
             .spend(QuotaKind::ConnectionCreationRate, 1.0)
@@ -122,8 +121,7 @@ impl Logins {
         let error = RequestError::new(ErrorCode::SaslAuthenticationFailed, why);
         let principal = user.cloned().unwrap_or_else(Principal::anonymous);
         let login = self.connection.named(principal, LoginMethod::None, None);
-        let may_forward = false;
-        self.gateway.caller(login, may_forward).note_refusal(&error);
+        self.gateway.caller(login).note_refusal(&error);
         error
     }
 

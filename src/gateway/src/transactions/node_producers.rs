@@ -115,8 +115,7 @@ impl NodeProducer {
 
     /// The caller with which the node writes the batches. It has all permissions, so authorize the client first.
     pub fn writer(&self) -> Caller {
-        let may_forward = true;
-        let mut node = self.client.gateway.caller(Login::node(), may_forward);
+        let mut node = self.client.gateway.caller(Login::node()).forwarding();
         node.charged_to = Some(self.client.tenant());
         node
     }

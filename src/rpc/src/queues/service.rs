@@ -34,8 +34,7 @@ impl Queues for GrpcServices {
             .map(|value| value.as_encoded_bytes())
             .unwrap_or_default();
         let login = quorate_wire::parse_forwarded_login(header).map_err(into_status)?;
-        let may_forward = false;
-        let caller = self.gateway().caller(login, may_forward);
+        let caller = self.gateway().caller(login);
 
         // A stream that fails ends the session in the same way as one that is closed.
         let requests = requests_of(request, SMALL_REQUEST_BYTES)

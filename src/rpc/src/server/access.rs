@@ -195,8 +195,10 @@ pub(crate) async fn identify(
         }
     };
 
-    let may_forward = !is_forwarded && header(NO_FORWARD).is_none();
-    let mut caller = gateway.caller(login, may_forward);
+    let mut caller = gateway.caller(login);
+    if !is_forwarded && header(NO_FORWARD).is_none() {
+        caller = caller.forwarding();
+    }
     if let Some(tenant) = header(FORWARDED_TENANT) {
         let charged_caller = caller
             .on_connection(peer)

@@ -187,8 +187,7 @@ impl DeadLetterWriter<'_> {
         }
         let letters = self.compose(job, &source_topic, &topic).await?;
 
-        let may_forward = true;
-        let mut node = self.gateway.caller(Login::node(), may_forward);
+        let mut node = self.gateway.caller(Login::node()).forwarding();
         node.charged_to = Some(job.tenant.clone());
         let timeout = TRANSACTION_TIMEOUT.min(self.gateway.config().max_transaction_timeout);
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
@@ -214,8 +213,7 @@ impl DeadLetterWriter<'_> {
             return Ok(());
         };
 
-        let may_forward = false;
-        let caller = self.gateway.caller(user.to_login(), may_forward);
+        let caller = self.gateway.caller(user.to_login());
         let source = Resource::topic(source_topic.name.as_str());
         caller
             .authorize(source_operation(job.copies_records), source)

@@ -75,7 +75,6 @@ impl<'a> QueuePeerHandler<'a> {
         id: TopicPartition,
         batch: Batch,
     ) -> Result<(), RequestError> {
-        let may_forward = false;
-        write_batch(&self.gateway.caller(Login::node(), may_forward), id, batch).await
+        write_batch(&self.gateway.caller(Login::node()), id, batch).await
     }
 }

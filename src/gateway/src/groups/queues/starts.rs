@@ -308,9 +308,8 @@ impl<'a> Groups<'a> {
             _ => None,
         };
 
-        let may_forward = true;
         Ok(StartFinder {
-            node: self.gateway.caller(Login::node(), may_forward),
+            node: self.gateway.caller(Login::node()).forwarding(),
             isolation: settings.isolation,
             start,
             since,
