@@ -62,7 +62,6 @@ pub const DECODERS: &[super::Target] = decoders! {
         CopyRequest, CopyResponse, FetchSnapshotRequest, FetchSnapshotReply,
         WorkerSessionRequest, WorkerSessionResponse, DescribeQueueRequest, DescribeQueueResponse,
         ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest, WaitForRecordsResponse,
-        AppendDeadLettersRequest, AppendDeadLettersResponse,
     }
 };
 

@@ -15,7 +15,7 @@ pub use quorate_replication::{
 };
 
 /// One batch to append to one partition.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ProduceCall {
     /// The partition to append to.
     pub partition: TopicPartition,
@@ -33,6 +33,22 @@ pub struct ProduceCall {
     pub expected_end: Option<Offset>,
     /// How large the batch may be.
     pub size_limit: SizeLimit,
+}
+
+impl ProduceCall {
+    /// An unconditional write with `acks=all`, within the topic's size limit.
+    pub fn new(partition: TopicPartition, batch: Batch, timeout: Duration) -> Self {
+        Self {
+            partition,
+            batch,
+            acks: Acks::All,
+            timeout,
+            current_epoch: None,
+            first_sequence: FirstSequence::Zero,
+            expected_end: None,
+            size_limit: SizeLimit::Topic,
+        }
+    }
 }
 
 /// The minimum memory that a streamed produce request reserves on its leader, however small its batch is. With the

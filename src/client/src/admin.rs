@@ -289,24 +289,8 @@ impl Client {
         partition: PartitionId,
         before: Option<Offset>,
     ) -> Result<i64, ClientError> {
-        self.delete_records_of(topic, None, partition, before).await
-    }
-
-    /// Like [`Self::delete_records`], but only for the topic with this ID, not for a recreated topic with the same name.
-    ///
-    /// # Errors
-    /// [`ClientError::Refused`] with the reason.
-    #[boxed]
-    pub async fn delete_records_of(
-        &self,
-        topic: &str,
-        id: Option<TopicId>,
-        partition: PartitionId,
-        before: Option<Offset>,
-    ) -> Result<i64, ClientError> {
         let request = v1::DeleteRecordsRequest {
             topic: topic.to_owned(),
-            topic_id: id.map(|id| Bytes::copy_from_slice(id.as_bytes())),
             partition: partition.to_signed(),
             before: before.map(Offset::to_signed),
             ..v1::DeleteRecordsRequest::default()

@@ -6,6 +6,7 @@
 mod offsets;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::{Extension, Path};
@@ -13,10 +14,11 @@ use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::html;
 use percent_encoding::percent_decode;
-use quorate_client::ProducerRecord;
-use quorate_gateway::{NewTopic, TopicKey};
+use quorate_broker::ProduceCall;
+use quorate_gateway::{NewTopic, Retries, Spread, TopicKey, with_retries};
 use quorate_metadata::Topic;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
+use tokio::time::Instant;
 
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
@@ -27,6 +29,13 @@ use crate::pages::{enables_unclean_election, forms};
 
 const CHANGED: &str =
     "the state has changed since the page was loaded. Review the current values and try again";
+
+/// How long an action may take at a leader or coordinator, and how long it is repeated while that fails over.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn retry_deadline() -> Option<Instant> {
+    Some(Instant::now() + ACTION_TIMEOUT)
+}
 
 /// Parses an optional numeric field.
 fn number(form: &PageUrl, name: &'static str) -> Result<Option<u32>, FormError> {
@@ -78,32 +87,28 @@ async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormE
 
 async fn produce(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let topic = topic(console, form).await?;
-    let record = forms::submitted_record(form)?;
+    let mut record = forms::submitted_record(form)?;
 
     let partition = number(form, "partition")?.map(PartitionId::new);
-    let partition = partition.or(record.partition);
-    if let Some(partition) = partition {
+    record.partition = partition.or(record.partition);
+    if let Some(partition) = record.partition {
         let topics = console.caller().topics();
         topics
             .find_cached_partition(topic.clone(), partition)
             .map_err(|error| FormError::from(error).at_field("partition"))?;
     }
 
-    let record = ProducerRecord {
-        key: record.key.as_deref(),
-        value: record.value.as_deref(),
-        headers: &record.headers,
-        partition,
-        timestamp: record.timestamp,
-    };
-    let client = console.client()?;
-    let name = topic.name.as_str();
-    let ack = client.produce_record(name, Some(topic.id), &record).await?;
+    let writes = console.caller().writes();
+    let (mut batches, _) = writes.split(&topic, vec![record], Spread::Any).await?;
+    let (id, batch) = batches.pop().expect("one record makes one batch");
+    let call = ProduceCall::new(id, batch, ACTION_TIMEOUT);
+    // The console's limit on requests bounds the writes that wait.
+    let retries = Retries::DuringFailover(&|| true);
+    let produced = writes.write(&topic, call, retries).await?;
 
-    let path = topic_path(name);
-    let partition = ack.partition;
-    let offset = ack.base_offset.unwrap_or_default();
-    Ok(format!("{path}/messages?record={partition}-{offset}"))
+    let path = topic_path(topic.name.as_str());
+    let offset = produced.base_offset.unwrap_or_default();
+    Ok(format!("{path}/messages?record={}-{offset}", id.partition))
 }
 
 async fn alter_topic(console: &Console, form: &PageUrl) -> Result<String, FormError> {
@@ -201,7 +206,18 @@ async fn alter_group(console: &Console, form: &PageUrl) -> Result<String, FormEr
 async fn delete_group(console: &Console, form: &PageUrl) -> Result<String, FormError> {
     let id = group(form)?;
     check_confirmation(form, id.as_str())?;
-    console.client()?.delete_group(id.as_str()).await?;
+
+    let groups = console.caller().groups();
+    let mut attempts = 0;
+    let deletion = with_retries(retry_deadline(), || {
+        attempts += 1;
+        groups.delete(&id)
+    });
+    match deletion.await {
+        // An earlier attempt may have deleted the group even though its response was lost.
+        Err(error) if attempts > 1 && error.code == ErrorCode::GroupIdNotFound => {}
+        result => result?,
+    }
     Ok("/groups".to_owned())
 }
 

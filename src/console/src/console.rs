@@ -91,12 +91,12 @@ impl Console {
         self.caller.may(Operation::Describe, Resource::CLUSTER)
     }
 
-    /// Creates a client with the caller's permissions, for changes that another node must handle. It connects to the
+    /// Creates a client with the caller's permissions, for the test writes that measure a failover. It connects to the
     /// nodes' internal addresses, because their client addresses may be unreachable from inside a container.
     ///
     /// # Errors
     /// Fails if this node's metadata does not list any node yet.
-    pub(crate) fn client(&self) -> Result<Client, ClientError> {
+    pub(crate) fn probe_client(&self) -> Result<Client, ClientError> {
         let image = self.caller().metadata();
         let nodes = || image.brokers().values();
         let internal = nodes().map(|broker| (broker.client.clone(), broker.internal.clone()));

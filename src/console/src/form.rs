@@ -1,7 +1,6 @@
 //! The values of a form and its validation error, with which a refused form is displayed again.
 
 use maud::{Markup, html};
-use quorate_client::ClientError;
 use quorate_types::RequestError;
 use quorate_types::words::sentence;
 
@@ -39,19 +38,6 @@ impl From<RequestError> for FormError {
         Self {
             field: None,
             reason: error_sentence(error.code, &error.message),
-        }
-    }
-}
-
-impl From<ClientError> for FormError {
-    fn from(error: ClientError) -> Self {
-        let reason = match error {
-            ClientError::Refused(refusal) => error_sentence(refusal.code, &refusal.message),
-            other => sentence(&other.to_string()),
-        };
-        Self {
-            field: None,
-            reason,
         }
     }
 }

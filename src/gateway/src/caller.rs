@@ -9,6 +9,7 @@ use quorate_metadata::MetadataImage;
 use quorate_types::ProducerOwner;
 use tokio::time::Instant;
 
+use crate::forward::ProducePipeline;
 use crate::gateway::Gateway;
 
 /// The sender of a request. Its identity determines what it may read and change. Cheap to clone.
@@ -37,11 +38,20 @@ pub struct Topics<'a> {
     pub(crate) gateway: &'a Gateway,
 }
 
-/// The logs of partitions, as one caller reads and writes them.
+/// The logs of partitions, as one caller reads them.
 #[derive(Clone, Copy)]
 pub struct Logs<'a> {
     pub(crate) caller: &'a Caller,
     pub(crate) gateway: &'a Gateway,
+}
+
+/// The logs of partitions, as one caller writes to them.
+#[derive(Clone, Copy)]
+pub struct Writes<'a> {
+    pub(crate) caller: &'a Caller,
+    pub(crate) gateway: &'a Gateway,
+    /// Carries the batches for other nodes. Without it, each of them is a call of its own.
+    pub(crate) pipeline: Option<&'a dyn ProducePipeline>,
 }
 
 /// The cluster's consumer groups, as one caller uses them.
@@ -150,6 +160,15 @@ impl Caller {
         Logs {
             caller: self,
             gateway: &self.gateway,
+        }
+    }
+
+    /// Writes to partitions.
+    pub fn writes(&self) -> Writes<'_> {
+        Writes {
+            caller: self,
+            gateway: &self.gateway,
+            pipeline: None,
         }
     }
 

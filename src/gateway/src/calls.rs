@@ -5,7 +5,8 @@ use std::sync::Arc;
 use quorate_broker::OffsetPosition;
 use quorate_metadata::{CommittedPosition, Registration, Topic};
 use quorate_types::{
-    Endpoint, ErrorCode, Isolation, LeaderEpoch, PartitionId, RequestError, TopicId, TopicPartition,
+    Endpoint, ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, RequestError, TopicId,
+    TopicPartition,
 };
 
 /// The node that must handle a request.
@@ -72,6 +73,15 @@ impl OffsetLookup {
     }
 }
 
+/// The records to remove from a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deletion {
+    /// The records before an offset, or all committed records if there is none (KIP-107).
+    Before(Option<Offset>),
+    /// The missing or damaged objects at an offset of a remote log, which readers then skip (TS-32).
+    UnreadableAt(Offset),
+}
+
 /// An offset to commit, with its partition identified as in the client's request.
 #[derive(Debug, Clone)]
 pub struct NamedOffset<'a> {
@@ -110,7 +120,7 @@ impl NamedOffset<'_> {
     }
 
     /// The partition's name for error messages, using the topic name or ID that the client sent.
-    pub(crate) fn partition_name(&self) -> String {
+    pub fn partition_name(&self) -> String {
         let partition = self.partition;
         match self.topic {
             TopicKey::Name(name) | TopicKey::Both(name, _) => format!("{name}-{partition}"),

@@ -1,26 +1,44 @@
-//! The interface through which the gateway queries other nodes, such as the leader of a partition that it must read.
-//! A client request that is forwarded as a whole does not use it: the gRPC frontend forwards that unchanged.
+//! The interface through which the gateway calls other nodes, such as the leader of a partition that it must read or write.
+//! The receiving node authorizes a client's request again, and never forwards it a second time (SEC-25).
+
+pub(crate) mod retry;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use quorate_auth::Login;
+use futures::future::BoxFuture;
+use quorate_auth::{Login, Tenant};
 use quorate_broker::{
     FetchLimits, FetchPosition, Fetched, ListedOffset, LogDescription, PartitionTransaction,
+    ProduceCall, RefusedOffsets,
 };
 use quorate_config::Retention;
 use quorate_controller::LoadSource;
 use quorate_group::QueueStatus;
+use quorate_metadata::Committer;
+use quorate_net::SharedPermit;
 use quorate_quorum::QuorumDescription;
-use quorate_record::Batch;
-use quorate_types::{Endpoint, ErrorCode, GroupId, MemberId, NodeId, RequestError, TopicPartition};
+use quorate_replication::Produced;
+use quorate_types::{
+    Endpoint, ErrorCode, GroupId, MemberId, NodeId, Offset, RequestError, TopicPartition,
+};
 
-use crate::calls::{OffsetLookup, PartitionMetadata};
+use crate::calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata};
 
 /// Sends requests to the internal addresses of other nodes. Each call returns soon after its timeout at the latest.
 #[async_trait]
 pub trait Forward: LoadSource {
+    /// Sends a batch to the partition's leader.
+    async fn produce(
+        &self,
+        to: &Endpoint,
+        partition: &PartitionMetadata,
+        call: ProduceCall,
+        client: &Login,
+    ) -> Result<Produced, ForwardError>;
+
     /// Sends a fetch to the partition's leader.
     async fn fetch(
         &self,
@@ -49,20 +67,40 @@ pub trait Forward: LoadSource {
         client: &Login,
     ) -> Result<LogDescription, ForwardError>;
 
+    /// Has the partition's leader [delete records](crate::Logs::delete_records).
+    async fn delete_records(
+        &self,
+        to: &Endpoint,
+        partition: &PartitionMetadata,
+        deletion: Deletion,
+        timeout: Duration,
+        client: &Login,
+    ) -> Result<Range<Offset>, ForwardError>;
+
+    /// Sends a [commit](crate::Groups::commit) to the group's coordinator.
+    fn commit_offsets<'a>(
+        &'a self,
+        to: &'a Endpoint,
+        group: &GroupId,
+        committer: Option<Committer>,
+        offsets: &'a [NamedOffset<'a>],
+        timeout: Duration,
+        client: &'a Login,
+    ) -> BoxFuture<'a, Result<RefusedOffsets, ForwardError>>;
+
+    /// Has the group's coordinator delete it.
+    async fn delete_group(
+        &self,
+        to: &Endpoint,
+        group: &GroupId,
+        client: &Login,
+    ) -> Result<(), ForwardError>;
+
     /// Asks a node for the open transactions in the partitions that it leads, with a node's permissions.
     async fn open_transactions(
         &self,
         to: &Endpoint,
     ) -> Result<Vec<PartitionTransaction>, ForwardError>;
-
-    /// Has the partition's leader [append dead letters](crate::QueuePeerHandler::append_dead_letters), which takes up to `timeout`.
-    async fn append_dead_letters(
-        &self,
-        to: &Endpoint,
-        partition: TopicPartition,
-        batch: &Batch,
-        timeout: Duration,
-    ) -> Result<(), ForwardError>;
 
     /// Asks a node for the state of a queue in the partitions that it leads, with a node's permissions.
     async fn describe_queue(
@@ -94,6 +132,22 @@ pub trait Forward: LoadSource {
         to: &Endpoint,
         client: &Login,
     ) -> Result<QuorumDescription, ForwardError>;
+}
+
+/// Sends batches to the leaders on other nodes without waiting for earlier ones, and keeps their order.
+#[async_trait]
+pub trait ProducePipeline: Sync {
+    /// Queues a batch after all earlier ones. The returned future resolves soon after the call's timeout at the latest.
+    /// `memory` is released when the batch has left this node and has its result, even if the future is never polled.
+    async fn send(
+        &self,
+        to: Endpoint,
+        partition: &PartitionMetadata,
+        call: ProduceCall,
+        memory: SharedPermit,
+        client: &Login,
+        tenant: Tenant,
+    ) -> BoxFuture<'static, Result<Produced, RequestError>>;
 }
 
 /// Why a forwarded request failed.

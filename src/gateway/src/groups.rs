@@ -245,20 +245,24 @@ impl<'a> Groups<'a> {
         ))
     }
 
-    /// Deletes an empty group and its offsets, then waits briefly for this node's image to show that. This node must
-    /// be the group's coordinator.
+    /// Has the coordinator delete an empty group and its offsets. It then waits briefly for its image to show that.
     ///
     /// # Errors
-    /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; `NOT_COORDINATOR` if another node coordinates the group.
+    /// `NON_EMPTY_GROUP`, `GROUP_ID_NOT_FOUND`; those of [`Self::coordinator`] and [`Self::await_coordinator`].
     #[boxed('a)]
     pub async fn delete(self, group: &GroupId) -> Result<(), RequestError> {
         self.authorize(Operation::Delete, group.as_str()).await?;
         let (route, shard) = self.coordinator(group)?;
-        if route != Route::Local {
-            return Err(self.error(group, ErrorCode::NotCoordinator));
+        let gateway = self.gateway;
+        if let Route::Remote(coordinator) = route {
+            let call = gateway
+                .forward()
+                .delete_group(&coordinator, group, self.caller.login());
+            return self
+                .await_coordinator(group, shard, Retry::Unsafe, call)
+                .await;
         }
 
-        let gateway = self.gateway;
         let deleted_epoch = gateway.image().group(group).map(|group| group.epoch);
         if let Err(error) = gateway.broker().groups().delete(group.clone()).await {
             return Err(gateway.group_error(group, shard, &error).await);

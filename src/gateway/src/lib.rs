@@ -1,4 +1,4 @@
-//! Request handling that all protocol frontends (gRPC, Kafka and the console) share: looking up topics, partition
+//! Request handling that all protocol frontends (gRPC, Kafka, HTTP and the console) share: looking up topics, partition
 //! leaders and group coordinators, making admin changes, assigning producer IDs and epochs, and enforcing quotas.
 //!
 //! A frontend decodes a request, makes calls on behalf of its [`Caller`], and encodes the results. Only the gateway
@@ -16,21 +16,21 @@ mod groups;
 mod leaders;
 mod logs;
 mod name_pattern;
-mod produce;
-mod producers;
 mod recovery;
 mod replicas;
 mod security;
 mod topics;
 mod transactions;
+mod writes;
 
 pub use admin::preview::DeletionPreview;
 pub use admin::remote_storage::RestorableTopic;
 pub use admin::{METADATA_TOPIC, NewTopic};
-pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions};
-pub use calls::{NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
+pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions, Writes};
+pub use calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
-pub use forward::{Forward, ForwardError, Retry};
+pub use forward::retry::{MAX_BACKOFF, MIN_BACKOFF, Retriable, with_retries};
+pub use forward::{Forward, ForwardError, ProducePipeline, Retry};
 pub use gateway::{Gateway, GatewayConfig};
 pub use groups::offsets::MAX_OFFSETS;
 pub use groups::patterns::PatternMatches;
@@ -42,7 +42,6 @@ pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
 pub use logs::racks::RackView;
 pub use name_pattern::{Alphabet, NamePattern};
-pub use produce::{PartitionBatch, StartedProduce, batch_error};
 pub use recovery::{PartitionRecovery, metadata_for_backup};
 pub use replicas::{ReassignOptions, Reassigned, Target};
 pub use security::connections::{CallerConnection, sweep_logins};
@@ -52,6 +51,9 @@ pub use security::quotas::Quotas;
 pub use transactions::KeptClient;
 pub use transactions::node_producers::NodeProducer;
 pub use transactions::open_transactions::{DescribedTransaction, ListScope, TransactionList};
+pub use writes::local::{PartitionBatch, StartedProduce, batch_error};
+pub use writes::partitioning::{Placement, Spread, undetermined_partition};
+pub use writes::{CONCURRENT_WRITES, PendingWrite, Retries};
 
 /// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
 pub fn describe_metrics() {

@@ -26,7 +26,7 @@ use quorate_types::{
 use tokio::time::{sleep, timeout};
 
 use crate::caller::Logs;
-use crate::calls::{OffsetLookup, PartitionMetadata, Route};
+use crate::calls::{Deletion, OffsetLookup, PartitionMetadata, Route};
 use crate::forward::{ForwardError, Retry};
 
 /// The maximum size of a fetch from another node, in bytes.
@@ -139,17 +139,6 @@ impl<'a> Logs<'a> {
         match gateway.image().broker(node) {
             Some(leader) if self.caller.may_forward() => Ok(Route::Remote(leader.internal.clone())),
             _ => Err(gateway.not_leader(partition)),
-        }
-    }
-
-    /// Checks that this node is the partition's leader.
-    ///
-    /// # Errors
-    /// Those of [`Self::leader`]; `NOT_LEADER_OR_FOLLOWER` if another node leads.
-    fn check_is_leader(self, partition: &PartitionMetadata) -> Result<(), RequestError> {
-        match self.leader(partition)? {
-            Route::Local => Ok(()),
-            Route::Remote(_) => Err(self.gateway.not_leader(partition)),
         }
     }
 
@@ -448,22 +437,23 @@ impl<'a> Logs<'a> {
         Ok(offset)
     }
 
-    /// Deletes a partition's records before an offset, or all committed records if `before` is `None` (KIP-107).
-    /// Returns the new log start offset. This node must be the partition's leader.
+    /// Has the partition's leader remove records. Returns the offsets that are gone: for [`Deletion::Before`], all offsets
+    /// below the new log start.
     ///
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` for an offset above the high watermark; `REQUEST_TIMED_OUT` if an in-sync replica has not
-    /// deleted them in time; those of [`Self::list_offset`].
+    /// deleted the records in time; `INVALID_REQUEST` if the topic is only compacted, or if records that should be
+    /// unreadable are intact or not in the object store; those of [`Self::list_offset`].
     #[boxed('a)]
     pub async fn delete_records(
         self,
         partition: &PartitionMetadata,
-        before: Option<Offset>,
+        deletion: Deletion,
         timeout: Duration,
-    ) -> Result<Offset, RequestError> {
+    ) -> Result<Range<Offset>, RequestError> {
         self.authorize(Operation::Delete, partition).await?;
 
-        if !partition.topic.settings.cleanup.deletes {
+        if matches!(deletion, Deletion::Before(_)) && !partition.topic.settings.cleanup.deletes {
             let name = &partition.topic.name;
             let why = format!(
                 "records of {name} cannot be deleted by offset because its cleanup.policy is compact; produce \
@@ -472,32 +462,27 @@ impl<'a> Logs<'a> {
             return Err(RequestError::new(ErrorCode::InvalidRequest, why));
         }
 
-        self.check_is_leader(partition)?;
-        let deletion = self
-            .gateway
-            .broker()
-            .delete_records(partition.id, before, timeout);
-        self.check_at_leader(partition, deletion.await).await
-    }
+        if let Route::Remote(leader) = self.leader(partition)? {
+            let forward = self.gateway.forward();
+            let login = self.caller.login();
+            let call = forward.delete_records(&leader, partition, deletion, timeout, login);
+            return call
+                .await
+                .map_err(|error| error.into_leader_error(Retry::Safe));
+        }
 
-    /// Makes readers skip the missing or damaged objects at an offset of a remote log, and returns the offsets that are given
-    /// up (TS-32). This node must be the partition's leader.
-    ///
-    /// # Errors
-    /// `INVALID_REQUEST` if the records are intact or not in the object store; those of [`Self::list_offset`].
-    #[boxed('a)]
-    pub async fn skip_unreadable_records(
-        self,
-        partition: &PartitionMetadata,
-        offset: Offset,
-        timeout: Duration,
-    ) -> Result<Range<Offset>, RequestError> {
-        self.authorize(Operation::Delete, partition).await?;
-
-        self.check_is_leader(partition)?;
         let broker = self.gateway.broker();
-        let skip = broker.skip_unreadable_records(partition.id, offset, timeout);
-        self.check_at_leader(partition, skip.await).await
+        let result = match deletion {
+            Deletion::Before(offset) => {
+                let log_start = broker.delete_records(partition.id, offset, timeout).await;
+                log_start.map(|log_start| Offset::ZERO..log_start)
+            }
+            Deletion::UnreadableAt(offset) => {
+                let skip = broker.skip_unreadable_records(partition.id, offset, timeout);
+                skip.await
+            }
+        };
+        self.check_at_leader(partition, result).await
     }
 
     /// Describes a partition's log on its leader. With `retention`, the description says what those limits would delete.

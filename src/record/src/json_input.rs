@@ -6,6 +6,7 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use quorate_types::{PartitionId, Timestamp};
 use serde::de::{Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
@@ -19,9 +20,9 @@ const MAX_HEADERS: usize = 10_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InputRecord {
     /// From `key` or `key_base64`.
-    pub key: Option<Vec<u8>>,
+    pub key: Option<Bytes>,
     /// From `value` or `value_base64`.
-    pub value: Option<Vec<u8>>,
+    pub value: Option<Bytes>,
     /// At most 10,000 headers.
     pub headers: Vec<RecordHeader>,
     /// From `timestamp_ms`.
@@ -109,10 +110,11 @@ impl<'de> Visitor<'de> for RecordVisitor {
             }
         }
 
-        record.key = key.flatten();
-        record.value = value.ok_or_else(|| {
+        record.key = key.flatten().map(Bytes::from);
+        let value = value.ok_or_else(|| {
             A::Error::custom("value is missing; for a null value, write \"value\": null")
         })?;
+        record.value = value.map(Bytes::from);
         Ok(record)
     }
 }
@@ -196,6 +198,7 @@ impl<'de> Deserialize<'de> for InputHeader {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use bytes::Bytes;
     use quorate_types::Offset;
 
     use super::*;

@@ -9,9 +9,7 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
-use quorate_gateway::{
-    Caller, OffsetLookup, PartitionMetadata, Route, TopicKey, Topics, fetch_error,
-};
+use quorate_gateway::{Caller, OffsetLookup, PartitionMetadata, TopicKey, Topics};
 use quorate_macros::boxed_methods;
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
@@ -21,8 +19,6 @@ use quorate_wire::{ErrorInfo, isolation_from_proto};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::convert::status::{into_status, invalid_request};
-use crate::forwarding::peers::{FETCH, LIST_OFFSETS};
-use crate::forwarding::topic_id_of;
 use crate::messages::{Messages, SMALL_REQUEST_BYTES, requests_of, respond_with};
 use crate::server::access::caller_of;
 use crate::server::body::ResponseMemory;
@@ -31,8 +27,6 @@ use crate::services::GrpcServices;
 /// The maximum size of a fetch that does not specify one.
 const DEFAULT_FETCH_BYTES: u32 = 1 << 20;
 const MAX_FETCH_BYTES: u32 = 64 << 20;
-/// Maximum bytes of records in a forwarded fetch. A single batch may exceed it.
-const MAX_FORWARDED_BYTES: u32 = 512 << 10;
 /// The longest time that a fetch may wait for records.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
@@ -58,7 +52,7 @@ impl GrpcServices {
     /// Fetches from a partition's leader. Also returns the memory that is reserved for the response.
     pub(crate) async fn fetch_once(
         &self,
-        mut request: v1::FetchRequest,
+        request: v1::FetchRequest,
         caller: &Caller,
     ) -> Result<(v1::FetchResponse, Option<SharedPermit>), ErrorInfo> {
         let topics = caller.topics().for_operation(Operation::Read);
@@ -75,19 +69,6 @@ impl GrpcServices {
             requested => requested.min(MAX_FETCH_BYTES),
         };
         let max_wait = Duration::from_millis(request.max_wait_ms.into()).min(MAX_WAIT);
-
-        if let Route::Remote(leader) = caller.logs().leader(&partition)? {
-            // The response arrives before memory can be reserved for it, so ask the leader for a small one.
-            request.max_bytes = max_bytes.min(MAX_FORWARDED_BYTES);
-            request.topic_id = topic_id_of(&partition);
-            let response: v1::FetchResponse = self
-                .to_leader(&leader, FETCH, request, max_wait, caller)
-                .await?;
-            let budget = caller.logs().fetch_memory();
-            let reservation = budget.reserve_exact(response.batches.len(), Holder::Response);
-            let memory = reservation.await.map_err(|error| fetch_error(&error))?;
-            return Ok((response, memory));
-        }
 
         let position = FetchPosition {
             offset: Offset::from_signed(request.offset).map_err(invalid_request)?,
@@ -126,7 +107,7 @@ impl GrpcServices {
 
     async fn list_offset(
         &self,
-        mut request: v1::ListOffsetsRequest,
+        request: v1::ListOffsetsRequest,
         caller: &Caller,
     ) -> Result<v1::ListOffsetsResponse, ErrorInfo> {
         use v1::list_offsets_request::Position;
@@ -135,12 +116,6 @@ impl GrpcServices {
         let partition = self
             .find_partition(caller.topics(), &request.topic, topic_id, request.partition)
             .await?;
-        if let Route::Remote(leader) = caller.logs().leader(&partition)? {
-            request.topic_id = topic_id_of(&partition);
-            return self
-                .to_leader(&leader, LIST_OFFSETS, request, Duration::ZERO, caller)
-                .await;
-        }
 
         let position = match &request.position {
             Some(Position::Earliest(_)) => OffsetPosition::Earliest,

@@ -6,56 +6,18 @@ pub(crate) mod offsets;
 mod pages;
 mod settings;
 
-use quorate_gateway::{Caller, Retry, Route};
 use quorate_macros::boxed_methods;
 use quorate_net::Peer;
 use quorate_proto::v1;
 use quorate_proto::v1::groups_server::Groups;
-use quorate_wire::ErrorInfo;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::convert::status::into_status;
-use crate::forwarding::RemoteCoordinator;
-use crate::forwarding::peers::NETWORK_TIMEOUT;
 use crate::messages::{Messages, SMALL_REQUEST_BYTES, requests_of, respond_with};
 use crate::queues;
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
 use crate::subscribe;
-
-const DELETE: &str = "/quorate.v1.Groups/Delete";
-
-impl GrpcServices {
-    async fn delete_group(
-        &self,
-        request: v1::DeleteGroupRequest,
-        caller: &Caller,
-    ) -> Result<v1::DeleteGroupResponse, ErrorInfo> {
-        let id = quorate_wire::group_id_from_proto(&request.group)?;
-        let groups = caller.groups();
-
-        if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
-            let coordinator = RemoteCoordinator {
-                endpoint: &endpoint,
-                group: &id,
-                shard,
-            };
-            return self
-                .to_coordinator(
-                    coordinator,
-                    DELETE,
-                    request,
-                    NETWORK_TIMEOUT,
-                    Retry::Unsafe,
-                    caller,
-                )
-                .await;
-        }
-
-        groups.delete(&id).await?;
-        Ok(v1::DeleteGroupResponse {})
-    }
-}
 
 #[boxed_methods]
 impl Groups for GrpcServices {
@@ -135,8 +97,10 @@ impl Groups for GrpcServices {
         request: Request<v1::DeleteGroupRequest>,
     ) -> Result<Response<v1::DeleteGroupResponse>, Status> {
         let caller = caller_of(&request)?;
-        let result = self.delete_group(request.into_inner(), &caller).await;
-        result.map(Response::new).map_err(into_status)
+        let id =
+            quorate_wire::group_id_from_proto(&request.get_ref().group).map_err(into_status)?;
+        caller.groups().delete(&id).await.map_err(into_status)?;
+        Ok(Response::new(v1::DeleteGroupResponse {}))
     }
 
     async fn describe_settings(

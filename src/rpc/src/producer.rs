@@ -1,11 +1,11 @@
 //! The `Producer` service: appends records, and assigns producer IDs and epochs.
 
 pub(crate) mod forwarding;
-pub(crate) mod partitioning;
 pub(crate) mod requests;
 mod stream;
 pub(crate) mod transaction;
 
+use quorate_broker::SizeLimit;
 use quorate_gateway::Caller;
 use quorate_macros::boxed_methods;
 use quorate_net::MESSAGE_BYTES;
@@ -15,8 +15,8 @@ use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, TransactionKey};
 use quorate_wire::{ErrorInfo, transaction_key_from_proto};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::convert::milliseconds;
 use crate::convert::status::{invalid_request, to_status};
-use crate::forwarding::peers::milliseconds;
 use crate::messages::{Messages, requests_of};
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
@@ -75,7 +75,7 @@ impl Producer for GrpcServices {
         request: Request<v1::ProduceRequest>,
     ) -> Result<Response<v1::ProduceResponse>, Status> {
         let caller = caller_of(&request)?;
-        let result = self.produce_all(request.into_inner(), &caller).await;
+        let result = requests::produce(request.into_inner(), SizeLimit::Topic, &caller).await;
         result.map(Response::new).map_err(|error| to_status(&error))
     }
 

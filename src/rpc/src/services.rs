@@ -21,7 +21,7 @@ use quorate_types::{InvalidValue, NodeId};
 
 use crate::consumer::shared_waits::SharedWaits;
 use crate::forwarding::peers::Peers;
-use crate::producer::forwarding::ProduceForwarder;
+use crate::producer::forwarding::{LeaderStreams, ProduceForwarder};
 use crate::subscribe::shutdown::Subscriptions;
 
 /// Maximum number of batches that are decompressed concurrently for `Consume` and `Subscribe`. Each may use 64 MiB.
@@ -91,13 +91,13 @@ impl GrpcServices {
             state: Arc::new(SharedState {
                 gateway,
                 insight,
+                transaction_writes: ProduceForwarder::new(&peers, LeaderStreams::PerTenant),
                 peers,
                 waiting_heartbeats: SharedLimit::new(config.waiting_members),
                 streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
                 decompressions: WorkQueue::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
                 shared_waits: SharedWaits::default(),
-                transaction_writes: ProduceForwarder::per_tenant(),
                 last_plan: LastPlan::default(),
                 backup_turn: tokio::sync::Mutex::default(),
                 config,
@@ -123,7 +123,7 @@ impl GrpcServices {
         &self.state.insight
     }
 
-    pub(crate) fn peers(&self) -> &Peers {
+    pub(crate) fn peers(&self) -> &Arc<Peers> {
         &self.state.peers
     }
 

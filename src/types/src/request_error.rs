@@ -62,4 +62,13 @@ impl RequestError {
             is_outcome_unknown: false,
         }
     }
+
+    /// Whether the records of a write that has failed with this error may be in the log nevertheless.
+    pub fn may_have_been_written(&self) -> bool {
+        self.is_outcome_unknown
+            || matches!(
+                self.code,
+                ErrorCode::RequestTimedOut | ErrorCode::UnknownServerError
+            )
+    }
 }

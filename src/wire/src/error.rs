@@ -157,7 +157,8 @@ impl ErrorInfo {
         Some((id, Endpoint { host, port }))
     }
 
-    fn set(&mut self, key: &str, value: impl ToString) {
+    /// Adds or replaces a detail.
+    pub fn set(&mut self, key: &str, value: impl ToString) {
         self.metadata.insert(key.to_owned(), value.to_string());
     }
 

@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use quorate_client::OffsetToCommit;
+use quorate_gateway::{Caller, Deletion, MAX_OFFSETS, NamedOffset, TopicKey, with_retries};
+use quorate_types::{GroupId, RequestError};
 
-use super::{CHANGED, check_confirmation, group, topic, topic_path};
+use super::{
+    ACTION_TIMEOUT, CHANGED, check_confirmation, group, retry_deadline, topic, topic_path,
+};
 use crate::address::{PageUrl, segment};
 use crate::console::Console;
 use crate::form::FormError;
@@ -32,13 +35,35 @@ pub(super) async fn reset_offsets(console: &Console, form: &PageUrl) -> Result<S
 
     let offsets: Vec<_> = changes
         .into_iter()
-        .map(|change| OffsetToCommit::new(topic.name.as_str(), change.partition, change.to))
+        .map(|change| NamedOffset {
+            topic: TopicKey::Both(topic.name.as_str(), topic.id),
+            partition: change.partition,
+            offset: Some(change.to.into()),
+            leader_epoch: None,
+            metadata: "",
+        })
         .collect();
-    console
-        .client()?
-        .alter_offsets(id.as_str(), &offsets)
-        .await?;
+    for offsets in offsets.chunks(MAX_OFFSETS) {
+        with_retries(retry_deadline(), || commit(caller, &id, offsets)).await?;
+    }
     Ok(format!("/groups/{}", segment(id.as_str())))
+}
+
+/// Commits offsets for a group without members. If some are refused, the others are still committed.
+async fn commit(
+    caller: &Caller,
+    group: &GroupId,
+    offsets: &[NamedOffset<'_>],
+) -> Result<(), RequestError> {
+    let refusals = caller
+        .groups()
+        .commit(group, None, offsets, ACTION_TIMEOUT)
+        .await?;
+    let Some(&(index, code)) = refusals.first() else {
+        return Ok(());
+    };
+    let message = format!("not committed: {}: {code}", offsets[index].partition_name());
+    Err(RequestError::new(code, message))
 }
 
 pub(super) async fn delete_records(console: &Console, form: &PageUrl) -> Result<String, FormError> {
@@ -56,15 +81,21 @@ pub(super) async fn delete_records(console: &Console, form: &PageUrl) -> Result<
     )
     .await?;
 
-    let client = &console.client()?;
-    let name = topic.name.as_str();
-    let id = Some(topic.id);
+    let caller = console.caller();
+    let key = TopicKey::Both(topic.name.as_str(), topic.id);
     let deletions = changes
         .into_iter()
         .filter(|change| change.to > change.from)
-        .map(|change| async move {
-            let deletion = client.delete_records_of(name, id, change.partition, Some(change.to));
-            deletion.await.map(|_start| ())
+        .map(|change| {
+            let deletion = Deletion::Before(Some(change.to));
+            let number = change.partition;
+            with_retries(retry_deadline(), move || async move {
+                let partition = caller.topics().find_partition(key, number).await?;
+                let deletion = caller
+                    .logs()
+                    .delete_records(&partition, deletion, ACTION_TIMEOUT);
+                deletion.await.map(drop)
+            })
         });
     stream::iter(deletions)
         .buffer_unordered(MAX_CONCURRENT_DELETIONS)

@@ -13,6 +13,7 @@ use quorate_types::{ErrorCode, GroupId, RequestError, TopicPartition};
 
 use crate::caller::Groups;
 use crate::calls::{NamedOffset, Route};
+use crate::forward::Retry;
 
 /// The maximum number of offsets in one commit.
 pub const MAX_OFFSETS: usize = 10_000;
@@ -164,7 +165,7 @@ impl<'a> Groups<'a> {
         ))
     }
 
-    /// Commits offsets for a group that this node coordinates. Returns the rejected offsets by their index in
+    /// Has the group's coordinator commit offsets. Returns the rejected offsets by their index in
     /// `offsets`; all others have been committed. A commit with a sequence number is idempotent.
     ///
     /// # Errors
@@ -191,8 +192,15 @@ impl<'a> Groups<'a> {
         }
 
         let (route, shard) = self.coordinator(group)?;
-        if route != Route::Local {
-            return Err(self.error(group, ErrorCode::NotCoordinator));
+        if let Route::Remote(coordinator) = route {
+            let retry = match &by {
+                Some(committer) if committer.sequence.is_some() => Retry::Safe,
+                _ => Retry::Unsafe,
+            };
+            let forward = self.gateway.forward();
+            let login = self.caller.login();
+            let call = forward.commit_offsets(&coordinator, group, by, offsets, timeout, login);
+            return self.await_coordinator(group, shard, retry, call).await;
         }
 
         let mut commit = self.check_commit(group, by.as_ref(), offsets, Freshness::Cached)?;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all, ready};
 use quorate_auth::{Operation, QuotaKind};
-use quorate_broker::{FirstSequence, ProduceCall, SizeLimit};
+use quorate_broker::{FirstSequence, ProduceCall};
 use quorate_gateway::{Caller, KeptClient, PartitionBatch, StartedProduce, TopicKey, batch_error};
 use quorate_record::{Batch, BatchHeader, InvalidRecord, ProducerTag};
 use quorate_replication::Produced;
@@ -163,7 +163,7 @@ pub(crate) async fn begin(
     // This applies backpressure: nothing more is read from the connection while a request waits here.
     let permits = u32::try_from(size.min(MAX_PENDING_BYTES)).unwrap_or(u32::MAX);
     let pending = Arc::clone(pending_bytes).acquire_many_owned(permits).await;
-    let submissions = session.caller.logs().produce_all(prepared).await;
+    let submissions = session.caller.writes().start_all(prepared).await;
 
     let response = PendingResponse {
         caller: session.caller.clone(),
@@ -322,7 +322,7 @@ async fn prepare(
     let decoded = match version {
         BATCHES_FROM.. => Batch::parse_produced(records),
         _ => {
-            let now = session.caller.logs().record_time().await?;
+            let now = session.caller.writes().record_time().await?;
             session.shared.conversions.batch_of(records, now).await
         }
     };
@@ -340,20 +340,12 @@ async fn prepare(
             why,
         ));
     }
-    if let Some(tag) = &batch.header().producer {
-        session.caller.check_producer(tag)?;
-    }
 
     let timeout_ms = u32::try_from(request.timeout_ms).unwrap_or(0);
+    let timeout = session.gateway().request_timeout(timeout_ms);
     let call = ProduceCall {
-        partition: partition.id,
-        batch,
         acks: required_acks,
-        timeout: session.gateway().request_timeout(timeout_ms),
-        current_epoch: None,
-        first_sequence: FirstSequence::Zero,
-        expected_end: None,
-        size_limit: SizeLimit::Topic,
+        ..ProduceCall::new(partition.id, batch, timeout)
     };
     Ok(Box::new(PartitionBatch { partition, call }))
 }

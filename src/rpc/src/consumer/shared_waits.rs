@@ -8,13 +8,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_auth::{Operation, Tenant};
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, TopicKey};
+use quorate_gateway::{Caller, MAX_BACKOFF, MIN_BACKOFF, TopicKey};
 use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
 
 const MAX_WAIT: Duration = Duration::from_secs(5);
 

@@ -1,10 +1,16 @@
 //! Encodes the records of a request as a batch, and decodes batches to the records of responses.
 
 use bytes::{Bytes, BytesMut};
+use quorate_broker::ProduceCall;
+use quorate_gateway::{ForwardError, PartitionMetadata};
 use quorate_proto::v1;
-use quorate_record::{Batch, BatchBuilder, BatchError, Compression, ProducerTag, RecordHeader};
-use quorate_types::{Offset, ProducerId, Sequence, Timestamp};
+use quorate_record::{Batch, BatchError, InputRecord, ProducerTag, RecordHeader};
+use quorate_replication::Produced;
+use quorate_types::{LeaderEpoch, Offset, PartitionId, ProducerId, Sequence, Timestamp};
 use quorate_wire::WireError;
+
+use crate::convert::status::malformed;
+use crate::convert::{milliseconds, topic_id_of};
 
 /// Maximum size of a batch's decompressed records. To read larger batches, a client must fetch them whole and
 /// decompress them itself.
@@ -145,47 +151,65 @@ fn copy_fields(records: &mut [v1::ConsumedRecord]) {
     }
 }
 
-/// Encodes the records of a request as one batch. The caller must have filled in missing timestamps.
-///
-/// # Errors
-/// [`WireError`] if there are no records, or only some of the producer's fields.
-pub(crate) fn records_to_batch(
-    request: &v1::ProduceRequest,
-    records: &[v1::Record],
-) -> Result<Batch, WireError> {
-    if records.is_empty() {
-        return Err(WireError::NoRecords);
+pub(crate) fn record_from_proto(record: v1::Record) -> InputRecord {
+    let headers = record.headers.into_iter().map(|header| RecordHeader {
+        key: header.key,
+        value: header.value,
+    });
+    InputRecord {
+        key: record.key,
+        value: record.value,
+        headers: headers.collect(),
+        timestamp: record.timestamp_ms.map(Timestamp::from_millis),
+        partition: None,
     }
+}
 
-    let mut builder = BatchBuilder::new(Compression::None);
-    let producer = producer_tag(request)?;
-    if let Some(tag) = producer {
-        builder = builder.producer(tag);
+/// The request with which a write is forwarded to the partition's leader.
+pub(crate) fn produce_request(
+    partition: &PartitionMetadata,
+    call: ProduceCall,
+) -> v1::ProduceRequest {
+    v1::ProduceRequest {
+        topic: partition.topic.name.to_string(),
+        topic_id: topic_id_of(partition),
+        partition: Some(partition.id.partition.to_signed()),
+        acks: quorate_wire::acks_to_proto(call.acks),
+        payload: Some(v1::produce_request::Payload::Batch(
+            call.batch.bytes().clone(),
+        )),
+        // 0 would select the default.
+        timeout_ms: milliseconds(call.timeout).max(1),
+        current_leader_epoch: call.current_epoch.map(LeaderEpoch::to_signed),
+        expected_end_offset: call.expected_end.map(Offset::to_signed),
+        ..v1::ProduceRequest::default()
     }
+}
 
-    for record in records {
-        let headers: Vec<RecordHeader> = record
-            .headers
-            .iter()
-            .map(|header| RecordHeader {
-                key: header.key.clone(),
-                value: header.value.clone(),
-            })
-            .collect();
-        let timestamp = Timestamp::from_millis(record.timestamp_ms.unwrap_or(-1));
-        builder.push(
-            timestamp,
-            record.key.as_deref(),
-            record.value.as_deref(),
-            &headers,
-        );
+pub(crate) fn produced_to_proto(partition: PartitionId, produced: Produced) -> v1::ProduceResponse {
+    v1::ProduceResponse {
+        partition: partition.to_signed(),
+        base_offset: produced.base_offset.map(Offset::to_signed),
+        log_append_time_ms: produced.append_time.unwrap_or_default().millis(),
+        leader_epoch: produced.leader_epoch.to_signed(),
+        replicas: produced.replicas,
+        fsynced: produced.fsynced,
+        results: Vec::new(),
     }
+}
 
-    match producer {
-        _ if !request.transactional => Ok(builder.build()),
-        Some(tag) => Ok(builder.build().in_transaction(tag)),
-        None => Err(WireError::HalfProducer),
-    }
+pub(crate) fn produced_from_proto(
+    response: &v1::ProduceResponse,
+) -> Result<Produced, ForwardError> {
+    let base_offset = response.base_offset.map(Offset::from_signed).transpose();
+    let append_time = response.log_append_time_ms;
+    Ok(Produced {
+        base_offset: base_offset.map_err(malformed)?,
+        leader_epoch: LeaderEpoch::from_signed(response.leader_epoch).map_err(malformed)?,
+        append_time: (append_time != 0).then_some(Timestamp::from_millis(append_time)),
+        replicas: response.replicas,
+        fsynced: response.fsynced,
+    })
 }
 
 /// Parses the producer fields of a request.
@@ -198,7 +222,7 @@ pub(crate) fn producer_tag(request: &v1::ProduceRequest) -> Result<Option<Produc
         request.producer_epoch,
         request.base_sequence,
     ) {
-        (None, None, None) => Ok(None),
+        (None, None, None) if !request.transactional => Ok(None),
         (Some(id), Some(epoch), Some(sequence)) => Ok(Some(ProducerTag {
             id: ProducerId::from_signed(id).map_err(|_| WireError::Range("producer_id"))?,
             epoch: quorate_wire::producer_epoch_from_proto(epoch)?,
@@ -211,6 +235,8 @@ pub(crate) fn producer_tag(request: &v1::ProduceRequest) -> Result<Option<Produc
 
 #[cfg(test)]
 mod tests {
+    use quorate_record::{BatchBuilder, Compression};
+
     use super::*;
 
     fn batch(values: &[&[u8]]) -> Batch {

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_gateway::ForwardError;
 use quorate_proto::v1;
-use quorate_types::ErrorCode;
+use quorate_types::{ErrorCode, RequestError};
 use quorate_wire::{DOMAIN, ErrorInfo, grpc_code};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -63,6 +64,12 @@ pub fn from_status(status: &Status) -> Option<ErrorInfo> {
 pub(crate) fn overloaded(what: &str, why: &str) -> Status {
     let message = format!("{what}; try again later ({why})");
     to_status(&ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
+}
+
+/// The error for a response that contains an out-of-range value.
+pub(crate) fn malformed(error: impl std::fmt::Display) -> ForwardError {
+    let message = format!("the other node's response is malformed: {error}");
+    ForwardError::Refused(RequestError::new(ErrorCode::UnknownServerError, message))
 }
 
 pub(crate) fn invalid_request(why: impl ToString) -> ErrorInfo {

@@ -11,9 +11,9 @@ use quorate_types::{ErrorCode, GroupEpoch, GroupId, PartitionId, TopicName, Topi
 use quorate_wire::ErrorInfo;
 
 use crate::convert::describe::by_topic;
+use crate::convert::milliseconds;
 use crate::convert::status::invalid_request;
-use crate::forwarding::RemoteCoordinator;
-use crate::forwarding::peers::{NETWORK_TIMEOUT, milliseconds};
+use crate::forwarding::peers::NETWORK_TIMEOUT;
 use crate::services::GrpcServices;
 
 const HEARTBEAT: &str = "/quorate.v1.Groups/Heartbeat";
@@ -119,15 +119,13 @@ impl GrpcServices {
             // Free the parsed heartbeat while waiting for the other node. That node gets the original message, because
             // this node's image may lack partitions that the member owns.
             drop(heartbeat);
-            let coordinator = RemoteCoordinator {
-                endpoint: &endpoint,
-                group: &id,
-                shard,
-            };
-            let wait = max_wait + NETWORK_TIMEOUT;
-            return self
-                .to_coordinator(coordinator, HEARTBEAT, request, wait, Retry::Safe, caller)
-                .await;
+            let timeout = max_wait + 2 * NETWORK_TIMEOUT;
+            let call = self
+                .peers()
+                .call(&endpoint, HEARTBEAT, request, timeout, caller.login());
+            return Ok(groups
+                .await_coordinator(&id, shard, Retry::Safe, call)
+                .await?);
         }
 
         let image = caller.metadata();

@@ -6,7 +6,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, NamedOffset, Retry, Route, TopicKey};
+use quorate_gateway::{Caller, NamedOffset, TopicKey};
 use quorate_metadata::{
     CommittedOffset, CommittedPosition, Committer, MetadataImage, TransactionOffsets,
 };
@@ -18,11 +18,7 @@ use quorate_wire::ErrorInfo;
 
 use super::pages::{Page, parse_page_cursor};
 use crate::convert::status::invalid_request;
-use crate::forwarding::RemoteCoordinator;
-use crate::forwarding::peers::milliseconds;
 use crate::services::GrpcServices;
-
-const COMMIT_OFFSETS: &str = "/quorate.v1.Groups/CommitOffsets";
 
 pub(crate) fn refused_offset(offset: &v1::OffsetToCommit, code: ErrorCode) -> v1::RefusedOffset {
     v1::RefusedOffset {
@@ -80,28 +76,6 @@ impl GrpcServices {
 
         let offsets = request.offsets.iter().map(parse_offset);
         let offsets = offsets.collect::<Result<Vec<_>, _>>()?;
-
-        if let (Route::Remote(endpoint), shard) = groups.coordinator(&id)? {
-            // A commit with a sequence number is safe to retry.
-            let is_numbered = committer.is_some_and(|committer| committer.sequence.is_some());
-            let retry = if is_numbered {
-                Retry::Safe
-            } else {
-                Retry::Unsafe
-            };
-            let message = v1::CommitOffsetsRequest {
-                timeout_ms: milliseconds(timeout).max(1),
-                ..request.clone()
-            };
-            let coordinator = RemoteCoordinator {
-                endpoint: &endpoint,
-                group: &id,
-                shard,
-            };
-            return self
-                .to_coordinator(coordinator, COMMIT_OFFSETS, message, timeout, retry, caller)
-                .await;
-        }
 
         let rejections = groups.commit(&id, committer, &offsets, timeout).await?;
         let rejections = rejections.into_iter().filter_map(|(index, code)| {

@@ -5,16 +5,15 @@
 
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
-use quorate_metadata::MetadataImage;
-use quorate_proto::v1;
-use quorate_types::{Offset, TopicId, TopicPartition};
+use quorate_broker::ProduceCall;
+use quorate_gateway::PartitionMetadata;
+use quorate_types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
 use super::cursor::{Cursor, Position, topic_tag};
-use super::gaps::LogHistory;
 use super::problem::Problem;
 
 /// An offset at which no log ends.
-const UNREACHABLE_END: i64 = i64::MAX;
+const UNREACHABLE_END: Offset = Offset::new(i64::MAX as u64);
 
 pub(super) enum Condition {
     /// The log ends at this offset, whatever it contains.
@@ -22,13 +21,33 @@ pub(super) enum Condition {
     Tag(Cursor),
 }
 
-/// The tag of a partition's log in this image, if it ends at `end`.
-pub(super) fn tag_of(image: &MetadataImage, id: TopicPartition, end: Offset) -> Cursor {
-    Cursor {
-        topic_tag: topic_tag(id.topic_id),
-        first_partition: id.partition,
-        positions: vec![Position::new(end, LogHistory::of(image, id).epoch())],
-        turn: 0,
+/// A partition's log between two unclean elections. Within it, every offset keeps its record.
+#[derive(Clone, Copy)]
+pub(super) struct LogVersion {
+    id: TopicPartition,
+    /// See [`LogHistory::epoch`](super::gaps::LogHistory::epoch).
+    epoch: LeaderEpoch,
+}
+
+impl LogVersion {
+    pub(super) fn of(partition: &PartitionMetadata) -> Self {
+        let registration = &partition.registration;
+        Self {
+            id: partition.id,
+            epoch: registration
+                .unclean_epoch
+                .unwrap_or(registration.first_epoch),
+        }
+    }
+
+    /// The tag of this log if it ends at `end`.
+    pub(super) fn tag(self, end: Offset) -> Cursor {
+        Cursor {
+            topic_tag: topic_tag(self.id.topic_id),
+            first_partition: self.id.partition,
+            positions: vec![Position::new(end, self.epoch)],
+            turn: 0,
+        }
     }
 }
 
@@ -68,7 +87,7 @@ impl Condition {
         }
     }
 
-    pub(super) fn end(&self) -> Offset {
+    fn end(&self) -> Offset {
         match self {
             Self::End(end) => *end,
             Self::Tag(tag) => tag.positions[0].offset,
@@ -79,31 +98,26 @@ impl Condition {
         matches!(self, Self::Tag(tag) if tag.topic_tag != topic_tag(topic))
     }
 
-    /// Whether the condition is a tag of another log than the one in this image.
-    pub(super) fn is_for_other_log(&self, image: &MetadataImage, id: TopicPartition) -> bool {
+    /// Whether the condition is a tag of another log than this one.
+    pub(super) fn is_for_other_log(&self, log: LogVersion) -> bool {
         let Self::Tag(tag) = self else {
             return false;
         };
-        self.is_for_other_topic(id.topic_id)
-            || tag.first_partition != id.partition
-            || tag.positions[0].epoch != LogHistory::of(image, id).epoch()
+        self.is_for_other_topic(log.id.topic_id)
+            || tag.first_partition != log.id.partition
+            || tag.positions[0].epoch != log.epoch
     }
 
-    /// Makes the leader check a tag. It refuses the request if there was an election that this image lacks. A tag of another
-    /// log is sent as an impossible end, so that the refusal has the actual one.
-    pub(super) fn apply(
-        &self,
-        request: &mut v1::ProduceRequest,
-        image: &MetadataImage,
-        id: TopicPartition,
-    ) {
-        if let (Self::Tag(_), Some(registration)) = (self, image.partition(&id)) {
-            request.current_leader_epoch = Some(registration.leader_epoch.to_signed());
+    /// Makes the leader check a tag. It refuses the write if there was an election that `partition` does not show. A tag of
+    /// another log is sent as an impossible end, so that the refusal has the actual one.
+    pub(super) fn apply(&self, partition: &PartitionMetadata, call: &mut ProduceCall) {
+        if let Self::Tag(_) = self {
+            call.current_epoch = Some(partition.registration.leader_epoch);
         }
-        request.expected_end_offset = Some(if self.is_for_other_log(image, id) {
+        call.expected_end = Some(if self.is_for_other_log(LogVersion::of(partition)) {
             UNREACHABLE_END
         } else {
-            self.end().to_signed()
+            self.end()
         });
     }
 }

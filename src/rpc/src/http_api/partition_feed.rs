@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, TopicKey};
+use quorate_gateway::{Caller, MAX_BACKOFF, TopicKey};
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
 use quorate_wire::ErrorInfo;
@@ -18,7 +18,6 @@ use super::gaps::{Gap, GapCause, LogHistory};
 use super::problem::Problem;
 use super::reads::unavailable;
 use crate::consumer::consume::{FetchPermits, PartitionReader};
-use crate::forwarding::retry::MAX_BACKOFF;
 
 /// Why a partition cannot be read any further.
 pub(super) struct ReadFailure {

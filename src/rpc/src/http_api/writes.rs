@@ -16,26 +16,22 @@ use http::{HeaderValue, StatusCode};
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use quorate_auth::Operation;
-use quorate_gateway::Caller;
+use quorate_broker::ProduceCall;
+use quorate_gateway::{CONCURRENT_WRITES, Caller, Retries, Spread};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
-use quorate_record::{BatchHeader, InputRecord, RecordHeader};
-use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
-use quorate_wire::ErrorInfo;
+use quorate_record::{InputRecord, RecordHeader};
+use quorate_replication::Produced;
+use quorate_types::{ErrorCode, Offset, PartitionId, RequestError, Timestamp};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::conditions::{Condition, tag_of};
+use super::conditions::{Condition, LogVersion};
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::reads::unavailable;
 use super::topics::find_topic;
-use crate::forwarding::peers::milliseconds;
-use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF};
-use crate::producer::forwarding::ProduceResult;
-use crate::producer::requests::CONCURRENT_PARTS;
 use crate::server::admission::Admission;
 use crate::server::body::MEMORY_TIMEOUT;
 use crate::services::GrpcServices;
@@ -71,7 +67,7 @@ pub(super) struct WriteRequest {
 struct WriteResult {
     partition: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
-    offset: Option<i64>,
+    offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -196,7 +192,7 @@ fn raw_record(parameters: &mut Parameters) -> Result<InputRecord, Problem> {
     });
 
     Ok(InputRecord {
-        key,
+        key: key.map(Bytes::from),
         headers: headers.collect::<Result<_, Problem>>()?,
         timestamp: parameters
             .number("timestamp_ms", i64::MIN..=i64::MAX)?
@@ -319,11 +315,11 @@ fn malformed(error: &serde_json::Error, first_line: usize) -> Problem {
     .with_member("line", line)
 }
 
-fn parse_body(format: BodyFormat, body: &[u8]) -> Result<Vec<InputRecord>, Problem> {
+fn parse_body(format: BodyFormat, body: &Bytes) -> Result<Vec<InputRecord>, Problem> {
     let mut list = RecordList::default();
     match format {
         BodyFormat::Raw(record) => list.records.push(InputRecord {
-            value: Some(body.to_vec()),
+            value: Some(body.clone()),
             ..record
         }),
         BodyFormat::JsonArray => {
@@ -357,19 +353,6 @@ fn parse_body(format: BodyFormat, body: &[u8]) -> Result<Vec<InputRecord>, Probl
     Ok(list.records)
 }
 
-fn to_proto(record: InputRecord) -> v1::Record {
-    let headers = record.headers.into_iter().map(|header| v1::Header {
-        key: header.key,
-        value: header.value,
-    });
-    v1::Record {
-        key: record.key.map(Bytes::from),
-        value: record.value.map(Bytes::from),
-        headers: headers.collect(),
-        timestamp_ms: record.timestamp.map(Timestamp::millis),
-    }
-}
-
 pub(super) async fn write(
     services: &GrpcServices,
     admission: &Admission,
@@ -381,7 +364,7 @@ pub(super) async fn write(
     let size = body.len();
     let is_small = size <= INLINE_PARSE_BYTES;
     let parse = move || parse_body(request.format, &body);
-    let records = if is_small {
+    let mut records = if is_small {
         parse()?
     } else {
         let parsing = services.decompressions().run(parse).await;
@@ -391,46 +374,50 @@ pub(super) async fn write(
     };
 
     let condition = request.condition.as_ref();
-    let topic_id = request.topic.id;
-    let template = v1::ProduceRequest {
-        topic: request.topic.name.to_string(),
-        expected_end_offset: condition.map(|condition| condition.end().to_signed()),
-        ..v1::ProduceRequest::default()
+    let topic = &request.topic;
+    for record in &mut records {
+        record.partition = record.partition.or(request.partition);
+    }
+    let spread = match condition {
+        Some(_) => Spread::OnePartition,
+        None => Spread::Any,
     };
-    let records = records
-        .into_iter()
-        .map(|record| (record.partition.or(request.partition), to_proto(record)));
-    let split = services
-        .split_records(&template, &request.topic, records.collect(), caller)
-        .await?;
+    let (batches, placement) = caller.writes().split(topic, records, spread).await?;
+
+    // A client of this API has no retries of its own.
     let retry_permit = LazyLock::new(|| {
         admission
             .retried_bytes()
             .try_acquire(&caller.tenant(), size)
     });
-    let may_retry = || retry_permit.is_some();
-    let writes = stream::iter(split.parts).map(|part| {
-        write_part(
-            services, caller, topic_id, part, condition, deadline, may_retry,
+    let may_wait = || !services.subscriptions().stopping.is_cancelled() && retry_permit.is_some();
+    let writes = stream::iter(batches).map(|(partition, batch)| {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let call = ProduceCall::new(partition, batch, timeout);
+        write_batch(
+            caller,
+            topic,
+            call,
+            condition,
+            Retries::DuringFailover(&may_wait),
         )
     });
-    let (results, tags): (Vec<_>, Vec<_>) = writes.buffered(CONCURRENT_PARTS).unzip().await;
+    let (results, tags): (Vec<_>, Vec<_>) = writes.buffered(CONCURRENT_WRITES).unzip().await;
     let tag = match &tags[..] {
         [tag] => tag.clone(),
         _ => None,
     };
 
-    let records = split
-        .placement
+    let records = placement
         .record_results(&results)
         .map(|(partition, result)| WriteResult {
             partition: partition.get(),
-            offset: result.unwrap_or_default(),
+            offset: result.unwrap_or_default().map(Offset::get),
             code: result.err().map(|error| error.code.name()),
             retry_safe: result.err().map(|error| !error.may_have_been_written()),
         });
     let records: Vec<_> = records.collect();
-    if let Some(error) = split.placement.first_error(&results) {
+    if let Some(error) = placement.first_error(&results) {
         let may_be_written = error.may_have_been_written();
         let mut problem =
             Problem::from(error).with_member("retry_safe", !may_be_written || condition.is_some());
@@ -452,79 +439,41 @@ pub(super) async fn write(
     Ok(response)
 }
 
-/// Writes to one partition. A client of this API has no retries of its own, so the node repeats a write that has certainly
-/// failed, and that may succeed once a failover is over. It also returns the `ETag`, if the result shows where the log ends.
-async fn write_part(
-    services: &GrpcServices,
+/// Writes to one partition. It also returns the `ETag`, if the result shows where the log ends.
+async fn write_batch(
     caller: &Caller,
-    topic_id: TopicId,
-    mut part: v1::ProduceRequest,
+    topic: &Topic,
+    call: ProduceCall,
     condition: Option<&Condition>,
-    deadline: Instant,
-    may_retry: impl Fn() -> bool,
-) -> (ProduceResult, Option<HeaderValue>) {
-    let is_temporary = |error: &ErrorInfo| {
-        use ErrorCode::{
-            BrokerNotAvailable, FencedLeaderEpoch, LeaderNotAvailable, NotEnoughReplicas,
-            NotLeaderOrFollower, UnknownLeaderEpoch,
-        };
-        matches!(
-            error.code,
-            NotLeaderOrFollower
-                | LeaderNotAvailable
-                | NotEnoughReplicas
-                | BrokerNotAvailable
-                | FencedLeaderEpoch
-                | UnknownLeaderEpoch
-        ) && !error.may_have_been_written()
-    };
-
-    let id = TopicPartition::new(
-        topic_id,
-        PartitionId::from_signed(part.partition()).unwrap_or(PartitionId::ZERO),
-    );
-    let mut backoff = MIN_BACKOFF;
-    let (mut result, image) = loop {
-        // The tag must not get the epoch of an election that followed the write, so the image comes first.
-        let image = caller.metadata();
-        if let Some(condition) = condition {
-            condition.apply(&mut part, &image, id);
-        }
-        part.timeout_ms = milliseconds(deadline.saturating_duration_since(Instant::now())).max(1);
-        let result = services.produce_one(part.clone(), caller).await;
-        let has_time = Instant::now() + 2 * backoff < deadline
-            && !services.subscriptions().stopping.is_cancelled();
-        if !has_time || !result.as_ref().is_err_and(is_temporary) || !may_retry() {
-            break (result, image);
-        }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+    retries: Retries<'_>,
+) -> (Result<Produced, RequestError>, Option<HeaderValue>) {
+    let count = call.batch.header().offset_count();
+    // The tag must not get the epoch of an election that followed the write, so it is taken before the last attempt.
+    let mut log = None;
+    let write = caller
+        .writes()
+        .write_with(topic, call, retries, |partition, call| {
+            log = Some(LogVersion::of(partition));
+            if let Some(condition) = condition {
+                condition.apply(partition, call);
+            }
+        });
+    let mut result = write.await;
+    let Some(log) = log else {
+        return (result, None);
     };
 
     let end = match &mut result {
-        Ok(response) => end_of(&part, response),
+        Ok(produced) => produced.base_offset.map(|offset| offset.plus(count.into())),
         Err(error) if error.code == ErrorCode::UnexpectedEndOffset => {
-            if condition.is_some_and(|condition| condition.is_for_other_log(&image, id)) {
+            if condition.is_some_and(|condition| condition.is_for_other_log(log)) {
                 "nothing was written, because the ETag belongs to another partition, to a deleted topic, or to the log \
                  before an unclean election; read the partition again"
                     .clone_into(&mut error.message);
             }
-            error.log().map(|log| log.end)
+            error.log.as_ref().map(|log| log.end)
         }
         Err(_) => None,
     };
-    (result, end.map(|end| tag_of(&image, id, end).entity_tag()))
-}
-
-/// The offset after the batch that a request has written.
-fn end_of(request: &v1::ProduceRequest, response: &v1::ProduceResponse) -> Option<Offset> {
-    let Some(v1::produce_request::Payload::Batch(batch)) = &request.payload else {
-        return None;
-    };
-    let count = BatchHeader::read(batch).ok()?.offset_count();
-    Some(
-        Offset::from_signed(response.base_offset?)
-            .ok()?
-            .plus(count.into()),
-    )
+    (result, end.map(|end| log.tag(end).entity_tag()))
 }

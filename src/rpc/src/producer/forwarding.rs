@@ -10,14 +10,17 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use quorate_auth::{Login, Tenant};
-use quorate_gateway::{Caller, Retry};
+use quorate_broker::ProduceCall;
+use quorate_gateway::{PartitionMetadata, ProducePipeline, Retry};
+use quorate_macros::boxed_methods;
 use quorate_net::{Channel, SharedPermit};
 use quorate_proto::v1;
-use quorate_types::{Endpoint, ErrorCode};
+use quorate_replication::Produced;
+use quorate_types::{Endpoint, ErrorCode, RequestError};
 use quorate_wire::{ErrorInfo, FORWARDED_TENANT};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -25,7 +28,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
-use crate::forwarding::peers::{NODE_FENCED, Peers, forward_error, mark_forwarded};
+use crate::convert::records::{produce_request, produced_from_proto};
+use crate::forwarding::peers::{
+    NODE_FENCED, PRODUCE_NETWORK_TIMEOUT, Peers, forward_error, mark_forwarded,
+};
 use crate::messages::{self, Messages, PRODUCE_STREAM};
 
 /// The capacity of the channels between tasks. The memory of the requests in them is already reserved.
@@ -35,8 +41,6 @@ const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream that was opened for one tenant is closed after this long without a request.
 const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) type ProduceResult = Result<v1::ProduceResponse, ErrorInfo>;
-
 /// The memory for a request, which is held until the request has been passed to the connection and has either been
 /// answered or timed out. Releasing it does not depend on the client's task, which may be blocked.
 type RequestMemory = Arc<SharedPermit>;
@@ -45,14 +49,14 @@ type RequestMemory = Arc<SharedPermit>;
 struct QueuedProduce {
     request: v1::ProduceRequest,
     deadline: Instant,
-    result: oneshot::Sender<ProduceResult>,
+    result: oneshot::Sender<Result<Produced, RequestError>>,
     memory: RequestMemory,
 }
 
 /// A request that the leader may have received.
 struct SentProduce {
     deadline: Instant,
-    result: oneshot::Sender<ProduceResult>,
+    result: oneshot::Sender<Result<Produced, RequestError>>,
     _memory: RequestMemory,
 }
 
@@ -65,11 +69,33 @@ struct StreamContext {
     fenced: BoxFuture<'static, ()>,
 }
 
+/// The streams that a forwarder opens to each leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LeaderStreams {
+    /// One stream, for the writes of one client.
+    Single,
+    /// One stream for each principal, for the writes that this node makes with its own login on behalf of many clients. A
+    /// principal is then charged at the leader, and waits for memory only behind its own requests (SEC-31).
+    ///
+    /// A request that arrives just as an idle stream is closed gets no result, so the requests must be safe to repeat.
+    PerTenant,
+}
+
 /// Forwards requests to any number of leaders. Dropping it aborts the forwarding tasks.
-#[derive(Default)]
 pub(crate) struct ProduceForwarder {
+    peers: Arc<Peers>,
+    streams: LeaderStreams,
     leaders: Mutex<LeaderForwarders>,
-    is_per_tenant: bool,
+}
+
+impl ProduceForwarder {
+    pub(crate) fn new(peers: &Arc<Peers>, streams: LeaderStreams) -> Self {
+        Self {
+            peers: Arc::clone(peers),
+            streams,
+            leaders: Mutex::default(),
+        }
+    }
 }
 
 /// One task for each leader and [`StreamContext::charged_to`].
@@ -102,70 +128,46 @@ impl LeaderForwarders {
     }
 }
 
-impl ProduceForwarder {
-    /// Creates a forwarder for the writes that this node makes with its own login on behalf of many clients. Each
-    /// principal gets its own stream to a leader, so that it is charged there and waits for memory only behind its own
-    /// requests (SEC-31).
-    ///
-    /// A request that arrives just as an idle stream is closed gets no result, so the requests must be safe to repeat.
-    pub(crate) fn per_tenant() -> Self {
-        Self {
-            leaders: Mutex::default(),
-            is_per_tenant: true,
-        }
-    }
-
-    /// Forwards a request after all earlier ones. The result arrives within `timeout`. If the channel closes without a
-    /// result, the outcome is unknown.
-    pub(crate) async fn send(
+#[boxed_methods]
+impl ProducePipeline for ProduceForwarder {
+    async fn send(
         &self,
-        peers: &Peers,
         leader: Endpoint,
-        request: v1::ProduceRequest,
-        timeout: Duration,
+        partition: &PartitionMetadata,
+        call: ProduceCall,
         memory: SharedPermit,
-        caller: &Caller,
-    ) -> oneshot::Receiver<ProduceResult> {
-        let (result, pending) = oneshot::channel();
-        let channel = match peers.channel(&leader) {
+        client: &Login,
+        tenant: Tenant,
+    ) -> BoxFuture<'static, Result<Produced, RequestError>> {
+        let channel = match self.peers.channel(&leader) {
             Ok(channel) => channel,
-            Err(error) => {
-                let _ = result.send(Err(error.into_leader_error(Retry::Unsafe).into()));
-                return pending;
-            }
+            Err(error) => return ready(Err(error.into_leader_error(Retry::Unsafe))).boxed(),
         };
 
+        let (result, pending) = oneshot::channel();
         let request = QueuedProduce {
-            request,
-            deadline: Instant::now() + timeout,
+            deadline: Instant::now() + call.timeout + PRODUCE_NETWORK_TIMEOUT,
+            request: produce_request(partition, call),
             result,
             memory: Arc::new(memory),
         };
-
-        let charged_to = match self.is_per_tenant.then(|| caller.tenant()) {
-            Some(Tenant::Privileged) => None,
-            tenant => tenant,
-        };
+        let is_charged = self.streams == LeaderStreams::PerTenant && tenant != Tenant::Privileged;
         let context = StreamContext {
-            requested_by: caller.login().clone(),
-            charged_to,
-            fenced: peers.fenced(&leader).boxed(),
+            requested_by: client.clone(),
+            charged_to: is_charged.then_some(tenant),
+            fenced: self.peers.fenced(&leader).boxed(),
         };
-        self.queue(leader, channel, context, request).await;
-        pending
-    }
-
-    async fn queue(
-        &self,
-        leader: Endpoint,
-        channel: Channel,
-        context: StreamContext,
-        request: QueuedProduce,
-    ) {
         let queue = self.leaders.lock().queue_to(leader, channel, context);
         // This does not block for long, because the leader's task accepts requests immediately. If the task has just
         // ended, the result's sender is dropped together with the request.
         let _ = queue.send(request).await;
+
+        Box::pin(async move {
+            pending.await.unwrap_or_else(|_ended| {
+                let message = "the stream to the leader ended without a response";
+                Err(RequestError::new(ErrorCode::RequestTimedOut, message))
+            })
+        })
     }
 }
 
@@ -197,7 +199,7 @@ impl LeaderForwarder {
         };
 
         // A request that was never sent is safe to retry. One that is in flight may have arrived.
-        let error = |retry| ErrorInfo::from(forward_error(&status).into_leader_error(retry));
+        let error = |retry| forward_error(&status).into_leader_error(retry);
         self.requests.close();
         while let Ok(produce) = self.requests.try_recv() {
             self.queued.push_back(produce);
@@ -299,15 +301,16 @@ impl LeaderForwarder {
         };
 
         let result = match response.result {
-            Some(Outcome::Response(response)) => Ok(response),
-            Some(Outcome::Error(error)) => Err(ErrorInfo {
+            Some(Outcome::Response(response)) => produced_from_proto(&response)
+                .map_err(|error| error.into_leader_error(Retry::Unsafe)),
+            Some(Outcome::Error(error)) => Err(RequestError::from(ErrorInfo {
                 code: ErrorCode::from_name(&error.reason).unwrap_or(ErrorCode::UnknownServerError),
                 message: error.message,
                 metadata: error.metadata.into_iter().collect(),
-            }),
+            })),
             None => {
                 let message = "the leader's response is empty";
-                Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
+                Err(RequestError::new(ErrorCode::RequestTimedOut, message))
             }
         };
         let _ = produce.result.send(result);
@@ -324,7 +327,7 @@ impl LeaderForwarder {
             .filter_map(|id| self.in_flight.remove(id))
         {
             let message = "the leader did not respond in time";
-            let error = ErrorInfo::new(ErrorCode::RequestTimedOut, message);
+            let error = RequestError::new(ErrorCode::RequestTimedOut, message);
             let _ = produce.result.send(Err(error));
         }
 
@@ -338,7 +341,7 @@ impl LeaderForwarder {
             }
             let message =
                 "the leader is not accepting more requests, so this one was not sent; try again";
-            let error = ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message);
+            let error = RequestError::new(ErrorCode::ThrottlingQuotaExceeded, message);
             let _ = produce.result.send(Err(error));
         }
     }
@@ -370,7 +373,7 @@ mod tests {
         let connector = Connector::between_nodes(&NodeTls::default());
         let channel = connector.channel(&leader, None).unwrap();
         let memory = SharedLimit::new(100);
-        let forwarder = ProduceForwarder::default();
+        let mut forwarders = LeaderForwarders::default();
         let mut results = Vec::new();
         // More requests than the channel between the tasks can hold.
         for _ in 0..100 {
@@ -386,8 +389,8 @@ mod tests {
                 charged_to: None,
                 fenced: std::future::pending().boxed(),
             };
-            let queued = forwarder.queue(leader.clone(), channel.clone(), context, request);
-            queued.await;
+            let queue = forwarders.queue_to(leader.clone(), channel.clone(), context);
+            assert!(queue.send(request).await.is_ok());
             results.push(pending);
         }
         let pending = futures::future::join_all(results);

@@ -10,10 +10,8 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
 use quorate_auth::QuotaKind;
-use quorate_broker::AccountedBy;
-use quorate_gateway::{Caller, Route};
+use quorate_gateway::Caller;
 use quorate_proto::v1;
-use quorate_types::ErrorCode;
 use quorate_wire::ErrorInfo;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -22,8 +20,8 @@ use tonic::Status;
 
 use crate::convert::status::stream_error;
 use crate::messages::Messages;
-use crate::producer::forwarding::{ProduceForwarder, ProduceResult};
-use crate::producer::requests::produced_to_proto;
+use crate::producer::forwarding::{LeaderStreams, ProduceForwarder};
+use crate::producer::requests::{ParsedProduce, ProduceResult, parse};
 use crate::services::GrpcServices;
 use crate::stream_responses::serve_on_task;
 
@@ -57,7 +55,7 @@ impl GrpcServices {
         caller: &Caller,
         responses: &mpsc::Sender<v1::ProduceStreamResponse>,
     ) -> Result<(), Status> {
-        let forwarder = ProduceForwarder::default();
+        let forwarder = ProduceForwarder::new(self.peers(), LeaderStreams::Single);
         let mut pending: FuturesUnordered<BoxFuture<'static, _>> = FuturesUnordered::new();
         // The request that is waiting for memory. No further requests are read until it has started.
         let mut starting: Option<BoxFuture<'_, _>> = None;
@@ -95,8 +93,8 @@ impl GrpcServices {
                     match message {
                         Ok(Some(v1::ProduceStreamRequest { request_id, request })) => {
                             let produce = request.unwrap_or_default();
-                            let start = self.start_request(request_id, produce, caller, &forwarder);
-                            starting = Some(Box::pin(start));
+                            let start = start_request(request_id, produce, caller, &forwarder);
+                            starting = Some(Box::pin(caller.quotas().metered(start)));
                         }
                         Ok(None) => is_open = false,
                         Err(status) => { is_open = false; stream_result = Err(status); }
@@ -121,84 +119,45 @@ impl GrpcServices {
         }
         stream_result
     }
+}
 
-    /// Submits a request to its leader, on this node or another. The returned future waits for the result.
-    async fn start_request(
-        &self,
-        request_id: u64,
-        request: v1::ProduceRequest,
-        caller: &Caller,
-        forwarder: &ProduceForwarder,
-    ) -> BoxFuture<'static, v1::ProduceStreamResponse> {
-        match caller
-            .quotas()
-            .metered(self.start_parts(request, caller, forwarder))
-            .await
-        {
-            Ok(pending) => Box::pin(async move { stream_response(request_id, pending.await) }),
-            Err(error) => Box::pin(std::future::ready(stream_response(request_id, Err(error)))),
+/// Submits a request to its leaders, on this node or others. The returned future waits for the result.
+async fn start_request(
+    request_id: u64,
+    request: v1::ProduceRequest,
+    caller: &Caller,
+    forwarder: &ProduceForwarder,
+) -> BoxFuture<'static, v1::ProduceStreamResponse> {
+    let ParsedProduce {
+        topic,
+        mut calls,
+        layout,
+    } = match parse(request, caller).await {
+        Ok(produce) => produce,
+        Err(error) => {
+            // Invalid requests must not let a client continue at full speed while it is over its quota.
+            let throttling = caller.quotas().throttle(QuotaKind::ProducerByteRate).await;
+            let error = throttling.err().map_or(error, ErrorInfo::from);
+            return Box::pin(std::future::ready(stream_response(request_id, Err(error))));
         }
+    };
+
+    // Most requests have one partition.
+    let writes = caller.writes().pipelined(forwarder);
+    if calls.len() == 1 {
+        let write = writes.start(&topic, calls.swap_remove(0)).await;
+        return Box::pin(async move {
+            let result = async { write?.wait().await }.await;
+            stream_response(request_id, layout.merge(&[result]))
+        });
     }
 
-    /// Submits the parts of a request in order.
-    async fn start_parts(
-        &self,
-        request: v1::ProduceRequest,
-        caller: &Caller,
-        forwarder: &ProduceForwarder,
-    ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
-        if request.partition.is_some() {
-            return self.start_produce(request, caller, forwarder).await;
-        }
-
-        let split = self.split_produce(request, caller).await?;
-        let mut writes = Vec::with_capacity(split.parts.len());
-        for part in split.parts {
-            let write = self.start_produce(part, caller, forwarder).await;
-            writes.push(async { write?.await });
-        }
-        let placement = split.placement;
-        Ok(Box::pin(
-            async move { placement.merge(join_all(writes).await) },
-        ))
+    let mut results = Vec::with_capacity(calls.len());
+    for call in calls {
+        let write = writes.start(&topic, call).await;
+        results.push(async { write?.wait().await });
     }
-
-    pub(crate) async fn start_produce(
-        &self,
-        mut request: v1::ProduceRequest,
-        caller: &Caller,
-        forwarder: &ProduceForwarder,
-    ) -> Result<BoxFuture<'static, ProduceResult>, ErrorInfo> {
-        caller
-            .quotas()
-            .throttle(QuotaKind::ProducerByteRate)
-            .await?;
-        let partition = self.choose_partition(&mut request, caller).await?;
-        let logs = caller.logs();
-        let accounted_by = AccountedBy::Connection;
-
-        if let Route::Remote(leader) = logs.leader(&partition)? {
-            let reservation = self.reserve_memory(&mut request, accounted_by, caller);
-            let (memory, timeout) = reservation.await?;
-            let pending = forwarder
-                .send(self.peers(), leader, request, timeout, memory, caller)
-                .await;
-            return Ok(Box::pin(async move {
-                pending.await.unwrap_or_else(|_ended| {
-                    let message = "the stream to the leader ended without a response";
-                    Err(ErrorInfo::new(ErrorCode::RequestTimedOut, message))
-                })
-            }));
-        }
-
-        let call = self.read_produce(&request, &partition, caller)?;
-        let number = partition.id.partition;
-        drop(request);
-        let submission = logs.produce(partition, call, accounted_by).await?;
-        Ok(Box::pin(async move {
-            Ok(produced_to_proto(number, &submission.wait().await.0?))
-        }))
-    }
+    Box::pin(async move { stream_response(request_id, layout.merge(&join_all(results).await)) })
 }
 
 /// Awaits the future if there is one, and otherwise returns `None` immediately.

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use prost::Message;
-use quorate_gateway::{Caller, NodeProducer};
-use quorate_metadata::TransactionOffsets;
+use quorate_broker::ProduceCall;
+use quorate_gateway::{Caller, NodeProducer, Retries, with_retries};
+use quorate_metadata::{Topic, TransactionOffsets};
 use quorate_proto::v1;
 use quorate_record::{Batch, ProducerTag};
 use quorate_types::{Acks, ErrorCode, Sequence, TopicPartition, TransactionKey};
@@ -17,10 +18,9 @@ use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::convert::milliseconds;
 use crate::convert::status::invalid_request;
-use crate::forwarding::peers::milliseconds;
-use crate::forwarding::retry::with_retries;
-use crate::producer::partitioning::Placement;
+use crate::producer::requests::{ParsedProduce, ResponseLayout, parse};
 use crate::services::GrpcServices;
 
 /// Maximum number of writes in one call.
@@ -29,8 +29,7 @@ pub(crate) const MAX_WRITES: usize = 10_000;
 /// A validated write to one partition, with its position among all such writes of the call.
 struct Write {
     index: usize,
-    /// The original request, without its records.
-    request: v1::ProduceRequest,
+    topic: Topic,
     batch: Batch,
 }
 
@@ -38,7 +37,7 @@ struct Write {
 struct CheckedCall {
     writes: BTreeMap<TopicPartition, Vec<Write>>,
     /// How the records of each of the call's writes were distributed among partitions.
-    placements: Vec<Placement>,
+    layouts: Vec<ResponseLayout>,
     offsets: Option<TransactionOffsets>,
     /// The transaction number, if the client has named a writer.
     number: Option<u64>,
@@ -134,44 +133,49 @@ impl GrpcServices {
             )));
         }
 
-        let mut parts = Vec::new();
-        let mut placements = Vec::new();
+        let mut writes = BTreeMap::<_, Vec<_>>::new();
+        let mut layouts = Vec::new();
+        let mut index = 0;
         for write in request.writes {
-            let split = self.split_produce(write, caller).await?;
-            parts.extend(split.parts);
-            placements.push(split.placement);
-            if parts.len() > MAX_WRITES {
+            let is_transactional = write.transactional;
+            let ParsedProduce {
+                topic,
+                calls,
+                layout,
+            } = parse(write, caller).await?;
+            layouts.push(layout);
+            if index + calls.len() > MAX_WRITES {
                 return Err(invalid_request(format!(
                     "a transaction can have {MAX_WRITES} writes, and a write counts once for each of its partitions"
                 )));
             }
-        }
 
-        let mut writes = BTreeMap::<_, Vec<_>>::new();
-        for (index, mut write) in parts.into_iter().enumerate() {
-            let partition = self.choose_partition(&mut write, caller).await?;
-            let call = self.read_produce(&write, &partition, caller)?;
-            if call.acks != Acks::All
-                || call.batch.header().producer.is_some()
-                || write.transactional
-            {
-                return Err(invalid_request(
-                    "the writes of a transaction must use ACKS_ALL and must not set a producer id, because the \
-                     node acts as their producer",
-                ));
+            for call in calls {
+                let partition = caller
+                    .writes()
+                    .find_partition(&topic, call.partition)
+                    .await?;
+                if call.acks != Acks::All
+                    || call.batch.header().producer.is_some()
+                    || is_transactional
+                {
+                    return Err(invalid_request(
+                        "the writes of a transaction must use ACKS_ALL and must not set a producer id, because the \
+                         node acts as their producer",
+                    ));
+                }
+                if call.expected_end.is_some() {
+                    return Err(invalid_request(
+                        "a conditional write cannot be part of a transaction",
+                    ));
+                }
+                writes.entry(partition.id).or_default().push(Write {
+                    index,
+                    topic: partition.topic,
+                    batch: call.batch,
+                });
+                index += 1;
             }
-            if call.expected_end.is_some() {
-                return Err(invalid_request(
-                    "a conditional write cannot be part of a transaction",
-                ));
-            }
-            write.payload = None;
-            write.current_leader_epoch = None;
-            writes.entry(partition.id).or_default().push(Write {
-                index,
-                request: write,
-                batch: call.batch,
-            });
         }
 
         let offsets = self
@@ -180,7 +184,7 @@ impl GrpcServices {
         let number = (request.number > 0).then_some(request.number);
         Ok(CheckedCall {
             writes,
-            placements,
+            layouts,
             offsets,
             number,
             deadline,
@@ -201,18 +205,13 @@ impl GrpcServices {
                 return Ok(already_committed());
             }
 
-            let key =
-                with_retries(Some(call.deadline), async || Ok(producer.begin().await?)).await?;
+            let key = with_retries(Some(call.deadline), || producer.begin()).await?;
             let producer_caller = producer.writer();
             let writes = self.write_all(call, key, &producer_caller);
             let result = call.cancel.run_until_cancelled(writes).await;
             let error = match result.unwrap_or_else(|| Err(timed_out("the call was cancelled"))) {
                 Ok(writes) => {
-                    let commit = async || {
-                        Ok(producer
-                            .commit(key, call.offsets.clone(), call.number)
-                            .await?)
-                    };
+                    let commit = || producer.commit(key, call.offsets.clone(), call.number);
                     match with_retries(Some(call.deadline), commit).await {
                         Ok(true) => {
                             return Ok(v1::ProduceTransactionResponse {
@@ -221,7 +220,7 @@ impl GrpcServices {
                             });
                         }
                         Ok(false) => return Ok(already_committed()),
-                        Err(error) => error,
+                        Err(error) => error.into(),
                     }
                 }
                 Err(error) => error,
@@ -260,7 +259,10 @@ impl GrpcServices {
         key: TransactionKey,
         producer_caller: &Caller,
     ) -> Result<Vec<v1::ProduceResponse>, ErrorInfo> {
-        let partition_writes = call.writes.values().map(async |writes| {
+        let pipeline = producer_caller
+            .writes()
+            .pipelined(self.transaction_writes());
+        let partition_writes = call.writes.iter().map(async |(partition, writes)| {
             let mut sequence = Sequence::ZERO;
             let mut responses = Vec::with_capacity(writes.len());
             for write in writes {
@@ -270,20 +272,10 @@ impl GrpcServices {
                     .in_transaction(ProducerTag::of(key, sequence));
                 sequence = sequence.plus(batch.header().offset_count());
 
-                let attempt = || {
-                    let request = v1::ProduceRequest {
-                        payload: Some(v1::produce_request::Payload::Batch(batch.bytes().clone())),
-                        timeout_ms: milliseconds(
-                            call.deadline.saturating_duration_since(Instant::now()),
-                        )
-                        .max(1),
-                        ..write.request.clone()
-                    };
-                    async {
-                        self.start_produce(request, producer_caller, self.transaction_writes())
-                            .await?
-                            .await
-                    }
+                let attempt = async || {
+                    let timeout = call.deadline.saturating_duration_since(Instant::now());
+                    let call = ProduceCall::new(*partition, batch.clone(), timeout);
+                    pipeline.write(&write.topic, call, Retries::Never).await
                 };
                 responses.push((
                     write.index,
@@ -299,9 +291,10 @@ impl GrpcServices {
             .flatten()
             .collect();
         let mut responses = by_index.into_values().map(Ok);
-        let merge = |placement: &Placement| {
-            placement.merge(responses.by_ref().take(placement.part_count()).collect())
+        let merge = |layout: &ResponseLayout| {
+            let results: Vec<_> = responses.by_ref().take(layout.write_count()).collect();
+            layout.merge(&results)
         };
-        call.placements.iter().map(merge).collect()
+        call.layouts.iter().map(merge).collect()
     }
 }

@@ -4,15 +4,14 @@
 use std::time::Duration;
 
 use quorate_config::QueueStart;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, MAX_BACKOFF, with_retries};
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupId};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
-use crate::forwarding::peers::milliseconds;
-use crate::forwarding::retry::{MAX_BACKOFF, with_retries};
+use crate::convert::milliseconds;
 use crate::services::GrpcServices;
 
 /// How long the worker tries to join while no coordinator accepts it.

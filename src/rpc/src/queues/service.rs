@@ -1,16 +1,17 @@
 //! The internal `Queues` service, which other nodes call.
 
 use futures::StreamExt;
-use quorate_gateway::{QueueInspector, QueuePeerHandler, batch_error};
+use quorate_auth::Login;
+use quorate_broker::SizeLimit;
+use quorate_gateway::{QueueInspector, QueuePeerHandler};
 use quorate_macros::boxed_methods;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::internal::queues_server::Queues;
 use quorate_proto::internal::{
-    AppendDeadLettersRequest, AppendDeadLettersResponse, DescribeQueueRequest,
-    DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse, WaitForRecordsRequest,
-    WaitForRecordsResponse, WorkerSessionRequest, WorkerSessionResponse,
+    DescribeQueueRequest, DescribeQueueResponse, ReserveWorkersRequest, ReserveWorkersResponse,
+    WaitForRecordsRequest, WaitForRecordsResponse, WorkerSessionRequest, WorkerSessionResponse,
 };
-use quorate_record::Batch;
+use quorate_proto::v1;
 use quorate_types::{MemberId, NodeId};
 use quorate_wire::FORWARDED_LOGIN;
 use tonic::{Request, Response, Status, Streaming};
@@ -19,6 +20,7 @@ use super::session;
 use crate::convert::queues::status_to_proto;
 use crate::convert::status::into_status;
 use crate::messages::{Messages, SMALL_REQUEST_BYTES, requests_of, respond_with};
+use crate::producer::requests::produce;
 use crate::services::GrpcServices;
 
 #[boxed_methods]
@@ -61,18 +63,11 @@ impl Queues for GrpcServices {
 
     async fn append_dead_letters(
         &self,
-        request: Request<AppendDeadLettersRequest>,
-    ) -> Result<Response<AppendDeadLettersResponse>, Status> {
-        let request = request.into_inner();
-        let partition =
-            session::parse_partition(&request.topic_id, request.partition).map_err(into_status)?;
-        let batch = Batch::parse_produced(request.batch);
-        let batch = batch.map_err(|error| into_status(batch_error(&error)))?;
-
-        let handler = QueuePeerHandler::new(self.gateway());
-        let result = handler.append_dead_letters(partition, batch).await;
-        result.map_err(into_status)?;
-        Ok(Response::new(AppendDeadLettersResponse {}))
+        request: Request<v1::ProduceRequest>,
+    ) -> Result<Response<v1::ProduceResponse>, Status> {
+        let node = self.gateway().caller(Login::node());
+        let result = produce(request.into_inner(), SizeLimit::Replication, &node).await;
+        result.map(Response::new).map_err(into_status)
     }
 
     async fn wait_for_records(

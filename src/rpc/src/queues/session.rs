@@ -20,8 +20,8 @@ use quorate_wire::ErrorInfo;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::convert::milliseconds;
 use crate::convert::status::{invalid_request, stream_error, to_status};
-use crate::forwarding::peers::milliseconds;
 use crate::messages::Messages;
 use crate::stream_responses::serve_on_task;
 
@@ -215,7 +215,7 @@ fn fetched_to_proto(worker: &Worker, deliveries: &Deliveries) -> response::Fetch
     }
 }
 
-pub(super) fn parse_partition(topic_id: &[u8], number: i32) -> Result<TopicPartition, ErrorInfo> {
+fn parse_partition(topic_id: &[u8], number: i32) -> Result<TopicPartition, ErrorInfo> {
     let topic = quorate_wire::topic_id_from_proto(topic_id).map_err(invalid_request)?;
     let partition = PartitionId::from_signed(number).map_err(invalid_request)?;
     Ok(TopicPartition::new(topic, partition))

@@ -1,7 +1,7 @@
 //! The `Admin` service: creates, alters, deletes and describes topics.
 
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, NewTopic, RestorableTopic, Route, TopicKey};
+use quorate_gateway::{Caller, Deletion, NewTopic, RestorableTopic, TopicKey};
 use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
@@ -11,12 +11,8 @@ use tonic::{Request, Response, Status};
 
 use crate::convert::describe;
 use crate::convert::status::{into_status, invalid_request};
-use crate::forwarding::peers::milliseconds;
-use crate::forwarding::topic_id_of;
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
-
-const DELETE_RECORDS: &str = "/quorate.v1.Admin/DeleteRecords";
 
 fn deleted_topic(deleted: &RestorableTopic) -> v1::DeletedTopic {
     v1::DeletedTopic {
@@ -51,7 +47,7 @@ impl GrpcServices {
 
     async fn delete_records_before(
         &self,
-        mut request: v1::DeleteRecordsRequest,
+        request: v1::DeleteRecordsRequest,
         caller: &Caller,
     ) -> Result<v1::DeleteRecordsResponse, ErrorInfo> {
         let topics = caller.topics().for_operation(Operation::Delete);
@@ -67,36 +63,29 @@ impl GrpcServices {
         let before = before.transpose().map_err(invalid_request)?;
         let unreadable = request.unreadable.map(Offset::from_signed);
         let unreadable = unreadable.transpose().map_err(invalid_request)?;
-        if before.is_some() && unreadable.is_some() {
-            return Err(invalid_request(
-                "set either `before` or `unreadable`, not both",
-            ));
-        }
+        let deletion = match (before, unreadable) {
+            (before, None) => Deletion::Before(before),
+            (None, Some(offset)) => Deletion::UnreadableAt(offset),
+            _ => {
+                return Err(invalid_request(
+                    "set either `before` or `unreadable`, not both",
+                ));
+            }
+        };
         let timeout = self.gateway().request_timeout(request.timeout_ms);
 
         let logs = caller.logs();
-        if let Route::Remote(leader) = logs.leader(&partition)? {
-            request.topic_id = topic_id_of(&partition);
-            request.timeout_ms = milliseconds(timeout).max(1);
-            return self
-                .to_leader(&leader, DELETE_RECORDS, request, timeout, caller)
-                .await;
-        }
-
-        if let Some(offset) = unreadable {
-            let skip = logs.skip_unreadable_records(&partition, offset, timeout);
-            let skipped = skip.await?;
-            return Ok(v1::DeleteRecordsResponse {
-                skipped_from: skipped.start.to_signed(),
-                skipped_to: skipped.end.to_signed(),
+        let offsets = logs.delete_records(&partition, deletion, timeout).await?;
+        Ok(match deletion {
+            Deletion::Before(_) => v1::DeleteRecordsResponse {
+                log_start_offset: offsets.end.to_signed(),
                 ..v1::DeleteRecordsResponse::default()
-            });
-        }
-
-        let deletion = logs.delete_records(&partition, before, timeout);
-        Ok(v1::DeleteRecordsResponse {
-            log_start_offset: deletion.await?.to_signed(),
-            ..v1::DeleteRecordsResponse::default()
+            },
+            Deletion::UnreadableAt(_) => v1::DeleteRecordsResponse {
+                skipped_from: offsets.start.to_signed(),
+                skipped_to: offsets.end.to_signed(),
+                ..v1::DeleteRecordsResponse::default()
+            },
         })
     }
 

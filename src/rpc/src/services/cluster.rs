@@ -9,7 +9,7 @@ use futures::Stream;
 use futures::future::OptionFuture;
 use quorate_auth::{Operation, Resource};
 use quorate_config::Retention;
-use quorate_gateway::{Caller, LeadersVersion, Route, metadata_for_backup};
+use quorate_gateway::{Caller, LeadersVersion, metadata_for_backup};
 use quorate_insight::ClusterHistory;
 use quorate_macros::boxed_methods;
 use quorate_metadata::{MetadataImage, Topic};
@@ -25,8 +25,7 @@ use tonic::{Request, Response, Status};
 use crate::convert::describe;
 use crate::convert::history;
 use crate::convert::status::{into_status, to_status};
-use crate::forwarding::peers::{DESCRIBE_LOG, NETWORK_TIMEOUT};
-use crate::forwarding::topic_id_of;
+use crate::forwarding::peers::NETWORK_TIMEOUT;
 use crate::server::access::caller_of;
 use crate::services::GrpcServices;
 
@@ -281,27 +280,18 @@ impl Cluster for GrpcServices {
         request: Request<v1::DescribeLogRequest>,
     ) -> Result<Response<v1::PartitionLog>, Status> {
         let caller = caller_of(&request)?;
-        let mut message = request.into_inner();
+        let message = request.into_inner();
         let topic_id = message.topic_id.as_deref();
         let partition = self
             .find_partition(caller.topics(), &message.topic, topic_id, message.partition)
             .await
             .map_err(into_status)?;
-        let logs = caller.logs();
-
-        if let Route::Remote(leader) = logs.leader(&partition).map_err(into_status)? {
-            message.topic_id = topic_id_of(&partition);
-            let result = self
-                .to_leader(&leader, DESCRIBE_LOG, message, Duration::ZERO, &caller)
-                .await;
-            return result.map(Response::new).map_err(into_status);
-        }
 
         let retention = message.retention.map(|limits| Retention {
             ms: limits.ms,
             bytes: limits.bytes,
         });
-        let description = logs.describe_log(&partition, retention).await;
+        let description = caller.logs().describe_log(&partition, retention).await;
         Ok(Response::new(describe::log(
             &description.map_err(into_status)?,
         )))

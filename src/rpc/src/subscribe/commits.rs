@@ -8,7 +8,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use prost::Message;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, with_retries};
 use quorate_group::{Member, OffsetAndEpoch};
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, LeaderEpoch, TopicPartition};
@@ -17,7 +17,6 @@ use tokio::time::{Instant, timeout};
 
 use super::options::SubscribeOptions;
 use crate::convert::status::invalid_request;
-use crate::forwarding::retry::with_retries;
 use crate::groups::offsets::refused_offset;
 use crate::producer::transaction::MAX_WRITES;
 use crate::services::GrpcServices;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, MAX_BACKOFF, MIN_BACKOFF, with_retries};
 use quorate_group::Member;
 use quorate_proto::v1;
 use quorate_types::{ErrorCode, GroupEpoch, MemberId, TopicPartition};
@@ -13,7 +13,6 @@ use uuid::Uuid;
 
 use super::options::SubscribeOptions;
 use crate::convert::describe::by_topic;
-use crate::forwarding::retry::{MAX_BACKOFF, MIN_BACKOFF, with_retries};
 use crate::services::GrpcServices;
 
 /// The timeout for a heartbeat response, in addition to the time that the heartbeat may wait for a new assignment.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, with_retries};
 use quorate_group::AssignmentId;
 use quorate_metadata::CommittedPosition;
 use quorate_proto::v1;
@@ -17,7 +17,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::options::SubscribeOptions;
 use crate::consumer::consume::{PartitionReader, ReadyResponse, read_permits};
 use crate::consumer::starts::Start;
-use crate::forwarding::retry::with_retries;
 use crate::groups::offsets::image_with_commits;
 use crate::services::GrpcServices;
 

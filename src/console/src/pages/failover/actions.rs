@@ -50,7 +50,7 @@ async fn perform(console: &Console, action: &str, form: &PageUrl) -> Result<Stri
             failover
                 .start_writing(
                     console.caller(),
-                    console.client(),
+                    console.probe_client(),
                     console.insight(),
                     topic.as_str(),
                 )

@@ -67,7 +67,7 @@ impl<'a> TextFields<'a> {
         // Browsers submit line breaks as CRLF.
         let value = self.value.replace("\r\n", "\n");
         Ok(InputRecord {
-            key: (!self.key.is_empty()).then(|| self.key.into()),
+            key: (!self.key.is_empty()).then(|| self.key.to_owned().into()),
             value: (!self.is_tombstone).then(|| value.into()),
             headers: headers.collect::<Result<_, FormError>>()?,
             ..InputRecord::default()

@@ -6,25 +6,25 @@
 use std::time::Duration;
 
 use quorate_auth::{Login, Operation, Resource};
-use quorate_broker::{AccountedBy, FirstSequence, ProduceCall, SizeLimit};
+use quorate_broker::{ProduceCall, SizeLimit};
 use quorate_config::{ACCEPTS_DEAD_LETTERS, MAX_BATCH_BYTES};
 use quorate_metadata::{MetadataImage, OpenRecord, Topic};
 use quorate_record::{
     Batch, BatchBuilder, Compression, HEADER_LEN, Headers, ProducerTag, Record, RecordHeader,
 };
+use quorate_replication::Produced;
 use quorate_types::{
-    Acks, Offset, PartitionId, RequestError, Sequence, TopicName, TopicPartition, TransactionKey,
+    Offset, PartitionId, RequestError, Sequence, TopicName, TopicPartition, TransactionKey,
 };
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::caller::Caller;
-use crate::calls::{Route, TopicKey};
-use crate::forward::Retry;
 use crate::gateway::Gateway;
 use crate::groups::queues::jobs::DeadLetterJob;
 use crate::groups::queues::shared::dead_reason;
 use crate::transactions::node_producers::NodeProducer;
+use crate::writes::Retries;
 
 const HEADER_PREFIX: &str = "__dlq.errors.";
 /// The header of a letter that lacks the key, value and headers of its record. Its value says why.
@@ -353,7 +353,7 @@ impl DeadLetterWriter<'_> {
         for batch in letters.batches {
             let batch = batch.in_transaction(ProducerTag::of(key, sequence));
             sequence = sequence.plus(batch.header().offset_count());
-            let write = retrying(|| write_batch(&writer, id, batch.clone())).await;
+            let write = retrying(|| write_batch(&writer, topic, id, batch.clone())).await;
             write.map_err(|message| {
                 format!("writing to {}-{partition} failed: {message}", topic.name)
             })?;
@@ -376,36 +376,15 @@ impl DeadLetterWriter<'_> {
     }
 }
 
-pub(super) async fn write_batch(
+async fn write_batch(
     writer: &Caller,
+    topic: &Topic,
     id: TopicPartition,
     batch: Batch,
-) -> Result<(), RequestError> {
-    let topics = writer.topics();
-    let topic = topics.find_cached(TopicKey::Id(id.topic_id))?;
-    let partition = topics.find_cached_partition(topic, id.partition)?;
-    if let Route::Remote(leader) = writer.logs().leader(&partition)? {
-        let forward = writer.gateway.forward();
-        let result = forward
-            .append_dead_letters(&leader, id, &batch, STEP_TIMEOUT)
-            .await;
-        return result.map_err(|error| error.into_leader_error(Retry::Safe));
-    }
-
+) -> Result<Produced, RequestError> {
     let call = ProduceCall {
-        partition: id,
-        batch,
-        acks: Acks::All,
-        timeout: STEP_TIMEOUT,
-        current_epoch: None,
-        first_sequence: FirstSequence::Zero,
-        expected_end: None,
         size_limit: SizeLimit::Replication,
+        ..ProduceCall::new(id, batch, STEP_TIMEOUT)
     };
-    let started = writer
-        .logs()
-        .produce(partition, call, AccountedBy::Broker)
-        .await?;
-    let (result, _log_start) = started.wait().await;
-    result.map(drop)
+    writer.writes().write(topic, call, Retries::Never).await
 }

@@ -3,14 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_auth::Login;
 use quorate_macros::boxed;
-use quorate_record::Batch;
-use quorate_types::{GroupId, MemberId, NodeId, RequestError, TopicPartition};
+use quorate_types::{GroupId, MemberId, NodeId};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::gateway::Gateway;
-use crate::groups::queues::dead_letters::write_batch;
 use crate::groups::queues::driver::QueueDriver;
 use crate::groups::queues::other_leaders::RETRY_DELAY;
 
@@ -63,18 +60,5 @@ impl<'a> QueuePeerHandler<'a> {
                 return has_work;
             }
         }
-    }
-
-    /// Appends a batch of dead letters for another node. This node must lead the partition.
-    ///
-    /// # Errors
-    /// Those of a produce request.
-    #[boxed]
-    pub async fn append_dead_letters(
-        &self,
-        id: TopicPartition,
-        batch: Batch,
-    ) -> Result<(), RequestError> {
-        write_batch(&self.gateway.caller(Login::node()), id, batch).await
     }
 }

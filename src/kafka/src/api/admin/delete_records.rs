@@ -7,7 +7,7 @@ use kafka_protocol::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
 use quorate_auth::Operation;
-use quorate_gateway::TopicKey;
+use quorate_gateway::{Deletion, TopicKey};
 use quorate_types::{ErrorCode, Offset, RequestError};
 
 use crate::api::{map_concurrently, topic_name, with_topics};
@@ -85,5 +85,6 @@ async fn delete(
     };
 
     let logs = session.caller.logs();
-    logs.delete_records(&partition, before, timeout).await
+    let deletion = logs.delete_records(&partition, Deletion::Before(before), timeout);
+    Ok(deletion.await?.end)
 }

@@ -123,8 +123,8 @@ fn size(record: &InputRecord) -> usize {
         .iter()
         .map(|header| header.key.len() + header.value.as_ref().map_or(0, |value| value.len()));
     MIN_RECORD_BYTES
-        + record.key.as_ref().map_or(0, Vec::len)
-        + record.value.as_ref().map_or(0, Vec::len)
+        + record.key.as_deref().map_or(0, <[u8]>::len)
+        + record.value.as_deref().map_or(0, <[u8]>::len)
         + headers.sum::<usize>()
 }
 

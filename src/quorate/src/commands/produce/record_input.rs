@@ -51,7 +51,7 @@ pub(crate) fn decode(args: &ProduceArgs, line: Line) -> Result<InputRecord, Inpu
         InputFormat::Json => from_json(&line?)?,
         InputFormat::Text => from_text(args, line?)?,
     };
-    let bytes = [&record.key, &record.value].map(|part| part.as_ref().map_or(0, Vec::len));
+    let bytes = [&record.key, &record.value].map(|part| part.as_deref().map_or(0, <[u8]>::len));
     match bytes.into_iter().sum::<usize>() {
         0..=MAX_RECORD_BYTES => Ok(record),
         _ => Err(InputError::TooLarge),
@@ -72,8 +72,8 @@ fn from_text(args: &ProduceArgs, mut line: Vec<u8>) -> Result<InputRecord, Inval
     let marker = args.null_marker.as_ref().map(String::as_bytes);
     let not_null = |bytes: &Vec<u8>| marker != Some(bytes.as_slice());
     Ok(InputRecord {
-        key: key.filter(not_null),
-        value: Some(line).filter(not_null),
+        key: key.filter(not_null).map(Into::into),
+        value: Some(line).filter(not_null).map(Into::into),
         ..InputRecord::default()
     })
 }
@@ -197,8 +197,9 @@ mod tests {
     fn a_line_becomes_key_and_value_and_the_marker_null() {
         let decoded = |given: &[&str], line: &str| {
             let record = decode(&args(given), Ok(line.into()))?;
-            let text = |bytes: Option<Vec<u8>>| bytes.map(|text| String::from_utf8(text).unwrap());
-            Ok::<_, InputError>((text(record.key), text(record.value)))
+            let text =
+                |bytes: Option<&[u8]>| bytes.map(|text| str::from_utf8(text).unwrap().to_owned());
+            Ok::<_, InputError>((text(record.key.as_deref()), text(record.value.as_deref())))
         };
         let some = |text: &str| Some(text.to_owned());
         assert_eq!(decoded(&[], "a=b"), Ok((None, some("a=b"))));

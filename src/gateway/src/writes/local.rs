@@ -1,5 +1,5 @@
-//! The produce path: authorizes batches, charges quotas, reserves memory, submits the batches to the partition leaders
-//! on this node, and converts the results into client errors.
+//! Appends batches to the partitions that this node leads: checks their producers, charges quotas, reserves memory, and
+//! converts the leader's results into client errors.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,9 @@ use quorate_net::SharedPermit;
 use quorate_record::{BatchError, InvalidRecord};
 use quorate_replication::{ProduceError, Produced};
 use quorate_types::words::nodes;
-use quorate_types::{
-    ErrorCode, NodeId, Offset, PartitionId, RequestError, Timestamp, TopicPartition,
-};
+use quorate_types::{ErrorCode, NodeId, Offset, RequestError, TopicPartition};
 
-use crate::caller::Logs;
+use crate::caller::Writes;
 use crate::calls::PartitionMetadata;
 use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
@@ -90,12 +88,12 @@ fn too_few_in_sync(partition: &str, error: &ProduceError, lagging: Vec<NodeId>) 
     format!("{partition}: {error}{details}")
 }
 
-impl<'a> Logs<'a> {
+impl<'a> Writes<'a> {
     /// Reserves memory for batches of `size` bytes, waiting at most `timeout`.
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED` if the memory does not become available in time.
-    pub async fn reserve_produce_memory(
+    pub(super) async fn reserve_memory(
         self,
         size: usize,
         timeout: Duration,
@@ -107,25 +105,25 @@ impl<'a> Logs<'a> {
         reservation.await.map_err(|error| produce_error(&error))
     }
 
-    /// Submits a batch to the leader on this node. Waits for memory, and is throttled if the disk is almost full, but does
+    /// Submits an authorized batch to the leader on this node. Waits for memory, and is throttled if the disk is almost full, but does
     /// not wait for the acknowledgment. Batches keep their order if each call returns before the next one starts.
     ///
     /// # Errors
-    /// Authorization and quota errors, and those of [`Self::reserve_produce_memory`]. Nothing has been appended.
-    pub async fn produce(
+    /// Producer and quota errors, and those of [`Self::reserve_memory`]. Nothing has been appended.
+    pub(super) async fn start_locally(
         self,
         partition: PartitionMetadata,
         call: ProduceCall,
         accounted_by: AccountedBy,
     ) -> Result<StartedProduce, RequestError> {
-        self.admit(&partition, &call).await?;
+        self.check_batch(&call).await?;
         let size = call.batch.size();
         self.spend_write_quota(size).await?;
 
         let started_at = Instant::now();
         let memory_size = reserved_bytes(&call, accounted_by);
         let memory = self
-            .reserve_produce_memory(memory_size, call.timeout, accounted_by)
+            .reserve_memory(memory_size, call.timeout, accounted_by)
             .await?;
         let wait_time = started_at.elapsed();
 
@@ -133,16 +131,16 @@ impl<'a> Logs<'a> {
         Ok(self.submit(partition, call, memory, wait_time).await)
     }
 
-    /// Like [`Self::produce`], for all batches of one request. Entries that are already errors are returned unchanged.
-    /// Batches are boxed so that a failed entry takes only the memory of its error (SEC-34).
+    /// Like [`Self::start`], for all batches of a request whose client finds the leaders itself. Nothing is forwarded. Entries
+    /// that are already errors are returned unchanged. Batches are boxed so that a failed entry takes only the memory of its error (SEC-34).
     #[boxed('a)]
-    pub async fn produce_all(
+    pub async fn start_all(
         self,
         mut batches: Vec<Result<Box<PartitionBatch>, RequestError>>,
     ) -> Vec<Result<Box<StartedProduce>, RequestError>> {
         for result in &mut batches {
             if let Ok(batch) = result
-                && let Err(error) = self.admit(&batch.partition, &batch.call).await
+                && let Err(error) = self.admit(batch).await
             {
                 *result = Err(error);
             }
@@ -164,9 +162,7 @@ impl<'a> Logs<'a> {
         let calls = || batches.iter().flatten().map(|batch| &batch.call);
         let timeout = calls().map(|call| call.timeout).max().unwrap_or_default();
         let size = calls().map(|call| reserved_bytes(call, accounted_by)).sum();
-        let mut memory = self
-            .reserve_produce_memory(size, timeout, accounted_by)
-            .await;
+        let mut memory = self.reserve_memory(size, timeout, accounted_by).await;
         let wait_time = started_at.elapsed();
 
         self.gateway.broker().wait_for_disk(bytes).await;
@@ -198,18 +194,22 @@ impl<'a> Logs<'a> {
             .await
     }
 
-    /// Checks that the caller may write the batch. For a transactional batch, it also waits until the image contains
-    /// the transaction (TX-4).
-    async fn admit(
-        self,
-        partition: &PartitionMetadata,
-        call: &ProduceCall,
-    ) -> Result<(), RequestError> {
+    async fn admit(self, batch: &PartitionBatch) -> Result<(), RequestError> {
         assert_eq!(
-            call.partition, partition.id,
+            batch.call.partition, batch.partition.id,
             "a batch must be appended to the partition for which it is authorized"
         );
-        self.authorize(Operation::Write, partition).await?;
+        let logs = self.caller.logs();
+        logs.authorize(Operation::Write, &batch.partition).await?;
+        self.check_batch(&batch.call).await
+    }
+
+    /// Checks that the caller may use the batch's producer ID and epoch. For a transactional batch, it also waits until
+    /// the image contains the transaction (TX-4).
+    async fn check_batch(self, call: &ProduceCall) -> Result<(), RequestError> {
+        if let Some(tag) = &call.batch.header().producer {
+            self.caller.check_producer(tag)?;
+        }
         refuse_accidental_cluster(self.gateway)?;
 
         // A transactional batch whose ID does not belong to a transactional producer needs no check here, because the
@@ -240,20 +240,6 @@ impl<'a> Logs<'a> {
             partition,
             pending: self.gateway.broker().submit(call, memory).await,
         }
-    }
-
-    /// Chooses the partition for records that have neither a partition nor a key. It changes with each call.
-    pub fn next_partition(self, partitions: u32) -> PartitionId {
-        self.gateway.round_robin_partition(partitions)
-    }
-
-    /// The timestamp for records that arrive without one. See [`quorate_broker::Broker::record_time`].
-    ///
-    /// # Errors
-    /// `BROKER_NOT_AVAILABLE` if this node has only its own clock.
-    pub async fn record_time(self) -> Result<Timestamp, RequestError> {
-        let time = self.gateway.broker().record_time().await;
-        time.map_err(|error| RequestError::new(error.code(), error.to_string()))
     }
 }
 

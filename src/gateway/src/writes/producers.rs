@@ -9,7 +9,7 @@ use quorate_replication::ProduceError;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, ProducerOwner, RequestError};
 
 use crate::caller::Caller;
-use crate::produce::produce_error;
+use crate::writes::local::produce_error;
 
 /// The number of producer IDs that the quorum allocates to this node at a time.
 const ID_BLOCK_SIZE: u32 = 1_000;
@@ -83,7 +83,7 @@ impl Caller {
     ///
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.
-    pub fn check_producer(&self, tag: &ProducerTag) -> Result<(), RequestError> {
+    pub(crate) fn check_producer(&self, tag: &ProducerTag) -> Result<(), RequestError> {
         // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate.
         if tag
             .id
