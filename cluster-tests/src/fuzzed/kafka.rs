@@ -6,7 +6,7 @@ use quorate_auth::Tenant;
 use tokio::runtime::{Builder, Runtime};
 
 use super::frames::{Frames, ReadError, ReceiveBudget};
-use super::reader::{Decoded, MAX_ITEMS, Reader};
+use super::reader::{Decoded, Encoding, MAX_ITEMS, Reader};
 
 /// Levels of arrays in arrays. Kafka's requests have three at most.
 const MAX_DEPTH: usize = 4;
@@ -25,8 +25,8 @@ pub fn kafka(bytes: &[u8]) {
         return;
     };
     let (fields, request) = rest.split_at(rest.len().min(usize::from(*count)));
-    let flexible = flags & 1 == 1;
-    let mut reader = Reader::new(request, 0, flexible);
+    let encoding = [Encoding::Classic, Encoding::Flexible][usize::from(flags & 1)];
+    let mut reader = Reader::new(request, 0, encoding);
     let mut shape = fields.iter().copied();
     let read = read_fields(&mut reader, &mut shape, 0);
     let items = read.unwrap_or_else(|malformed| {
@@ -34,7 +34,7 @@ pub fn kafka(bytes: &[u8]) {
         0
     });
     assert!(items <= MAX_ITEMS.min(request.len()), "{items} array items");
-    RUNTIME.with(|runtime| runtime.block_on(read_from_connection(request, fields, flexible)));
+    RUNTIME.with(|runtime| runtime.block_on(read_from_connection(request, fields, encoding)));
 }
 
 /// Reads fields until `shape` ends or closes the array. Returns how many items all arrays had.
@@ -75,14 +75,14 @@ fn read_fields(
 }
 
 /// Reads the same bytes as a produce request, field by field from a connection that ends after them.
-async fn read_from_connection(request: &[u8], fields: &[u8], flexible: bool) {
+async fn read_from_connection(request: &[u8], fields: &[u8], encoding: Encoding) {
     let length = u32::try_from(request.len()).unwrap_or(u32::MAX);
     let sent = [&length.to_be_bytes(), request].concat();
     let second = Duration::from_secs(1);
     let mut frames = Frames::new(&sent[..], second, second, ReceiveBudget::new(1 << 20));
     while frames.next().await.is_ok() && frames.charge_to(Some(Tenant::Privileged)).is_ok() {
         frames.expect_produce();
-        if read_frame(&mut frames, fields, flexible).await.is_err() || frames.finish().is_err() {
+        if read_frame(&mut frames, fields, encoding).await.is_err() || frames.finish().is_err() {
             return;
         }
     }
@@ -91,16 +91,16 @@ async fn read_from_connection(request: &[u8], fields: &[u8], flexible: bool) {
 async fn read_frame(
     frames: &mut Frames<&[u8]>,
     fields: &[u8],
-    flexible: bool,
+    encoding: Encoding,
 ) -> Result<(), ReadError> {
     for field in fields {
         match field % 8 {
             0 => drop(frames.i16().await?),
             1 => drop(frames.i32().await?),
-            2 => drop(frames.nullable_string(flexible).await?),
+            2 => drop(frames.nullable_string(encoding).await?),
             3 => drop(frames.topic_id().await?),
-            4 => frames.tags(flexible).await?,
-            5 => drop(frames.count(flexible).await?),
+            4 => frames.tags(encoding).await?,
+            5 => drop(frames.count(encoding).await?),
             6 => {
                 let size = frames.i32().await?;
                 let taken = frames

@@ -15,7 +15,7 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use maud::html;
 use percent_encoding::percent_decode;
 use quorate_broker::ProduceCall;
-use quorate_gateway::{NewTopic, Retries, Spread, TopicKey, with_retries};
+use quorate_gateway::{ChangeMode, NewTopic, Retries, Spread, TopicKey, with_retries};
 use quorate_metadata::Topic;
 use quorate_types::{ErrorCode, GroupId, PartitionId, ProducerEpoch, ProducerId, TransactionKey};
 use tokio::time::Instant;
@@ -70,9 +70,8 @@ async fn create_topic(console: &Console, form: &PageUrl) -> Result<String, FormE
     };
     let path = topic_path(&new_topic.name);
 
-    let validate_only = false;
     let topics = console.caller().topics();
-    let result = topics.create(new_topic, validate_only).await;
+    let result = topics.create(new_topic, ChangeMode::Apply).await;
     result.map_err(|error| FormError {
         field: match error.code {
             ErrorCode::InvalidTopic | ErrorCode::TopicAlreadyExists => Some("name"),
@@ -133,10 +132,9 @@ async fn alter_topic(console: &Console, form: &PageUrl) -> Result<String, FormEr
     }
 
     let changes = BTreeMap::from([(name.to_owned(), value)]);
-    let validate_only = false;
     let topics = console.caller().topics();
     topics
-        .alter(topic.name.as_str(), changes, Vec::new(), validate_only)
+        .alter(topic.name.as_str(), changes, Vec::new(), ChangeMode::Apply)
         .await
         .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()) + "/settings")
@@ -149,10 +147,9 @@ async fn add_partitions(console: &Console, form: &PageUrl) -> Result<String, For
     }
 
     let count = number(form, "to")?.unwrap_or_default();
-    let validate_only = false;
     let topics = console.caller().topics();
     topics
-        .add_partitions(topic.name.as_str(), count, Vec::new(), validate_only)
+        .add_partitions(topic.name.as_str(), count, Vec::new(), ChangeMode::Apply)
         .await
         .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(topic_path(topic.name.as_str()))
@@ -195,9 +192,8 @@ async fn alter_group(console: &Console, form: &PageUrl) -> Result<String, FormEr
 
     let value = form.get("to").unwrap_or_default().to_owned();
     let changes = BTreeMap::from([(name.to_owned(), value)]);
-    let validate_only = false;
     groups
-        .alter_settings(&id, changes, Vec::new(), validate_only)
+        .alter_settings(&id, changes, Vec::new(), ChangeMode::Apply)
         .await
         .map_err(|error| FormError::from(error).at_field("to"))?;
     Ok(format!("/groups/{}/settings", segment(id.as_str())))

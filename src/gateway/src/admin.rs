@@ -135,15 +135,35 @@ impl Gateway {
     }
 }
 
-/// Proposes a change to a resource or, with `validate_only`, only checks that it would succeed.
+/// Whether an administrative change is made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeMode {
+    /// Validates the change and makes it.
+    Apply,
+    /// Only checks that the change would succeed.
+    ValidateOnly,
+}
+
+impl ChangeMode {
+    /// The mode that a request's `validate_only` or `dry_run` field selects.
+    pub fn from_dry_run(is_dry_run: bool) -> Self {
+        if is_dry_run {
+            Self::ValidateOnly
+        } else {
+            Self::Apply
+        }
+    }
+}
+
+/// Proposes a change to a resource, or only checks that it would succeed.
 pub(crate) async fn propose_or_validate(
     caller: &Caller,
     operation: Operation,
     resource: Resource<'_>,
     command: Command,
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Result<(), RequestError> {
-    if !validate_only {
+    if mode == ChangeMode::Apply {
         let proposal = caller.propose(operation, resource, command, DECISION_TIMEOUT);
         return tokio::select! {
             result = proposal => result.map(drop),
@@ -186,16 +206,9 @@ impl<'a> Topics<'a> {
         self,
         resource: Resource<'_>,
         command: Command,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<(), RequestError> {
-        propose_or_validate(
-            self.caller,
-            self.operation,
-            resource,
-            command,
-            validate_only,
-        )
-        .await
+        propose_or_validate(self.caller, self.operation, resource, command, mode).await
     }
 
     /// Normalizes the settings and fills in this node's defaults as [`Self::create`] would. In the result, the number of
@@ -215,7 +228,7 @@ impl<'a> Topics<'a> {
         })
     }
 
-    /// Creates a topic and returns it from this node's image. With `validate_only`, it only checks whether the topic
+    /// Creates a topic and returns it from this node's image. With [`ChangeMode::ValidateOnly`], it only checks whether the topic
     /// could be created, and returns `None`.
     ///
     /// # Errors
@@ -225,7 +238,7 @@ impl<'a> Topics<'a> {
     pub async fn create(
         self,
         topic: NewTopic,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<Option<Topic>, RequestError> {
         let gateway = self.gateway;
         let name = TopicName::new(&topic.name)
@@ -269,9 +282,9 @@ impl<'a> Topics<'a> {
             tenant: self.caller.tenant(),
         });
         self.for_operation(Operation::Create)
-            .change(resource(), command, validate_only)
+            .change(resource(), command, mode)
             .await?;
-        if validate_only {
+        if mode == ChangeMode::ValidateOnly {
             return Ok(None);
         }
 
@@ -312,7 +325,7 @@ impl<'a> Topics<'a> {
         name: &str,
         set: BTreeMap<String, String>,
         unset: Vec<String>,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<Topic, RequestError> {
         let gateway = self.gateway;
         let topics = self.for_operation(Operation::AlterConfigs);
@@ -340,10 +353,10 @@ impl<'a> Topics<'a> {
             .change(
                 Resource::topic(name),
                 Command::AlterTopic(alter.clone()),
-                validate_only,
+                mode,
             )
             .await?;
-        if validate_only {
+        if mode == ChangeMode::ValidateOnly {
             return Ok(topic);
         }
 
@@ -373,7 +386,7 @@ impl<'a> Topics<'a> {
         name: &str,
         count: u32,
         assignment: Vec<Vec<NodeId>>,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<Topic, RequestError> {
         let gateway = self.gateway;
         let topics = self.for_operation(Operation::Alter);
@@ -386,10 +399,8 @@ impl<'a> Topics<'a> {
             assignment,
             tenant: self.caller.tenant(),
         });
-        topics
-            .change(Resource::topic(name), command, validate_only)
-            .await?;
-        if validate_only {
+        topics.change(Resource::topic(name), command, mode).await?;
+        if mode == ChangeMode::ValidateOnly {
             return Ok(topic);
         }
 
@@ -433,9 +444,12 @@ impl<'a> Topics<'a> {
         } else {
             Resource::topic(topic.name.as_str())
         };
-        let validate_only = false;
         topics
-            .change(resource, Command::DeleteTopic { topic_id }, validate_only)
+            .change(
+                resource,
+                Command::DeleteTopic { topic_id },
+                ChangeMode::Apply,
+            )
             .await?;
         self.charge_partitions(topic.partitions);
 

@@ -144,7 +144,7 @@ pub(crate) struct AccessState {
 const MAX_HASHES_PER_USER: usize = 2;
 /// The maximum number of attempts per user name and network in `budget_queue`, and also in `delay_queue`.
 const MAX_WAITING_PER_USER: usize = 64;
-/// The maximum number of `validate_only` topic changes that are evaluated concurrently.
+/// The maximum number of topic changes that are validated concurrently.
 const MAX_PREVIEWS: usize = 4;
 
 /// The outcomes of recent password logins.
@@ -202,7 +202,7 @@ impl Gateway {
         }
     }
 
-    /// The queue that evaluates `validate_only` changes.
+    /// The queue that validates changes without making them.
     pub(crate) fn previews(&self) -> &WorkQueue {
         &self.state.previews
     }

@@ -25,7 +25,7 @@ mod writes;
 
 pub use admin::preview::DeletionPreview;
 pub use admin::remote_storage::RestorableTopic;
-pub use admin::{METADATA_TOPIC, NewTopic};
+pub use admin::{ChangeMode, METADATA_TOPIC, NewTopic};
 pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions, Writes};
 pub use calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;

@@ -13,7 +13,7 @@ use quorate_metadata::{BrokerMark, Command, MetadataImage, Outcome, Refusal, Rep
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, TopicName, TopicPartition};
 
 use crate::admin::remote_storage::wait_for_store;
-use crate::admin::{preview_image, requested_settings};
+use crate::admin::{ChangeMode, preview_image, requested_settings};
 use crate::caller::Replicas;
 use crate::calls::TopicKey;
 
@@ -259,7 +259,7 @@ impl<'a> Replicas<'a> {
         self,
         topic: &str,
         factor: u32,
-        dry_run: bool,
+        mode: ChangeMode,
     ) -> Result<Vec<(PartitionId, Reassigned)>, RequestError> {
         let image = self.begin(Operation::Alter).await?;
         let topic = self.caller.topics().find(TopicKey::Name(topic)).await?;
@@ -271,7 +271,7 @@ impl<'a> Replicas<'a> {
             .iter()
             .map(|change| validate_change(&image, change))
             .collect();
-        if !dry_run {
+        if mode == ChangeMode::Apply {
             self.set_targets(&changes, &mut outcomes).await?;
         }
 
@@ -282,17 +282,17 @@ impl<'a> Replicas<'a> {
             .collect())
     }
 
-    /// Validates a command and, unless `dry_run` is set, proposes it.
+    /// Validates a command, and proposes it if `mode` says so.
     async fn change(
         self,
         operation: Operation,
         command: Command,
-        dry_run: bool,
+        mode: ChangeMode,
     ) -> Result<(), RequestError> {
         let image = self.begin(operation).await?;
         preview_image(self.gateway, image, command.clone()).await?;
 
-        if !dry_run {
+        if mode == ChangeMode::Apply {
             self.caller
                 .propose(operation, Resource::CLUSTER, command, DECISION_TIMEOUT)
                 .await?;
@@ -310,14 +310,10 @@ impl<'a> Replicas<'a> {
         self,
         node: NodeId,
         mark: BrokerMark,
-        dry_run: bool,
+        mode: ChangeMode,
     ) -> Result<(), RequestError> {
-        self.change(
-            Operation::Alter,
-            Command::MarkBroker { node, mark },
-            dry_run,
-        )
-        .await
+        self.change(Operation::Alter, Command::MarkBroker { node, mark }, mode)
+            .await
     }
 
     /// Changes settings of the cluster (OPS-29), and the dynamic defaults of topic settings (M34).
@@ -329,13 +325,13 @@ impl<'a> Replicas<'a> {
         self,
         set: BTreeMap<String, String>,
         unset: Vec<String>,
-        dry_run: bool,
+        mode: ChangeMode,
     ) -> Result<(), RequestError> {
         self.caller
             .authorize(Operation::AlterConfigs, Resource::CLUSTER)
             .await?;
         wait_for_store(self.gateway, &set).await;
-        self.change(Operation::AlterConfigs, alter_cluster(set, unset)?, dry_run)
+        self.change(Operation::AlterConfigs, alter_cluster(set, unset)?, mode)
             .await
     }
 

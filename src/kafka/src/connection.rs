@@ -25,7 +25,7 @@ use crate::api::security::sasl;
 use crate::api::{self, api_versions, produce};
 use crate::frames::{Frames, ReadError, ReceivePermit};
 use crate::metrics::{count_closed, count_request};
-use crate::reader::Reader;
+use crate::reader::{Encoding, Reader};
 use crate::response::{MAX_PENDING_BYTES, Outgoing, Reply};
 use crate::session::{SaslState, Session};
 use crate::versions::{APIS, Api, ApiKey};
@@ -190,9 +190,8 @@ async fn begin_request<R: AsyncRead + Unpin>(
     let version = frames.i16().await?;
     let correlation_id = frames.i32().await?;
     // The client ID is never a compact string, not even in flexible versions.
-    let is_compact = false;
     let client_id = frames
-        .nullable_string(is_compact)
+        .nullable_string(Encoding::Classic)
         .await?
         .unwrap_or_default();
 
@@ -212,8 +211,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let position = frames.position();
         let bytes = frames.rest().await?;
         let _receive_permit = end_request(frames, session)?;
-        let flexible = true;
-        let request = Reader::new(&bytes, position, flexible);
+        let request = Reader::new(&bytes, position, Encoding::Flexible);
         let reply = Reply::Response(api_versions::unsupported(session, request));
         return Ok(in_flight(ready(reply).boxed(), Instant::now()));
     }
@@ -223,11 +221,11 @@ async fn begin_request<R: AsyncRead + Unpin>(
 
     let caller = session.caller.clone();
     let handling = async {
-        let flexible = api.is_flexible(version);
+        let encoding = api.encoding(version);
         if api.key == ApiKey::Produce {
             frames.expect_produce();
         }
-        frames.tags(flexible).await?;
+        frames.tags(encoding).await?;
 
         if api.key == ApiKey::Produce {
             let request = produce::read(frames, version).await?;
@@ -246,7 +244,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
         let _permit = end_request(frames, session)?;
         let started_at = Instant::now();
 
-        let mut request = Reader::new(&bytes, position, flexible);
+        let mut request = Reader::new(&bytes, position, encoding);
         if session.tenant.is_none() {
             request.limit_to_base_items();
         }

@@ -22,7 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::reader::{Malformed, TOO_MANY_ITEMS, item_limit};
+use super::reader::{Encoding, Malformed, TOO_MANY_ITEMS, item_limit};
 
 /// Maximum size of a Produce request in bytes, as in Kafka (`socket.request.max.bytes`).
 const PRODUCE_MAX: usize = 100 << 20;
@@ -342,8 +342,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     }
 
     /// Reads the length of an array or of a partition's records. Returns `None` for null.
-    pub(crate) async fn count(&mut self, flexible: bool) -> Result<Option<usize>, ReadError> {
-        let signed = if flexible {
+    pub(crate) async fn count(&mut self, encoding: Encoding) -> Result<Option<usize>, ReadError> {
+        let signed = if encoding == Encoding::Flexible {
             i64::from(self.unsigned_varint().await?) - 1
         } else {
             self.i32().await?.into()
@@ -360,8 +360,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     }
 
     /// Reads the length of an array of structures, and checks the item limit. Null counts as empty.
-    pub(crate) async fn items(&mut self, flexible: bool) -> Result<usize, ReadError> {
-        let count = self.count(flexible).await?.unwrap_or(0);
+    pub(crate) async fn items(&mut self, encoding: Encoding) -> Result<usize, ReadError> {
+        let count = self.count(encoding).await?.unwrap_or(0);
         match self.remaining_items.checked_sub(count) {
             Some(remaining) => self.remaining_items = remaining,
             None => return Err(self.malformed(TOO_MANY_ITEMS).into()),
@@ -373,9 +373,9 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     /// were given.
     pub(crate) async fn nullable_string(
         &mut self,
-        flexible: bool,
+        encoding: Encoding,
     ) -> Result<Option<String>, ReadError> {
-        let signed = if flexible {
+        let signed = if encoding == Encoding::Flexible {
             i64::from(self.unsigned_varint().await?) - 1
         } else {
             self.i16().await?.into()
@@ -397,8 +397,8 @@ impl<R: AsyncRead + Unpin> Frames<R> {
     }
 
     /// Skips the tagged fields at the end of a structure, if the version has any.
-    pub(crate) async fn tags(&mut self, flexible: bool) -> Result<(), ReadError> {
-        if !flexible {
+    pub(crate) async fn tags(&mut self, encoding: Encoding) -> Result<(), ReadError> {
+        if encoding == Encoding::Classic {
             return Ok(());
         }
 

@@ -35,6 +35,15 @@ pub(crate) fn item_limit(length: usize, bytes_per_item: usize) -> usize {
     (BASE_ITEMS + length / bytes_per_item).min(MAX_ITEMS)
 }
 
+/// How a version of an API encodes its fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    /// Lengths have a fixed size.
+    Classic,
+    /// Lengths are compact, and structures end with tagged fields (KIP-482).
+    Flexible,
+}
+
 /// The size of a length in versions that are not flexible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Width {
@@ -47,7 +56,7 @@ pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
     at: usize,
     /// Whether the version has compact strings and arrays, and tagged fields (KIP-482).
-    flexible: bool,
+    encoding: Encoding,
     /// The number of array items that the request may still have.
     remaining_items: usize,
     /// The length of the longest string read so far in the current structure and its enclosing structures.
@@ -58,11 +67,11 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Creates a reader for a body that starts at position `at` of its request.
-    pub(crate) fn new(bytes: &'a [u8], at: usize, flexible: bool) -> Self {
+    pub(crate) fn new(bytes: &'a [u8], at: usize, encoding: Encoding) -> Self {
         Self {
             bytes,
             at,
-            flexible,
+            encoding,
             remaining_items: item_limit(bytes.len(), BYTES_PER_ITEM),
             longest_name: 0,
             remaining_repeated_bytes: MAX_REPEATED_BYTES,
@@ -133,10 +142,10 @@ impl<'a> Reader<'a> {
 
     /// Reads a length, or `None` for null.
     fn length(&mut self, width: Width) -> Decoded<Option<usize>> {
-        let signed = match (self.flexible, width) {
-            (true, _) => i64::from(self.unsigned_varint()?) - 1,
-            (false, Width::Bits16) => self.i16()?.into(),
-            (false, Width::Bits32) => self.i32()?.into(),
+        let signed = match (self.encoding, width) {
+            (Encoding::Flexible, _) => i64::from(self.unsigned_varint()?) - 1,
+            (Encoding::Classic, Width::Bits16) => self.i16()?.into(),
+            (Encoding::Classic, Width::Bits32) => self.i32()?.into(),
         };
         match usize::try_from(signed) {
             Ok(length) => Ok(Some(length)),
@@ -243,7 +252,7 @@ impl<'a> Reader<'a> {
 
     /// Skips the tagged fields at the end of a structure, if the version has any.
     pub(crate) fn tags(&mut self) -> Decoded<()> {
-        if !self.flexible {
+        if self.encoding == Encoding::Classic {
             return Ok(());
         }
         for _ in 0..self.unsigned_varint()? {
@@ -262,18 +271,23 @@ mod tests {
     #[test]
     fn a_length_beyond_the_request_costs_nothing() {
         let two_billion = i32::MAX.to_be_bytes();
-        let list = Reader::new(&two_billion, 0, false).list(|reader| reader.i8());
+        let list = Reader::new(&two_billion, 0, Encoding::Classic).list(|reader| reader.i8());
         let what = "an array is longer than the request";
         assert_eq!(list, Err(Malformed { at: 4, what }));
         let empty_strings = vec![1; MAX_ITEMS * BYTES_PER_ITEM];
         let mut many = [&[0xc1, 0x9a, 0x0c][..], &empty_strings].concat();
-        let read =
-            |bytes: &[u8]| Reader::new(bytes, 0, true).list(|reader| reader.string().map(drop));
+        let read = |bytes: &[u8]| {
+            Reader::new(bytes, 0, Encoding::Flexible).list(|reader| reader.string().map(drop))
+        };
         assert_eq!(read(&many).map(|items| items.len()), Ok(MAX_ITEMS));
         many[0] += 1;
         assert!(read(&many).is_err());
         let many_tags = [0xff, 0xff, 0xff, 0xff, 0x0f];
-        assert!(Reader::new(&many_tags, 0, true).tags().is_err());
+        assert!(
+            Reader::new(&many_tags, 0, Encoding::Flexible)
+                .tags()
+                .is_err()
+        );
     }
 
     #[test]
@@ -282,7 +296,7 @@ mod tests {
             let mut bytes = (count as u32).to_be_bytes().to_vec();
             bytes.resize(length, 0);
 
-            let mut reader = Reader::new(&bytes, 0, false);
+            let mut reader = Reader::new(&bytes, 0, Encoding::Classic);
             if !has_permissions {
                 reader.limit_to_base_items();
             }
@@ -303,7 +317,7 @@ mod tests {
             bytes.extend(count.to_be_bytes());
             bytes.resize(bytes.len() + 4 * count as usize, 0);
 
-            let mut reader = Reader::new(&bytes, 0, false);
+            let mut reader = Reader::new(&bytes, 0, Encoding::Classic);
             reader.string()?;
             reader.list(Reader::i32).map(drop)
         };
@@ -317,7 +331,11 @@ mod tests {
     fn a_compact_string_is_no_longer_than_an_ordinary_one() {
         let mut bytes = vec![0x80, 0x80, 0x02];
         bytes.resize(40_000, b'a');
-        let read = |bytes: &[u8]| Reader::new(bytes, 0, true).string().map(str::len);
+        let read = |bytes: &[u8]| {
+            Reader::new(bytes, 0, Encoding::Flexible)
+                .string()
+                .map(str::len)
+        };
 
         assert_eq!(read(&bytes), Ok(MAX_STRING));
         bytes[0] += 1;
@@ -326,16 +344,18 @@ mod tests {
 
     #[test]
     fn null_is_told_from_empty() {
-        for (flexible, null, empty) in [(false, &[0xff, 0xff][..], &[0, 0][..]), (true, &[0], &[1])]
-        {
-            let read = |bytes| Reader::new(bytes, 0, flexible).nullable_string();
+        for (encoding, null, empty) in [
+            (Encoding::Classic, &[0xff, 0xff][..], &[0, 0][..]),
+            (Encoding::Flexible, &[0], &[1]),
+        ] {
+            let read = |bytes| Reader::new(bytes, 0, encoding).nullable_string();
             assert_eq!(read(null), Ok(None));
             assert_eq!(read(empty), Ok(Some("")));
-            assert!(Reader::new(null, 0, flexible).string().is_err());
+            assert!(Reader::new(null, 0, encoding).string().is_err());
         }
         let below_null = i16::to_be_bytes(-2);
         assert!(
-            Reader::new(&below_null, 0, false)
+            Reader::new(&below_null, 0, Encoding::Classic)
                 .nullable_string()
                 .is_err()
         );

@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_broker::FetchSet;
-use quorate_gateway::{Caller, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey};
+use quorate_gateway::{
+    Caller, ChangeMode, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey,
+};
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
 use quorate_replication::ClientConnection;
@@ -187,15 +189,15 @@ impl Session {
     pub(crate) async fn alter_security(
         &self,
         mut groups: Vec<Result<Vec<SecurityChange>, RequestError>>,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Vec<Result<(), RequestError>> {
-        // The first pass only validates. The second pass applies the groups that passed, unless `validate_only` is set.
-        for is_check in [true, validate_only] {
+        // The first pass only validates. The second pass applies the groups that passed, if `mode` says so.
+        for pass in [ChangeMode::ValidateOnly, mode] {
             let changes: Vec<_> = groups.iter().flatten().flatten().cloned().collect();
-            let result = match is_check {
+            let result = match pass {
                 _ if changes.is_empty() => break,
-                true => self.caller.check_security_changes(&changes).await,
-                false => self.caller.alter_security(&changes).await,
+                ChangeMode::ValidateOnly => self.caller.check_security_changes(&changes).await,
+                ChangeMode::Apply => self.caller.alter_security(&changes).await,
             };
 
             let mut outcomes = result

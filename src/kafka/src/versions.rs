@@ -2,6 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use crate::reader::Encoding;
+
 /// An API with its number in Kafka's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i16)]
@@ -149,9 +151,8 @@ pub(crate) static APIS: [Api; 60] = [
 ];
 
 impl ApiKey {
-    /// Whether this version of the API has compact lengths and tagged fields.
-    pub(crate) fn is_flexible(self, version: i16) -> bool {
-        Api::find(self as i16).is_some_and(|(_, api)| api.is_flexible(version))
+    pub(crate) fn encoding(self, version: i16) -> Encoding {
+        Api::find(self as i16).map_or(Encoding::Classic, |(_, api)| api.encoding(version))
     }
 }
 
@@ -163,13 +164,17 @@ impl Api {
             .map(|api_index| (api_index, &APIS[api_index]))
     }
 
-    pub(crate) fn is_flexible(&self, version: i16) -> bool {
-        version >= self.flexible_from
+    pub(crate) fn encoding(&self, version: i16) -> Encoding {
+        if version >= self.flexible_from {
+            Encoding::Flexible
+        } else {
+            Encoding::Classic
+        }
     }
 
     /// Whether the response header has tagged fields. The header of ApiVersions never does, because a client reads it
     /// before it knows the broker's versions.
     pub(crate) fn has_response_tags(&self, version: i16) -> bool {
-        self.is_flexible(version) && self.key != ApiKey::ApiVersions
+        self.encoding(version) == Encoding::Flexible && self.key != ApiKey::ApiVersions
     }
 }

@@ -1,6 +1,7 @@
 //! A manual encoder for responses that carry records or need exact control of their bytes. All other responses are
 //! encoded by the `kafka-protocol` crate.
 
+use crate::reader::Encoding;
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::protocol::Encodable;
 use quorate_types::TopicId;
@@ -16,23 +17,21 @@ pub(crate) struct Writer {
     pieces: Vec<Bytes>,
     /// The piece that is being written.
     last: BytesMut,
-    /// Whether the version has compact lengths and tagged fields (KIP-482).
-    flexible: bool,
+    encoding: Encoding,
 }
 
 impl Writer {
-    pub(crate) fn new(flexible: bool) -> Self {
+    pub(crate) fn new(encoding: Encoding) -> Self {
         Self {
             pieces: Vec::new(),
             last: BytesMut::with_capacity(128),
-            flexible,
+            encoding,
         }
     }
 
     /// Creates a writer for the content of a tagged field, which always has the flexible encoding.
     pub(crate) fn for_tagged_field() -> Self {
-        let flexible = true;
-        Self::new(flexible)
+        Self::new(Encoding::Flexible)
     }
 
     pub(crate) fn finish(mut self) -> Vec<Bytes> {
@@ -71,15 +70,17 @@ impl Writer {
     }
 
     pub(crate) fn nullable_string(&mut self, value: Option<&str>) {
-        match (self.flexible, value) {
-            (true, _) => self.unsigned_varint(value.map_or(0, |text| text.len() + 1)),
-            (false, Some(text)) => self.i16(i16::try_from(text.len()).unwrap_or(i16::MAX)),
-            (false, None) => self.i16(-1),
+        match (self.encoding, value) {
+            (Encoding::Flexible, _) => self.unsigned_varint(value.map_or(0, |text| text.len() + 1)),
+            (Encoding::Classic, Some(text)) => {
+                self.i16(i16::try_from(text.len()).unwrap_or(i16::MAX))
+            }
+            (Encoding::Classic, None) => self.i16(-1),
         }
 
         let text = value.unwrap_or_default();
         // Only an error message can be too long, and it is safe to truncate.
-        let end = if self.flexible {
+        let end = if self.encoding == Encoding::Flexible {
             text.len()
         } else {
             text.len().min(i16::MAX as usize)
@@ -93,7 +94,7 @@ impl Writer {
 
     /// Writes the length of an array, or `None` for null.
     pub(crate) fn count(&mut self, items: Option<usize>) {
-        if self.flexible {
+        if self.encoding == Encoding::Flexible {
             self.unsigned_varint(items.map_or(0, |count| count + 1));
         } else {
             let count = items.map_or(-1, |count| i32::try_from(count).unwrap_or(i32::MAX));
@@ -128,7 +129,7 @@ impl Writer {
     /// Writes the tagged fields at the end of a structure, which must be in ascending order of their tags. Writes
     /// nothing if the version is not flexible.
     pub(crate) fn tags(&mut self, fields: &[(usize, Writer)]) {
-        if !self.flexible {
+        if self.encoding == Encoding::Classic {
             return;
         }
         self.unsigned_varint(fields.len());

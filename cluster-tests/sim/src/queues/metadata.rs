@@ -187,10 +187,9 @@ impl QueueMetadata {
     /// Returns whether this call has committed the transaction.
     pub(super) fn commit_transaction(&mut self, key: TransactionKey, update: QueueUpdate) -> bool {
         let was_committed = self.transaction_status(key) == TransactionStatus::Committed;
-        let commits = true;
         self.change_transaction(TransactionChange::End(EndTransaction {
             queue: Some(Box::new(update)),
-            ..EndTransaction::new(key, commits)
+            ..EndTransaction::commit(key)
         }));
         self.publish(self.latest().leader, self.latest().has_key_order);
         !was_committed && self.transaction_status(key) == TransactionStatus::Committed

@@ -10,6 +10,7 @@ use quorate_metadata::{Command, DeletionId, MetadataImage, RestoreTopic, Topic};
 use quorate_types::{ErrorCode, RequestError, Timestamp, TopicId, TopicName, format_duration};
 use uuid::Uuid;
 
+use crate::admin::ChangeMode;
 use crate::caller::Topics;
 use crate::gateway::Gateway;
 
@@ -150,9 +151,8 @@ impl<'a> Topics<'a> {
             seed: id.as_u64_pair().0,
             tenant: caller.tenant(),
         });
-        let validate_only = false;
         self.for_operation(Operation::Alter)
-            .change(Resource::CLUSTER, command, validate_only)
+            .change(Resource::CLUSTER, command, ChangeMode::Apply)
             .await?;
 
         self.charge_partitions(deleted.topic.partitions);

@@ -8,7 +8,7 @@ use quorate_macros::boxed;
 use quorate_metadata::{AlterGroupSettings, Command, MetadataImage};
 use quorate_types::{ErrorCode, GroupId, RequestError};
 
-use crate::admin::{check_setting_names, invalid_config, propose_or_validate};
+use crate::admin::{ChangeMode, check_setting_names, invalid_config, propose_or_validate};
 use crate::caller::Groups;
 use crate::groups::queues::dead_letters::{dead_letter_topic, source_operation};
 
@@ -58,7 +58,7 @@ impl<'a> Groups<'a> {
     }
 
     /// Sets some settings of a group and resets others to their defaults, then waits briefly for this node's image to
-    /// show that. With `validate_only`, it only checks that the change would succeed.
+    /// show that. With [`ChangeMode::ValidateOnly`], it only checks that the change would succeed.
     ///
     /// # Errors
     /// `GROUP_AUTHORIZATION_FAILED` without the AlterConfigs permission on the group;
@@ -71,7 +71,7 @@ impl<'a> Groups<'a> {
         group: &GroupId,
         set: BTreeMap<String, String>,
         unset: Vec<String>,
-        validate_only: bool,
+        mode: ChangeMode,
     ) -> Result<(), RequestError> {
         let caller = self.caller;
         let operation = Operation::AlterConfigs;
@@ -98,8 +98,8 @@ impl<'a> Groups<'a> {
         self.check_dead_letters(&image, &alter, &config).await?;
 
         let command = Command::AlterGroupSettings(alter.clone());
-        propose_or_validate(caller, operation, resource, command, validate_only).await?;
-        if validate_only {
+        propose_or_validate(caller, operation, resource, command, mode).await?;
+        if mode == ChangeMode::ValidateOnly {
             return Ok(());
         }
 

@@ -12,7 +12,7 @@ use crate::refresh::RefreshPrompt;
 use crate::response::Body;
 use crate::session::Session;
 use crate::session::software::ClientSoftware;
-use crate::versions::APIS;
+use crate::versions::{APIS, ApiKey};
 use crate::writer::Writer;
 
 /// Kafka's `metadata.version` 4.3-IV0, which belongs to the release whose clients and tools we test with.
@@ -50,7 +50,7 @@ fn set_software(session: &mut Session, name: &str) {
 }
 
 fn encode(error: i16, version: i16) -> Body {
-    let mut out = Writer::new(version >= 3);
+    let mut out = Writer::new(ApiKey::ApiVersions.encoding(version));
     out.i16(error);
 
     out.count(Some(APIS.len()));

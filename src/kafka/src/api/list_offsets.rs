@@ -13,7 +13,7 @@ use crate::api::{
     duplicate_error, duplicates, isolation, leader_epoch, map_concurrently, topic_name, with_topics,
 };
 use crate::errors::{self, ApiFamily};
-use crate::reader::{Decoded, Reader};
+use crate::reader::{Decoded, Encoding, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::writer::Writer;
@@ -116,8 +116,7 @@ fn version_0_response(
     topics: &[(&str, Vec<RequestedOffset>)],
     mut results: impl Iterator<Item = Result<Option<FoundOffset>, RequestError>>,
 ) -> Body {
-    let flexible = false;
-    let mut out = Writer::new(flexible);
+    let mut out = Writer::new(Encoding::Classic);
     out.count(Some(topics.len()));
     for (name, partitions) in topics {
         out.string(name);

@@ -11,7 +11,7 @@ use kafka_protocol::messages::metadata_response::{
 };
 use kafka_protocol::messages::{BrokerId, MetadataResponse};
 use quorate_auth::Resource;
-use quorate_gateway::{METADATA_TOPIC, NewTopic, TopicKey};
+use quorate_gateway::{ChangeMode, METADATA_TOPIC, NewTopic, TopicKey};
 use quorate_metadata::{Broker, BrokerState, MetadataImage, Registration, Topic};
 use quorate_types::{
     Endpoint, ErrorCode, NodeId, PartitionId, RequestError, Timestamp, TopicId, TopicPartition,
@@ -224,8 +224,7 @@ async fn find(
         name: name.to_owned(),
         ..NewTopic::default()
     };
-    let validate_only = false;
-    match topics.create(creation, validate_only).await {
+    match topics.create(creation, ChangeMode::Apply).await {
         Ok(Some(topic)) => Ok(topic),
         // Another client has created the topic in the meantime.
         Err(error) if error.code == ErrorCode::TopicAlreadyExists => topics.find(key).await,

@@ -58,9 +58,9 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
     frames: &mut Frames<R>,
     version: i16,
 ) -> Result<ProduceRequest, ReadError> {
-    let flexible = ApiKey::Produce.is_flexible(version);
+    let encoding = ApiKey::Produce.encoding(version);
     let transactional_id = match version {
-        BATCHES_FROM.. => frames.nullable_string(flexible).await?,
+        BATCHES_FROM.. => frames.nullable_string(encoding).await?,
         _ => None,
     };
     let mut request = ProduceRequest {
@@ -70,24 +70,24 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
         topics: Vec::new(),
     };
 
-    for _ in 0..frames.items(flexible).await? {
+    for _ in 0..frames.items(encoding).await? {
         let (name, id) = match version {
             13.. => (String::new(), Some(frames.topic_id().await?)),
             _ => (
-                frames.nullable_string(flexible).await?.unwrap_or_default(),
+                frames.nullable_string(encoding).await?.unwrap_or_default(),
                 None,
             ),
         };
 
         let mut partitions = Vec::new();
-        for _ in 0..frames.items(flexible).await? {
+        for _ in 0..frames.items(encoding).await? {
             let number = frames.i32().await?;
-            let size = frames.count(flexible).await?.unwrap_or(0);
+            let size = frames.count(encoding).await?.unwrap_or(0);
             let records = frames.take(size).await?.freeze();
-            frames.tags(flexible).await?;
+            frames.tags(encoding).await?;
             partitions.push((number, records));
         }
-        frames.tags(flexible).await?;
+        frames.tags(encoding).await?;
         request.topics.push(TopicRecords {
             name,
             id,
@@ -95,7 +95,7 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(
         });
     }
 
-    frames.tags(flexible).await?;
+    frames.tags(encoding).await?;
     // Like Kafka, ignore any bytes after the last field.
     frames.take(frames.remaining()).await?;
     Ok(request)
@@ -457,8 +457,8 @@ impl PendingResponse {
 
     fn encode(&self, results: Vec<PartitionResult>) -> Body {
         let version = self.version;
-        let flexible = ApiKey::Produce.is_flexible(version);
-        let mut out = Writer::new(flexible);
+        let encoding = ApiKey::Produce.encoding(version);
+        let mut out = Writer::new(encoding);
         let mut leaders: Vec<NodeId> = Vec::new();
         let mut messages_left = MAX_RECORD_MESSAGES;
         let mut remaining = results.into_iter();

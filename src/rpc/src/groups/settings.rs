@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use prost::Message;
 use quorate_config::GroupSetting;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, ChangeMode};
 use quorate_proto::v1;
 use quorate_wire::{ErrorInfo, group_id_from_proto};
 
@@ -42,10 +42,9 @@ pub(super) async fn alter(
 ) -> Result<v1::GroupSettings, ErrorInfo> {
     let id = group_id_from_proto(&request.group)?;
     let set = request.set.into_iter().collect();
-    let validate_only = false;
     let groups = caller.groups();
     groups
-        .alter_settings(&id, set, request.unset, validate_only)
+        .alter_settings(&id, set, request.unset, ChangeMode::Apply)
         .await?;
 
     Ok(v1::GroupSettings {

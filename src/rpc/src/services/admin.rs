@@ -1,7 +1,7 @@
 //! The `Admin` service: creates, alters, deletes and describes topics.
 
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, Deletion, NewTopic, RestorableTopic, TopicKey};
+use quorate_gateway::{Caller, ChangeMode, Deletion, NewTopic, RestorableTopic, TopicKey};
 use quorate_macros::boxed_methods;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin;
@@ -39,8 +39,7 @@ impl GrpcServices {
             ..NewTopic::default()
         };
 
-        let validate_only = false;
-        let topic = caller.topics().create(new, validate_only).await?;
+        let topic = caller.topics().create(new, ChangeMode::Apply).await?;
         let description = topic.map(|topic| describe::topic(caller, &caller.metadata(), &topic));
         Ok(description.unwrap_or_default())
     }
@@ -139,10 +138,9 @@ impl Admin for GrpcServices {
         let caller = caller_of(&request)?;
         let v1::AlterTopicRequest { name, set, unset } = request.into_inner();
         let values = set.into_iter().collect();
-        let validate_only = false;
         let result = caller
             .topics()
-            .alter(&name, values, unset, validate_only)
+            .alter(&name, values, unset, ChangeMode::Apply)
             .await;
         let topic = describe::topic(&caller, &caller.metadata(), &result.map_err(into_status)?);
         Ok(Response::new(v1::AlterTopicResponse { topic: Some(topic) }))
@@ -177,8 +175,7 @@ impl Admin for GrpcServices {
         let caller = caller_of(&request)?;
         let v1::AddPartitionsRequest { name, partitions } = request.into_inner();
         let topics = caller.topics();
-        let validate_only = false;
-        let addition = topics.add_partitions(&name, partitions, Vec::new(), validate_only);
+        let addition = topics.add_partitions(&name, partitions, Vec::new(), ChangeMode::Apply);
         let topic = addition.await.map_err(into_status)?;
         // Read the image only now, because an earlier one would lack the new partitions.
         let topic = describe::topic(&caller, &caller.metadata(), &topic);

@@ -3,7 +3,7 @@
 //! A broker's *mark* is its decommissioning state: whether it stays, is drained, or is drained and then removed.
 
 use quorate_config::Throttle;
-use quorate_gateway::{ReassignOptions, Reassigned, Target};
+use quorate_gateway::{ChangeMode, ReassignOptions, Reassigned, Target};
 use quorate_insight::{Drain, MoveProgress};
 use quorate_macros::boxed_methods;
 use quorate_metadata::{BrokerMark, MetadataImage, ReplicaChange};
@@ -131,7 +131,11 @@ impl Replicas for GrpcServices {
         let request = request.get_ref();
         let result = caller
             .replicas()
-            .set_factor(&request.topic, request.replication_factor, request.dry_run)
+            .set_factor(
+                &request.topic,
+                request.replication_factor,
+                ChangeMode::from_dry_run(request.dry_run),
+            )
             .await;
         let outcomes = result.map_err(into_status)?.into_iter();
         let results = outcomes
@@ -195,7 +199,7 @@ impl Replicas for GrpcServices {
         let node = NodeId::new(request.node_id);
         caller
             .replicas()
-            .mark(node, mark, request.dry_run)
+            .mark(node, mark, ChangeMode::from_dry_run(request.dry_run))
             .await
             .map_err(into_status)?;
 
@@ -280,10 +284,9 @@ impl Replicas for GrpcServices {
         let request = request.into_inner();
         if !request.set.is_empty() || !request.unset.is_empty() {
             let set = request.set.into_iter().collect();
-            let dry_run = false;
             caller
                 .replicas()
-                .alter_settings(set, request.unset, dry_run)
+                .alter_settings(set, request.unset, ChangeMode::Apply)
                 .await
                 .map_err(into_status)?;
         }

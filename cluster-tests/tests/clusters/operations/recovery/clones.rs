@@ -1,5 +1,6 @@
 //! Two clusters with the same ID that share an object store (TS-29, TS-31). `.ci/store` repeats these tests with a bucket.
 
+use quorate_auth::Mode;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -16,8 +17,7 @@ use super::{create_topic, read_numbers, wait_for_isr, write_numbers};
 const SAME_ID: &str = "Another cluster with the same ID has used the object store";
 
 async fn prepare_node(store: &TestStore) -> Machines {
-    let is_secure = false;
-    let mut machines = Machines::prepare(1, &[1], is_secure).await;
+    let mut machines = Machines::prepare(1, &[1], Mode::Off).await;
     machines.use_store(store);
     machines
 }

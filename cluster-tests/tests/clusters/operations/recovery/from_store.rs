@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use cluster_tests::eventually;
 use cluster_tests::store::TestStore;
+use quorate_auth::Mode;
 use quorate_client::{Client, OffsetToCommit};
 use quorate_proto::v1::list_offsets_request::{LatestRemote, Position};
 use quorate_types::{Offset, PartitionId};
@@ -154,8 +155,7 @@ async fn check_that_wrong_ids_list_the_cluster(machines: &Machines, flags: &str,
 #[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn a_secured_cluster_without_any_disk_comes_back_with_records_users_and_offsets() {
     let store = TestStore::from_env();
-    let is_secure = true;
-    let mut machines = Machines::prepare(3, &[1, 2, 3], is_secure).await;
+    let mut machines = Machines::prepare(3, &[1, 2, 3], Mode::On).await;
     machines.use_store(&store);
     machines.start_nodes(&[1, 2, 3]).await;
     let old_id = machines.cluster_id(1).await;
@@ -252,8 +252,7 @@ async fn a_secured_cluster_without_any_disk_comes_back_with_records_users_and_of
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
     let store = TestStore::from_env();
-    let is_secure = false;
-    let mut original = Machines::prepare(2, &[1], is_secure).await;
+    let mut original = Machines::prepare(2, &[1], Mode::Off).await;
     original.use_store(&store);
     original.start_nodes(&[1, 2]).await;
     let original_id = original.cluster_id(1).await;
@@ -266,7 +265,7 @@ async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
     let objects = objects_of_cluster(&store, &original_id).await;
 
     // One node of the copy has the ID of a running node, and the other has a new one.
-    let mut copy = Machines::prepare(3, &[3], is_secure).await;
+    let mut copy = Machines::prepare(3, &[3], Mode::Off).await;
     copy.use_store(&store);
     let restore = format!(
         "--store {} --new-quorum --from-store {original_id} --nodes 2,3",
@@ -325,8 +324,7 @@ async fn a_copy_beside_the_running_original_changes_none_of_its_objects() {
 #[ignore = "slow: waits 25 s for a claim to the store to expire"]
 async fn the_store_fills_in_for_lost_replicas_and_for_outdated_metadata() {
     let store = TestStore::from_env();
-    let is_secure = false;
-    let mut machines = Machines::prepare(2, &[1], is_secure).await;
+    let mut machines = Machines::prepare(2, &[1], Mode::Off).await;
     machines.use_store(&store);
     machines.start_nodes(&[1, 2]).await;
     let client = machines.client(&[1]);
@@ -442,8 +440,7 @@ async fn wait_for_overdue_upload(client: &Client) {
 async fn a_cluster_that_is_started_from_a_cold_backup_leaves_the_store_alone_until_it_is_recovered()
 {
     let store = TestStore::from_env();
-    let is_secure = false;
-    let mut machines = Machines::prepare(1, &[1], is_secure).await;
+    let mut machines = Machines::prepare(1, &[1], Mode::Off).await;
     machines.use_store(&store);
     machines.start_nodes(&[1]).await;
     create_orders(&machines, 1).await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use cluster_tests::store::TestStore;
 use cluster_tests::{MachineLock, eventually};
 use quorate::{NodePlan, controllers};
+use quorate_auth::Mode;
 use quorate_client::{Client, ClientOptions, Credentials};
 use quorate_proto::v1;
 use quorate_types::Endpoint;
@@ -41,7 +42,7 @@ impl Printed {
 pub struct Machines {
     processes: BTreeMap<u32, Child>,
     plans: Vec<NodePlan>,
-    is_secure: bool,
+    security: Mode,
     /// The flag that gives the servers their object store, if they have one.
     store_flag: String,
     root: TempDir,
@@ -65,30 +66,28 @@ impl Drop for Machines {
 impl Machines {
     /// Starts nodes 1 to `nodes`, of which the first `voters` vote, and waits until all are active.
     pub async fn start(nodes: u32, voters: usize) -> Self {
-        let is_secure = false;
-        Self::start_with(nodes, voters, is_secure).await
+        Self::start_with(nodes, voters, Mode::Off).await
     }
 
     /// Like [`Self::start`], with certificates, which turns security on.
     pub async fn start_secure(nodes: u32, voters: usize) -> Self {
-        let is_secure = true;
-        Self::start_with(nodes, voters, is_secure).await
+        Self::start_with(nodes, voters, Mode::On).await
     }
 
-    async fn start_with(nodes: u32, voters: usize, is_secure: bool) -> Self {
+    async fn start_with(nodes: u32, voters: usize, security: Mode) -> Self {
         let all: Vec<u32> = (1..=nodes).collect();
-        let mut machines = Self::prepare(nodes, &all[..voters], is_secure).await;
+        let mut machines = Self::prepare(nodes, &all[..voters], security).await;
         machines.start_nodes(&all).await;
         machines
     }
 
     /// Writes the files of nodes 1 to `nodes`, and starts none of them.
-    pub async fn prepare(nodes: u32, voters: &[u32], is_secure: bool) -> Self {
+    pub async fn prepare(nodes: u32, voters: &[u32], security: Mode) -> Self {
         let machines = Self {
             _machine_lock: MachineLock::shared(),
             processes: BTreeMap::new(),
             plans: NodePlan::on_free_ports(nodes).unwrap(),
-            is_secure,
+            security,
             store_flag: String::new(),
             root: TempDir::new().unwrap(),
         };
@@ -108,7 +107,7 @@ impl Machines {
                 plan.client,
                 plan.internal,
             );
-            if is_secure {
+            if security == Mode::On {
                 let create = format!("cert create certs --node {host} --admin root");
                 run(machines.command(&create)).await.success();
                 config.push_str(&format!("tls-dir = 'certs/{host}'\n"));
@@ -202,7 +201,7 @@ impl Machines {
     pub async fn quorate(&self, node: u32, arguments: &str) -> Printed {
         let mut command = self.command(arguments);
         command.args(["--bootstrap", &self.plan(node).client.to_string()]);
-        if self.is_secure {
+        if self.security == Mode::On {
             command.args(["--tls-dir", "certs/root"]);
         }
         run(command).await
@@ -210,7 +209,7 @@ impl Machines {
 
     /// A new client of an administrator that starts with these nodes.
     pub fn client(&self, nodes: &[u32]) -> Client {
-        let credentials = if self.is_secure {
+        let credentials = if self.security == Mode::On {
             Credentials::from_folder(&self.path("certs/root")).unwrap()
         } else {
             Credentials::default()

@@ -9,7 +9,7 @@ use kafka_protocol::messages::{AlterConfigsResponse, IncrementalAlterConfigsResp
 use kafka_protocol::protocol::StrBytes;
 use quorate_auth::Operation;
 use quorate_config::{GroupSetting, Throttle, TopicDefaults, TopicSetting, list_items};
-use quorate_gateway::TopicKey;
+use quorate_gateway::{ChangeMode, TopicKey};
 use quorate_types::{ErrorCode, NodeId, RequestError};
 
 use crate::api::admin::describe_configs::{BROKER, GROUP, TOPIC, group_of, resource_of};
@@ -67,10 +67,10 @@ pub(crate) async fn handle_incremental(
             replaces_all: false,
         })
     })?;
-    let validate_only = request.bool()?;
+    let mode = ChangeMode::from_dry_run(request.bool()?);
     request.tags()?;
 
-    let outcomes = alter_all(session, &alterations, validate_only).await;
+    let outcomes = alter_all(session, &alterations, mode).await;
     let results = alterations.iter().zip(outcomes);
     let results = results.map(|(alteration, (code, message))| {
         AlterConfigsResourceResponse::default()
@@ -105,10 +105,10 @@ pub(crate) async fn handle_legacy(
             replaces_all: true,
         })
     })?;
-    let validate_only = request.bool()?;
+    let mode = ChangeMode::from_dry_run(request.bool()?);
     request.tags()?;
 
-    let outcomes = alter_all(session, &alterations, validate_only).await;
+    let outcomes = alter_all(session, &alterations, mode).await;
     let results = alterations.iter().zip(outcomes);
     let results = results.map(|(alteration, (code, message))| {
         LegacyResourceResponse::default()
@@ -125,7 +125,7 @@ pub(crate) async fn handle_legacy(
 async fn alter_all(
     session: &Session,
     alterations: &[Alteration<'_>],
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Vec<(i16, Option<StrBytes>)> {
     // List operations and full replacements are based on the current settings, so wait until this node's metadata is
     // up to date.
@@ -142,7 +142,7 @@ async fn alter_all(
         let result = if repeated.contains(&(alteration.kind, alteration.name)) {
             Err(duplicate_error())
         } else {
-            alter(session, alteration, validate_only).await
+            alter(session, alteration, mode).await
         };
         outcomes.push(outcome(messages.limit(result)));
     }
@@ -152,7 +152,7 @@ async fn alter_all(
 async fn alter(
     session: &Session,
     alteration: &Alteration<'_>,
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Result<(), RequestError> {
     let resource = resource_of(alteration.kind, alteration.name);
     let caller = &session.caller;
@@ -176,9 +176,9 @@ async fn alter(
     }
 
     match alteration.kind {
-        TOPIC => alter_topic(session, alteration, validate_only).await,
-        GROUP => alter_group(session, alteration, validate_only).await,
-        BROKER => alter_broker(session, alteration, validate_only).await,
+        TOPIC => alter_topic(session, alteration, mode).await,
+        GROUP => alter_group(session, alteration, mode).await,
+        BROKER => alter_broker(session, alteration, mode).await,
         other => Err(invalid_request(format!(
             "resources of type {other} have no settings in Quorate"
         ))),
@@ -188,7 +188,7 @@ async fn alter(
 async fn alter_topic(
     session: &Session,
     alteration: &Alteration<'_>,
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Result<(), RequestError> {
     let topics = session
         .caller
@@ -227,7 +227,7 @@ async fn alter_topic(
         return Ok(());
     }
     let unset = unset.into_iter().collect();
-    let change = topics.alter(alteration.name, set, unset, validate_only);
+    let change = topics.alter(alteration.name, set, unset, mode);
     change.await.map(|_topic| ()).map_err(unknown_topic_error)
 }
 
@@ -258,7 +258,7 @@ fn altered_list(
 async fn alter_group(
     session: &Session,
     alteration: &Alteration<'_>,
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Result<(), RequestError> {
     let group = group_of(alteration.name)?;
 
@@ -289,9 +289,7 @@ async fn alter_group(
     }
     let unset = unset.into_iter().collect();
     let groups = session.caller.groups();
-    groups
-        .alter_settings(&group, set, unset, validate_only)
-        .await
+    groups.alter_settings(&group, set, unset, mode).await
 }
 
 /// Changes the throttles of a broker or, if the name is empty, the cluster-wide throttles and the defaults for topics.
@@ -299,7 +297,7 @@ async fn alter_group(
 async fn alter_broker(
     session: &Session,
     alteration: &Alteration<'_>,
-    validate_only: bool,
+    mode: ChangeMode,
 ) -> Result<(), RequestError> {
     let broker = match alteration.name {
         "" => None,
@@ -375,7 +373,7 @@ async fn alter_broker(
         return Ok(());
     }
     let replicas = session.caller.replicas();
-    let change = replicas.alter_settings(set, unset.into_iter().collect(), validate_only);
+    let change = replicas.alter_settings(set, unset.into_iter().collect(), mode);
     change.await.map_err(|error| match error.code {
         // Kafka returns INVALID_REQUEST both for an invalid value and for an unknown broker.
         ErrorCode::InvalidConfig => invalid_request(error.message),

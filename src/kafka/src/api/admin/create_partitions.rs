@@ -2,6 +2,7 @@
 
 use kafka_protocol::messages::CreatePartitionsResponse;
 use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
+use quorate_gateway::ChangeMode;
 use quorate_types::{ErrorCode, RequestError};
 
 use crate::api::{
@@ -24,7 +25,7 @@ pub(crate) async fn handle(
         Ok((name, count, assignments))
     })?;
     let _timeout = request.i32()?;
-    let validate_only = request.bool()?;
+    let mode = ChangeMode::from_dry_run(request.bool()?);
     request.tags()?;
 
     let repeated = duplicates(topics.iter().map(|(name, ..)| *name));
@@ -45,7 +46,7 @@ pub(crate) async fn handle(
         let outcome = match replicas {
             Ok(replicas) => {
                 let topics = session.caller.topics();
-                let outcome = topics.add_partitions(name, count, replicas, validate_only);
+                let outcome = topics.add_partitions(name, count, replicas, mode);
                 outcome.await.map_err(unknown_topic_error)
             }
             Err(error) => Err(error),

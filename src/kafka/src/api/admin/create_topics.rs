@@ -7,7 +7,7 @@ use kafka_protocol::messages::create_topics_response::{
     CreatableTopicConfigs, CreatableTopicResult,
 };
 use quorate_auth::{Operation, Resource};
-use quorate_gateway::NewTopic;
+use quorate_gateway::{ChangeMode, NewTopic};
 use quorate_types::{ErrorCode, RequestError, TopicId};
 use tokio::time::timeout;
 
@@ -96,9 +96,9 @@ pub(crate) async fn handle(
 ) -> Decoded<Body> {
     let topics = request.structs(decode_topic)?;
     let timeout_ms = u32::try_from(request.i32()?).unwrap_or(0);
-    let validate_only = match version {
-        0 => false,
-        _ => request.bool()?,
+    let mode = match version {
+        0 => ChangeMode::Apply,
+        _ => ChangeMode::from_dry_run(request.bool()?),
     };
     request.tags()?;
 
@@ -118,7 +118,7 @@ pub(crate) async fn handle(
         if repeated.contains(topic.new.name.as_str()) {
             return Err(duplicate_error());
         }
-        create(session, topic, validate_only, time_limit).await
+        create(session, topic, mode, time_limit).await
     });
 
     let outcomes = topics.iter().zip(creations.await);
@@ -142,7 +142,7 @@ pub(crate) async fn handle(
 /// Builds and encodes the results one at a time, because a topic's settings take several times more memory as structs
 /// than in encoded form (SEC-34).
 fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicResult>) -> Body {
-    let mut out = Writer::new(ApiKey::CreateTopics.is_flexible(version));
+    let mut out = Writer::new(ApiKey::CreateTopics.encoding(version));
     if version >= 2 {
         // The throttle time.
         out.i32(0);
@@ -169,7 +169,7 @@ fn respond(version: i16, results: impl ExactSizeIterator<Item = CreatableTopicRe
 async fn create(
     session: &Session,
     requested: &RequestedTopic,
-    validate_only: bool,
+    mode: ChangeMode,
     time_limit: Duration,
 ) -> Result<(Option<TopicId>, NewTopic), RequestError> {
     let mut new = requested.new.clone();
@@ -180,14 +180,13 @@ async fn create(
     let topics = session.caller.topics();
     if let Some(setting) = &requested.null_setting {
         // A missing permission and an existing topic are reported first, as in Kafka.
-        let validate_only = true;
-        topics.create(new, validate_only).await?;
+        topics.create(new, ChangeMode::ValidateOnly).await?;
         let why =
             format!("the value of {setting:.255} is null; omit the setting to get its default");
         return Err(RequestError::new(ErrorCode::InvalidConfig, why));
     }
 
-    let result = timeout(time_limit, topics.create(new.clone(), validate_only)).await;
+    let result = timeout(time_limit, topics.create(new.clone(), mode)).await;
     let topic = result.unwrap_or_else(|_late| {
         let why = "the topic may still be created; check whether it exists before you try again";
         Err(RequestError::new(ErrorCode::RequestTimedOut, why))

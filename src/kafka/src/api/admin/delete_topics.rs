@@ -10,7 +10,7 @@ use crate::api::{
     duplicate_error, duplicates, map_concurrently, text, topic_name, unknown_topic_error, uuid,
 };
 use crate::errors::{self, ApiFamily};
-use crate::reader::{Decoded, Reader};
+use crate::reader::{Decoded, Encoding, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::writer::Writer;
@@ -55,8 +55,7 @@ pub(crate) async fn handle(
     }
 
     if version == 0 {
-        let flexible = false;
-        let mut out = Writer::new(flexible);
+        let mut out = Writer::new(Encoding::Classic);
         out.count(Some(results.len()));
         for result in &results {
             out.string(result.name.as_ref().map_or("", |name| name.as_str()));

@@ -10,7 +10,7 @@ use quorate_auth::{Operation, Resource};
 
 use crate::api::{PartitionFilter, outcome, text, topic_name};
 use crate::errors::NONE;
-use crate::reader::{Decoded, Reader};
+use crate::reader::{Decoded, Encoding, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::writer::Writer;
@@ -90,8 +90,7 @@ pub(crate) async fn handle(
 
 /// Encodes version 5, which the library lacks.
 fn version_5_response(directory: &DescribeLogDirsResult, is_cordoned: bool) -> Body {
-    let flexible = true;
-    let mut out = Writer::new(flexible);
+    let mut out = Writer::new(Encoding::Flexible);
     // The throttle time.
     out.i32(0);
     out.i16(NONE);

@@ -77,7 +77,7 @@ impl Visit {
 
 /// The response to an incremental fetch that does not continue a session. The client then sends a full fetch.
 pub(super) fn session_error(version: i16, error: ResponseError) -> Writer {
-    let mut out = Writer::new(ApiKey::Fetch.is_flexible(version));
+    let mut out = Writer::new(ApiKey::Fetch.encoding(version));
     out.i32(0); // The throttle time.
     out.i16(error.code());
     out.i32(NO_SESSION);
@@ -146,7 +146,7 @@ impl FetchResponse<'_> {
     }
 
     fn begin(&self, topics: usize) -> Writer {
-        let mut out = Writer::new(ApiKey::Fetch.is_flexible(self.version));
+        let mut out = Writer::new(ApiKey::Fetch.encoding(self.version));
         if self.version >= 1 {
             out.i32(throttle_time(self.caller, QuotaKind::ConsumerByteRate));
         }

@@ -21,6 +21,7 @@ use crate::response::Body;
 use crate::session::Session;
 use crate::session::shares::{CLOSE_EPOCH, OPEN_EPOCH, ShareFetchState, ShareKey, ShareSession};
 use crate::session::software::ClientSoftware;
+use crate::versions::ApiKey;
 
 /// The value of `ShareAcquireMode` for `share.acquire.mode=record_limit` (KIP-1206).
 const RECORD_LIMIT_MODE: i8 = 1;
@@ -127,9 +128,8 @@ pub(crate) async fn fetch(
         Ok((response, deliveries)) => (response, deliveries.memory),
         Err(error) => (ShareResponse::failed(error), None),
     };
-    let is_fetch = true;
     Ok(Body::new(
-        response.encode(session, version, is_fetch),
+        response.encode(session, version, ApiKey::ShareFetch),
         memory,
     ))
 }
@@ -150,15 +150,17 @@ pub(crate) async fn acknowledge(
 
     let result = respond_to_acknowledge(session, &request).await;
     let response = result.unwrap_or_else(ShareResponse::failed);
-    let is_fetch = false;
-    Ok(Body::new(response.encode(session, version, is_fetch), None))
+    Ok(Body::new(
+        response.encode(session, version, ApiKey::ShareAcknowledge),
+        None,
+    ))
 }
 
-/// Checks the request's session epoch and advances it. With [`OPEN_EPOCH`], opens a session if `may_open`.
+/// Checks the request's session epoch and advances it. With [`OPEN_EPOCH`], a ShareFetch request opens a session.
 async fn continue_session(
     session: &Session,
     request: &ShareRequest<'_>,
-    may_open: bool,
+    api: ApiKey,
 ) -> Result<Arc<ShareSession>, RequestError> {
     let invalid = |message: String| RequestError::new(ErrorCode::InvalidRequest, message);
     let name = request
@@ -177,7 +179,7 @@ async fn continue_session(
     if request.epoch != OPEN_EPOCH {
         return sessions.lock().advance(&key, request.epoch);
     }
-    if !may_open {
+    if api != ApiKey::ShareFetch {
         let message = "only a ShareFetch request can open a share session";
         return Err(RequestError::new(
             ErrorCode::InvalidShareSessionEpoch,
@@ -258,8 +260,7 @@ async fn respond_to_acknowledge(
     session: &Session,
     request: &ShareRequest<'_>,
 ) -> Result<ShareResponse, RequestError> {
-    let may_open = false;
-    let share = continue_session(session, request, may_open).await?;
+    let share = continue_session(session, request, ApiKey::ShareAcknowledge).await?;
     let response = begin_acknowledgments(session, &share, request).await;
     // If the request closes the session, its remaining locks are part of the same update.
     drop(share);
@@ -371,8 +372,7 @@ async fn respond_to_fetch(
     }
 
     let started_at = Instant::now();
-    let may_open = true;
-    let share = continue_session(session, request, may_open).await?;
+    let share = continue_session(session, request, ApiKey::ShareFetch).await?;
     let sessions = &session.shared.share_sessions;
     let connection = session.connection.number();
     let interruption = sessions

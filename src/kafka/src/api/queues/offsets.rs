@@ -25,7 +25,7 @@ use crate::api::{
     requested_partitions, text, topic_name, uuid,
 };
 use crate::errors::{self, ApiFamily, NONE};
-use crate::reader::{Decoded, Reader};
+use crate::reader::{Decoded, Encoding, Reader};
 use crate::response::Body;
 use crate::session::Session;
 use crate::writer::Writer;
@@ -81,8 +81,7 @@ pub(crate) async fn describe(
     })
     .await;
 
-    let flexible = true;
-    let mut out = Writer::new(flexible);
+    let mut out = Writer::new(Encoding::Flexible);
     let throttle_time_ms = 0;
     out.i32(throttle_time_ms);
     out.count(Some(groups.len()));

@@ -10,7 +10,9 @@ use quorate_types::{ErrorCode, NodeId, RequestError, TopicPartition};
 
 use crate::api::queues::acknowledgments::{RequestedPartition, partition_id};
 use crate::errors::{self, ApiFamily, NONE};
+use crate::reader::Encoding;
 use crate::session::{Session, node_number};
+use crate::versions::ApiKey;
 use crate::writer::Writer;
 
 /// The part of a response for one partition.
@@ -52,10 +54,10 @@ impl ShareResponse {
         self.partitions.entry(requested).or_default()
     }
 
-    /// Encodes a ShareFetch response if `is_fetch`, and otherwise a ShareAcknowledge response.
-    pub(super) fn encode(self, session: &Session, version: i16, is_fetch: bool) -> Writer {
-        let flexible = true;
-        let mut out = Writer::new(flexible);
+    /// Encodes the response of ShareFetch or ShareAcknowledge.
+    pub(super) fn encode(self, session: &Session, version: i16, api: ApiKey) -> Writer {
+        let is_fetch = api == ApiKey::ShareFetch;
+        let mut out = Writer::new(Encoding::Flexible);
         let throttle_time_ms = 0;
         out.i32(throttle_time_ms);
         write_error(&mut out, self.error);

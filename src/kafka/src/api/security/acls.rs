@@ -13,6 +13,7 @@ use quorate_auth::{
     Acl, Acls, LoginMethod, Mode, Operation, Pattern, Permission, Resource, ResourceType,
     SecurityChange,
 };
+use quorate_gateway::ChangeMode;
 use quorate_types::{ErrorCode, RequestError};
 
 use crate::api::{MessageBudget, outcome, text};
@@ -216,11 +217,10 @@ pub(crate) async fn create(
             authorization.clone().and(fields.to_acl())?,
         )])
     };
-    let validate_only = false;
     let outcomes = session
         .alter_security(
             MessageBudget::collect(creations.iter().map(change)),
-            validate_only,
+            ChangeMode::Apply,
         )
         .await;
 
@@ -263,9 +263,8 @@ pub(crate) async fn delete(
                     .collect()
             })
     });
-    let validate_only = false;
     let outcomes = session
-        .alter_security(MessageBudget::collect(removals), validate_only)
+        .alter_security(MessageBudget::collect(removals), ChangeMode::Apply)
         .await;
 
     let results = acls_by_filter.iter().zip(outcomes).map(|(acls, removal)| {

@@ -6,6 +6,7 @@ use kafka_protocol::messages::alter_client_quotas_response as altered;
 use kafka_protocol::messages::describe_client_quotas_response::{EntityData, EntryData, ValueData};
 use kafka_protocol::messages::{AlterClientQuotasResponse, DescribeClientQuotasResponse};
 use quorate_auth::{Operation, QuotaEntity, QuotaKind, QuotaName, Rate, Resource, SecurityChange};
+use quorate_gateway::ChangeMode;
 use quorate_types::{ErrorCode, RequestError};
 
 use crate::api::{MessageBudget, outcome, text};
@@ -207,7 +208,7 @@ pub(crate) async fn alter(
         })?;
         Ok((names, values))
     })?;
-    let validate_only = request.bool()?;
+    let mode = ChangeMode::from_dry_run(request.bool()?);
     request.tags()?;
 
     let authorization = session
@@ -219,7 +220,7 @@ pub(crate) async fn alter(
         parse_changes(&parse_entity(names)?, values)
     });
     let outcomes = session
-        .alter_security(MessageBudget::collect(groups), validate_only)
+        .alter_security(MessageBudget::collect(groups), mode)
         .await;
 
     let results = entries.iter().zip(outcomes.into_iter().map(outcome)).map(

@@ -12,6 +12,7 @@ use kafka_protocol::messages::{
 use quorate_auth::{
     Operation, Principal, Resource, ScramKeys, ScramMechanism, Secret, SecurityChange, UserChange,
 };
+use quorate_gateway::ChangeMode;
 use quorate_types::{ErrorCode, RequestError};
 
 use crate::api::{MessageBudget, outcome, text};
@@ -143,9 +144,8 @@ pub(crate) async fn alter(
             .map(|change| SecurityChange::User(user.clone(), change))
             .collect())
     });
-    let validate_only = false;
     let outcomes = session
-        .alter_security(MessageBudget::collect(groups), validate_only)
+        .alter_security(MessageBudget::collect(groups), ChangeMode::Apply)
         .await;
 
     let results =
