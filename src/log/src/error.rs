@@ -86,3 +86,34 @@ pub enum ReadError {
     #[error("offset {0} is not in the log")]
     NotInLog(Offset),
 }
+
+/// Why a segment could not be repaired (R13).
+#[derive(Debug, thiserror::Error)]
+pub enum RepairError {
+    /// This replica's disk failed.
+    #[error(transparent)]
+    Log(#[from] LogError),
+    /// No other replica has provided the records.
+    #[error("no other replica has offset {offset}: {reason}")]
+    NoSource {
+        /// The first offset that is needed.
+        offset: Offset,
+        /// What happened to each request.
+        reason: String,
+    },
+    /// The copied bytes are not valid batches.
+    #[error(transparent)]
+    InvalidBatch(#[from] BatchError),
+    /// The copied batch at this offset has other bounds or another leader epoch than this log expects.
+    #[error("the other replica has a different batch at offset {0}")]
+    DifferentBatch(Offset),
+    /// The other replica's log ends at this offset.
+    #[error("the other replica has no records from offset {0} on")]
+    MissingRecords(Offset),
+    /// Mixing the records of the two logs could lose a key or bring back a deleted one (R20).
+    #[error("the two replicas have been compacted to different points")]
+    CompactedDifferently,
+    /// The node is shutting down.
+    #[error("the node is shutting down")]
+    Stopped,
+}

@@ -35,7 +35,7 @@ pub use directory::space::{DiskFull, DiskSpace, Space, SpaceState};
 pub use directory::state::{DirectoryState, FoundPartition, topic_in_path};
 pub use directory::stopped::StoppedDirectory;
 pub use directory::{DataDirectory, Disk};
-pub use error::{LogError, ReadError};
+pub use error::{LogError, ReadError, RepairError};
 pub use fs::os::{OsDir, OsFile, SlowDir, SlowFile};
 pub use fs::{Dir, DirFile, Entry, OpenMode};
 pub use inspect::finding::{Finding, Findings, Severity};

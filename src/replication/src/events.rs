@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_log::{
     CompactionTicket, Damage, Dir, FileWork, FlushDone, FlushTicket, LogError, LogReader, LogSlice,
-    LogStart, ReadError, RepairTicket, Repaired,
+    LogStart, ReadError, RepairError, RepairTicket, Repaired,
 };
 use quorate_metadata::{Command, MetadataImage, Transactions};
 use quorate_record::Batch;
@@ -357,7 +357,7 @@ pub enum Event {
         /// See [`RepairTicket::log`].
         log: u64,
         /// What was copied, or why the repair failed.
-        result: Result<Repaired, String>,
+        result: Result<Repaired, RepairError>,
     },
     /// A new image has changed a producer that was named in [`Action::WatchProducer`].
     ProducerChanged(ProducerId),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_log::{
     CompactionTicket, Copied, Damage, FileWork, FlushDone, LogOptions, OffsetMap, OsDir,
-    PartitionLog, RecoveryContext,
+    PartitionLog, RecoveryContext, RepairError,
 };
 use quorate_metadata::{
     AlterTopic, Command, CreateTopic, DataLoss, Envelope, LogId, MetadataImage, Origin, Outcome,
@@ -497,7 +497,7 @@ impl Cluster {
     }
 
     /// Reads for a repair from the first replica that has the records.
-    fn copy(&self, sources: &[NodeId], range: Range<Offset>) -> Result<Copied, String> {
+    fn copy(&self, sources: &[NodeId], range: Range<Offset>) -> Result<Copied, RepairError> {
         let mut result = Err("no replica".to_owned());
         for source in sources {
             let state = self.nodes.get(source);
@@ -514,7 +514,10 @@ impl Cluster {
                 break;
             }
         }
-        result
+        result.map_err(|reason| RepairError::NoSource {
+            offset: range.start,
+            reason,
+        })
     }
 
     fn is_apart(&self, one: NodeId, other: NodeId) -> bool {

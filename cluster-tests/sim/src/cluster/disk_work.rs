@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate_log::{
-    Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairTicket,
+    Compacted, CompactionTicket, Copied, Damage, LogReader, OffsetMap, RepairError, RepairTicket,
 };
 use quorate_replication::{DiskJob, DiskJobDone, Event, Input, Shell};
 use quorate_types::{NodeId, Offset, TopicPartition};
@@ -176,7 +176,10 @@ impl World {
         let result = ticket.run(|range| {
             let mut sources = sources.iter();
             let copied = sources.find_map(|source| self.copy(node, *source, id, &range));
-            copied.ok_or_else(|| format!("no replica has offset {}", range.start))
+            copied.ok_or_else(|| RepairError::NoSource {
+                offset: range.start,
+                reason: "none is reachable and has it".to_owned(),
+            })
         });
         note!(
             self,

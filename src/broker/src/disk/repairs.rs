@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use metrics::counter;
-use quorate_log::{Copied, RepairTicket, Repaired};
+use quorate_log::{Copied, RepairError, RepairTicket, Repaired};
 use quorate_metadata::DiskReport;
 use quorate_quorum::QuorumHandle;
 use quorate_types::{NodeId, Offset, TopicPartition};
@@ -40,10 +40,10 @@ impl Repairer {
         ticket: RepairTicket<Disk>,
         sources: &[NodeId],
         has_stopped: &AtomicBool,
-    ) -> Result<Repaired, String> {
+    ) -> Result<Repaired, RepairError> {
         let repaired = ticket.run(|range| {
             if has_stopped.load(Ordering::Acquire) {
-                Err("the node is shutting down".to_owned())
+                Err(RepairError::Stopped)
             } else {
                 self.copy(partition, sources, range, has_stopped)
             }
@@ -70,7 +70,7 @@ impl Repairer {
         sources: &[NodeId],
         range: Range<Offset>,
         has_stopped: &AtomicBool,
-    ) -> Result<Copied, String> {
+    ) -> Result<Copied, RepairError> {
         let start = Instant::now();
         loop {
             let mut errors = Vec::new();
@@ -90,11 +90,10 @@ impl Repairer {
             }
 
             if start.elapsed() >= COPY_TIMEOUT || has_stopped.load(Ordering::Acquire) {
-                let from = range.start;
-                return Err(format!(
-                    "no other replica has offset {from}: {}",
-                    errors.join("; ")
-                ));
+                return Err(RepairError::NoSource {
+                    offset: range.start,
+                    reason: errors.join("; "),
+                });
             }
             thread::sleep(RETRY_INTERVAL);
         }

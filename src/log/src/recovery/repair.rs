@@ -9,7 +9,7 @@ use quorate_types::Offset;
 use tracing::{debug, error_span, warn};
 
 use crate::compaction::clean::Compacted;
-use crate::error::{LogError, ReadError};
+use crate::error::{LogError, ReadError, RepairError};
 use crate::fs::Dir;
 use crate::partition::log::PartitionLog;
 use crate::reader::LogReader;
@@ -164,11 +164,11 @@ impl<D: Dir> RepairTicket<D> {
     /// Rewrites the segment. `copy` must read at least one batch of the given range from another in-sync replica.
     ///
     /// # Errors
-    /// A description of the failure. The log is unchanged.
+    /// After an error, the log is unchanged.
     pub fn run(
         self,
-        mut copy: impl FnMut(Range<Offset>) -> Result<Copied, String>,
-    ) -> Result<Repaired, String> {
+        mut copy: impl FnMut(Range<Offset>) -> Result<Copied, RepairError>,
+    ) -> Result<Repaired, RepairError> {
         let _span = error_span!("repair", log = self.rewriter.folder).entered();
         let shared = &self.rewriter.shared;
         shared.is_repair_waiting.store(true, Ordering::Release);
@@ -184,9 +184,7 @@ impl<D: Dir> RepairTicket<D> {
 
         let result = self.repair(&mut copy);
         if result.is_err() {
-            self.rewriter
-                .discard_all()
-                .map_err(|error| error.to_string())?;
+            self.rewriter.discard_all()?;
         }
         match result {
             // The records that were to be copied have been deleted or truncated.
@@ -210,9 +208,8 @@ impl<D: Dir> RepairTicket<D> {
 
     fn repair(
         &self,
-        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
-    ) -> Result<Repaired, String> {
-        let to_message = |error: LogError| error.to_string();
+        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, RepairError>,
+    ) -> Result<Repaired, RepairError> {
         let shared = &self.rewriter.shared;
 
         // In a log with gaps, a batch with a corrupt offset can look valid, so the whole segment must be copied.
@@ -224,7 +221,7 @@ impl<D: Dir> RepairTicket<D> {
         let mut patched = match partly_copied {
             Some(patched) => patched,
             None => {
-                let mut patched = self.begin().map_err(to_message)?;
+                let mut patched = self.begin()?;
                 let first = self.segment.base.max(self.rewriter.first_batch);
                 patched.has_gaps = first > self.segment.base;
                 self.copy_range(&mut patched, first..self.end, copy)?;
@@ -233,10 +230,10 @@ impl<D: Dir> RepairTicket<D> {
         };
 
         if patched.copied.is_empty() {
-            self.rewriter.discard(patched.new).map_err(to_message)?;
+            self.rewriter.discard(patched.new)?;
             return Ok(self.repaired(Vec::new()));
         }
-        patched.new.flush().map_err(to_message)?;
+        patched.new.flush()?;
 
         let with_source_state = |previous| Compacted {
             compared_end: patched.compared_end,
@@ -245,10 +242,7 @@ impl<D: Dir> RepairTicket<D> {
         };
         let previous = shared.compacted();
         if previous.knows_less_than(&with_source_state(previous))
-            && !self
-                .rewriter
-                .update_compacted(with_source_state)
-                .map_err(to_message)?
+            && !self.rewriter.update_compacted(with_source_state)?
         {
             return Ok(self.repaired(Vec::new()));
         }
@@ -258,7 +252,7 @@ impl<D: Dir> RepairTicket<D> {
             patched.new,
             patched.has_gaps,
         );
-        Ok(self.repaired(match outcome.map_err(to_message)? {
+        Ok(self.repaired(match outcome? {
             Replaced::Done => patched.copied,
             Replaced::Deleted | Replaced::Changed => Vec::new(),
         }))
@@ -281,14 +275,13 @@ impl<D: Dir> RepairTicket<D> {
     /// has.
     fn patch_damaged_ranges(
         &self,
-        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
-    ) -> Result<Option<PatchedSegment<'_, D>>, String> {
-        let to_message = |error: LogError| error.to_string();
+        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, RepairError>,
+    ) -> Result<Option<PatchedSegment<'_, D>>, RepairError> {
         let dir = &*self.rewriter.dir;
         let folder = &self.rewriter.folder;
-        let mut patched = self.begin().map_err(to_message)?;
+        let mut patched = self.begin()?;
         let mut next = self.segment.base;
-        let mut walk = SegmentWalk::open(dir, folder, self.segment.base).map_err(to_message)?;
+        let mut walk = SegmentWalk::open(dir, folder, self.segment.base)?;
 
         loop {
             let batch = match walk.next_part() {
@@ -315,7 +308,7 @@ impl<D: Dir> RepairTicket<D> {
             {
                 return Ok(None);
             }
-            patched.new.add(&batch).map_err(to_message)?;
+            patched.new.add(&batch)?;
             next = end;
         }
 
@@ -341,8 +334,8 @@ impl<D: Dir> RepairTicket<D> {
         &self,
         patched: &mut PatchedSegment<'_, D>,
         range: Range<Offset>,
-        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, String>,
-    ) -> Result<(), String> {
+        copy: &mut impl FnMut(Range<Offset>) -> Result<Copied, RepairError>,
+    ) -> Result<(), RepairError> {
         let mut next = range.start;
         while next < range.end {
             let previous_next = next;
@@ -351,27 +344,23 @@ impl<D: Dir> RepairTicket<D> {
             patched.compared_end = patched.compared_end.max(compacted.compared_end);
             patched.horizon = patched.horizon.max(compacted.horizon);
 
-            let batches = Batch::split(slice.bytes).map_err(|error| error.to_string())?;
+            let batches = Batch::split(slice.bytes)?;
             for batch in batches {
                 let base = batch.base_offset();
                 let end = batch.end_offset();
                 let has_expected_epoch = self.epochs.epoch_at(base) == Some(batch.leader_epoch());
                 if base < next || end > range.end || !has_expected_epoch {
-                    return Err(format!(
-                        "the other replica has a different batch at offset {next}"
-                    ));
+                    return Err(RepairError::DifferentBatch(next));
                 }
                 patched.has_gaps |= base > next || !batch.header().is_dense();
-                patched.new.add(&batch).map_err(|error| error.to_string())?;
+                patched.new.add(&batch)?;
                 next = end;
             }
 
             patched.has_gaps |= slice.to > next;
             next = next.max(slice.to.min(range.end));
             if next == previous_next {
-                return Err(format!(
-                    "the other replica has no records from offset {next} on"
-                ));
+                return Err(RepairError::MissingRecords(next));
             }
         }
 
@@ -381,7 +370,7 @@ impl<D: Dir> RepairTicket<D> {
 
     /// Checks that records from a log with the compaction state `other` can safely be mixed with those of this log
     /// (R20).
-    fn check_compaction(&self, range: &Range<Offset>, other: Compacted) -> Result<(), String> {
+    fn check_compaction(&self, range: &Range<Offset>, other: Compacted) -> Result<(), RepairError> {
         let own = self.rewriter.shared.compacted();
         let clean_end = self.clean_end.max(own.clean_end);
         // The other log may still have superseded records in a range that this log has already compacted.
@@ -394,7 +383,7 @@ impl<D: Dir> RepairTicket<D> {
         let lacks_replacements = other.compared_end > self.log_end.max(own.compared_end);
 
         if may_have_older || lacks_tombstones || lacks_replacements {
-            return Err("the two replicas have been compacted to different points".to_owned());
+            return Err(RepairError::CompactedDifferently);
         }
         Ok(())
     }

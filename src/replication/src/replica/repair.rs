@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_log::{Damage, Dir, Repair, Repaired};
+use quorate_log::{Damage, Dir, Repair, RepairError, Repaired};
 use quorate_types::NodeId;
 use tracing::{error, warn};
 
@@ -139,7 +139,7 @@ impl<D: Dir> Replica<D> {
     pub(crate) fn on_repaired(
         &mut self,
         cx: &Context<'_>,
-        result: Result<Repaired, String>,
+        result: Result<Repaired, RepairError>,
         out: &mut Vec<Action<D>>,
     ) {
         let Some(repair) = self.repair.take() else {
@@ -189,7 +189,7 @@ impl<D: Dir> Replica<D> {
             Err(error) => {
                 error!(
                     partition = self.log.name(),
-                    error, "a damaged segment cannot be repaired"
+                    %error, "a damaged segment cannot be repaired"
                 );
                 self.on_unrepairable(cx, damage, out);
             }

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 use quorate_types::Offset;
 use tempfile::TempDir;
 
+use crate::error::RepairError;
 use crate::test_log::{
     AFTER_KILL, AFTER_POWER_LOSS, PATH, delete_before, filled, flip, flush, lose_snapshots, open,
     read_all, segment, segment_bases,
@@ -15,11 +16,14 @@ use crate::test_log::{
 use crate::{Copied, OffsetMap, OsDir, PartitionLog, Repair, Repaired};
 
 /// Copies from another replica, in small portions.
-fn copy_from(other: &PartitionLog<OsDir>) -> impl Fn(Range<Offset>) -> Result<Copied, String> {
+fn copy_from(other: &PartitionLog<OsDir>) -> impl Fn(Range<Offset>) -> Result<Copied, RepairError> {
     let (reader, compacted) = (other.reader(), other.compacted());
     move |range| {
         let result = reader.read(range.start, range.end, 200);
-        let slice = result.map_err(|error| error.to_string())?;
+        let slice = result.map_err(|error| RepairError::NoSource {
+            offset: range.start,
+            reason: error.to_string(),
+        })?;
         Ok(Copied { slice, compacted })
     }
 }
@@ -28,7 +32,7 @@ fn repair(
     log: &mut PartitionLog<OsDir>,
     base: u64,
     other: &PartitionLog<OsDir>,
-) -> Result<Repaired, String> {
+) -> Result<Repaired, RepairError> {
     match log.repair_segment(Offset::new(base)).unwrap() {
         Repair::Ready(ticket) => ticket.run(copy_from(other)),
         _ => panic!("the segment can be repaired"),
@@ -104,7 +108,10 @@ fn a_replica_that_lacks_the_records_changes_nothing() {
     flip(&root, 200, 4);
     let damaged = fs::read(segment(&root, 0)).unwrap();
     let error = repair(&mut log, 0, &other).unwrap_err();
-    assert!(error.contains("no records from offset 3 on"), "{error}");
+    assert!(
+        matches!(error, RepairError::MissingRecords(offset) if offset.get() == 3),
+        "{error}"
+    );
     assert_eq!(fs::read(segment(&root, 0)).unwrap(), damaged);
     let entries = fs::read_dir(segment(&root, 0).parent().unwrap()).unwrap();
     let mut names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -126,7 +133,10 @@ fn assert_successor_is_untouched(root: &TempDir) {
 }
 
 /// Starts a repair, and replaces the log while the repair waits for the other replica.
-fn repair_during_removal(root: &TempDir, copy: impl Fn(Range<Offset>) -> Result<Copied, String>) {
+fn repair_during_removal(
+    root: &TempDir,
+    copy: impl Fn(Range<Offset>) -> Result<Copied, RepairError>,
+) {
     let mut log = filled(root, 12);
     flip(root, 90, 4);
     let Repair::Ready(ticket) = log.repair_segment(Offset::ZERO).unwrap() else {
@@ -144,7 +154,7 @@ fn repair_during_removal(root: &TempDir, copy: impl Fn(Range<Offset>) -> Result<
 #[test]
 fn a_repair_that_fails_after_its_log_was_removed_leaves_the_next_log_alone() {
     let root = TempDir::new().unwrap();
-    repair_during_removal(&root, |_| Err("timed out".to_owned()));
+    repair_during_removal(&root, |_| Err(RepairError::Stopped));
     assert_successor_is_untouched(&root);
 }
 
@@ -209,7 +219,10 @@ fn a_log_takes_compacted_records_only_if_it_is_not_ahead_in_compaction() {
     compact(&mut log);
     flip(&root, 20, 4);
     let error = repair(&mut log, 0, &fresh).unwrap_err();
-    assert!(error.contains("compacted to different points"), "{error}");
+    assert!(
+        matches!(error, RepairError::CompactedDifferently),
+        "{error}"
+    );
 }
 
 #[test]

@@ -472,7 +472,7 @@ fn the_result_of_repairing_an_earlier_log_is_ignored() {
     cluster.step(node(1), found_in_first_segment());
 
     let log = cluster.replica(2).log().instance();
-    let result = Err("timed out".to_owned());
+    let result = Err(quorate_log::RepairError::Stopped);
     cluster.step(node(1), Event::Repaired { log, result });
     assert!(cluster.replica(1).is_repairing());
 }
