@@ -25,13 +25,13 @@ use std::sync::atomic::Ordering;
 
 use quorate_record::{AbortedBatches, Batch, BatchHeader, ScannedRecord};
 use quorate_types::{Bug, Offset, is_injected};
-use tracing::debug;
+use tracing::{debug, error_span};
 
 use crate::compaction::clean::Compacted;
 use crate::compaction::offset_map::OffsetMap;
 use crate::error::LogError;
 use crate::fs::{Dir, DirFile};
-use crate::partition::log::PartitionLog;
+use crate::partition::log::{PartitionLog, partition_name};
 use crate::reader::LogReader;
 use crate::segment::Segment;
 use crate::segment::rewrite::{BLOCK, NewSegment, Replaced, Rewriter};
@@ -246,6 +246,8 @@ impl<D: Dir> CompactionTicket<D> {
             "keys from another pass would remove the wrong records"
         );
 
+        let partition = partition_name(&self.rewriter.folder);
+        let _span = error_span!("compaction", %partition).entered();
         let shared = &self.rewriter.shared;
         let Some(_rewrite_guard) = shared.rewriting.try_lock() else {
             // A damaged segment is being repaired.

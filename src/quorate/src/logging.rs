@@ -50,7 +50,7 @@ impl Logging {
             layer
                 .json()
                 .flatten_event(true)
-                .with_span_list(false)
+                .with_current_span(false)
                 .boxed()
         } else {
             layer.with_ansi(stderr().is_terminal()).boxed()

@@ -350,11 +350,10 @@ impl ReplicaFollower {
             log.name()
         );
 
-        let partition = message.partition;
         let batches = match Batch::split(message.bytes) {
             Ok(batches) => batches,
             Err(error) => {
-                warn!(%partition, %error, "the leader sent an invalid batch; subscribing again");
+                warn!(partition = log.name(), %error, "the leader sent an invalid batch; subscribing again");
                 self.back_off(timing, cx.now);
                 return MessageOutcome::Done;
             }
@@ -369,7 +368,10 @@ impl ReplicaFollower {
         let has_newer_epoch =
             |batch: &Batch| batch.leader_epoch() > self.epoch && !is_injected(Bug::AnyEpoch);
         if batches.iter().any(has_newer_epoch) {
-            warn!(%partition, "the leader sent a batch of a newer epoch; subscribing again");
+            warn!(
+                partition = log.name(),
+                "the leader sent a batch of a newer epoch; subscribing again"
+            );
             self.back_off(timing, cx.now);
             return MessageOutcome::Done;
         }
@@ -384,7 +386,7 @@ impl ReplicaFollower {
         match log.append_range(message.from..message.to, &batches, cx.wall) {
             Ok(()) => self.unacknowledged += size,
             Err(error @ (LogError::NotAtEnd { .. } | LogError::EpochDecreased { .. })) => {
-                warn!(%partition, %error, "the leader's batches do not continue the log; subscribing again");
+                warn!(partition = log.name(), %error, "the leader's batches do not continue the log; subscribing again");
                 self.back_off(timing, cx.now);
                 return MessageOutcome::Done;
             }

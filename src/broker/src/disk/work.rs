@@ -15,7 +15,6 @@ use quorate_replication::{DiskJob, DiskJobDone, Event, ReadTicket};
 use quorate_types::{NodeId, TopicPartition};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tracing::info_span;
 
 use crate::Disk;
 use crate::clock::{Clock, ControllerContact};
@@ -189,10 +188,7 @@ impl DiskWork {
             };
 
             let log = ticket.log();
-            let pass = || {
-                let _span = info_span!("compaction", %partition).entered();
-                ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue)
-            };
+            let pass = || ticket.run(OffsetMap::new(COMPACTED_KEYS), should_continue);
             let result = with_low_priority(pass)
                 .unwrap_or_else(|error| Err(LogError::Failed(error.to_string())));
 
@@ -219,7 +215,6 @@ impl DiskWork {
         let repairer = self.repairer.clone();
         let has_stopped = Arc::clone(&self.has_stopped);
         self.run(&self.repairs, ready(()), move |()| {
-            let _span = info_span!("repair", %partition).entered();
             let log = ticket.log();
             let result = repairer.run(partition, ticket, &sources, &has_stopped);
             Mail::event(partition, Event::Repaired { log, result })

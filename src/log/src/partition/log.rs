@@ -119,6 +119,12 @@ pub struct PartitionLog<D: Dir> {
     pub(crate) eviction: Option<EvictionMark>,
 }
 
+/// See [`PartitionLog::name`].
+pub(crate) fn partition_name(path: &str) -> &str {
+    let folder = path.rsplit('/').next().unwrap_or(path);
+    folder.rsplit_once('.').map_or(folder, |(name, _)| name)
+}
+
 impl<D: Dir> PartitionLog<D> {
     /// The first offset of the log.
     pub fn log_start(&self) -> Offset {
@@ -132,8 +138,7 @@ impl<D: Dir> PartitionLog<D> {
 
     /// The partition's display name, such as `orders-3`. This is the name of its directory without the topic ID.
     pub fn name(&self) -> &str {
-        let folder = self.path.rsplit('/').next().unwrap_or(&self.path);
-        folder.rsplit_once('.').map_or(folder, |(name, _)| name)
+        partition_name(&self.path)
     }
 
     /// The path of the log's directory.

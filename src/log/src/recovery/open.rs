@@ -13,7 +13,7 @@ use crate::error::{LogError, at};
 use crate::fs::Dir;
 use crate::options::LogOptions;
 use crate::partition::checkpoint::Positions;
-use crate::partition::log::{PartitionLog, open_checkpoint_file};
+use crate::partition::log::{PartitionLog, open_checkpoint_file, partition_name};
 use crate::reader::LogShared;
 use crate::recovery::damage::{DamageMark, mark_damaged};
 use crate::recovery::{Derived, Recovery, StoredState};
@@ -97,7 +97,7 @@ impl<D: Dir> PartitionLog<D> {
         options: LogOptions,
         cx: RecoveryContext,
     ) -> Result<(Self, RecoveryReport), LogError> {
-        let _span = error_span!("recovery", log = path).entered();
+        let _span = error_span!("recovery", partition = %partition_name(path)).entered();
         dir.create_dir(path).map_err(at(path))?;
 
         let stored_state = StoredState::read(&*dir, path)?;

@@ -11,7 +11,7 @@ use tracing::{debug, error_span, warn};
 use crate::compaction::clean::Compacted;
 use crate::error::{LogError, ReadError, RepairError};
 use crate::fs::Dir;
-use crate::partition::log::PartitionLog;
+use crate::partition::log::{PartitionLog, partition_name};
 use crate::reader::LogReader;
 use crate::reader::slice::LogSlice;
 use crate::segment::Segment;
@@ -169,7 +169,8 @@ impl<D: Dir> RepairTicket<D> {
         self,
         mut copy: impl FnMut(Range<Offset>) -> Result<Copied, RepairError>,
     ) -> Result<Repaired, RepairError> {
-        let _span = error_span!("repair", log = self.rewriter.folder).entered();
+        let _span =
+            error_span!("repair", partition = %partition_name(&self.rewriter.folder)).entered();
         let shared = &self.rewriter.shared;
         shared.is_repair_waiting.store(true, Ordering::Release);
         let _rewrite_guard = shared.rewriting.lock();

@@ -54,7 +54,6 @@ impl ReplicaFollower {
         timing: &Timing,
         message: &OutOfRange,
     ) -> MessageOutcome {
-        let partition = message.partition;
         let start = message.log_start.batch;
 
         // Back off instead of resetting in two cases. A replica that can be elected is never this far behind, so its
@@ -71,7 +70,7 @@ impl ReplicaFollower {
 
         if log.last_record_epoch().is_some() {
             warn!(
-                %partition, %start, end = %log.log_end(),
+                partition = log.name(), %start, end = %log.log_end(),
                 "the leader no longer has all records that this log lacks: restarting with an empty log"
             );
         }
@@ -223,7 +222,7 @@ impl ReplicaFollower {
             return outcome;
         }
 
-        info!(%partition, epoch = %self.epoch, from = %log.log_end(), to = %truncate_to, "log truncated");
+        info!(partition = log.name(), epoch = %self.epoch, from = %log.log_end(), to = %truncate_to, "log truncated");
         let result = match new_start {
             Some(start) => log.truncate_fully_and_start_at(start),
             None => log.truncate_to(truncate_to),

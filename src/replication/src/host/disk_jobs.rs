@@ -8,7 +8,7 @@ use quorate_log::{
     Dir, DirectoryState, LogError, LogOptions, PartitionLog, RecoveryReport, clear_damage_mark,
 };
 use quorate_types::{TopicName, TopicPartition};
-use tracing::{error, info_span, warn};
+use tracing::{error, error_span, warn};
 
 use crate::events::{Action, Clocks, Context, Event, NoStreams};
 use crate::replica::Replica;
@@ -42,8 +42,8 @@ impl<D: Dir> DiskJob<D> {
     pub fn run(self, directory: &DirectoryState<D>, clocks: Clocks) -> DiskJobDone<D> {
         match self {
             Self::Step(partition, step) => {
-                let _span = info_span!("disk-step", %partition).entered();
                 let (mut replica, event) = *step;
+                let _span = error_span!("disk-step", partition = %replica.log().name()).entered();
                 let actions = handle_event(&mut replica, event, clocks);
                 DiskJobDone::Stepped(partition, Box::new(replica), actions)
             }

@@ -240,7 +240,7 @@ impl ReplicaLeader {
 
         let old_isr = &self.view.registration.isr;
         info!(
-            %partition, epoch = %self.epoch, from = %node_list(old_isr), to = %node_list(&isr), establish,
+            partition = log.name(), epoch = %self.epoch, from = %node_list(old_isr), to = %node_list(&isr), establish,
             "proposing a new ISR"
         );
         self.proposed_members.extend(isr);

@@ -123,7 +123,7 @@ impl ReplicaLeader {
 
         match error.damage() {
             None => {
-                error!(%partition, %error, "a follower needs records that do not exist");
+                error!(partition = log.name(), %error, "a follower needs records that do not exist");
                 Ok(())
             }
             Some(damage) => Err(damage),
