@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// The crates of each layer, from the lowest to the highest.
-const LAYERS: [&[&str]; 11] = [
+const LAYERS: [&[&str]; 12] = [
     &["quorate-types", "quorate-proto", "quorate-macros"],
     &["quorate-record", "quorate-config", "quorate-auth"],
     &[
@@ -23,6 +23,7 @@ const LAYERS: [&[&str]; 11] = [
         "quorate-liveness",
         "quorate-balance",
     ],
+    &["quorate-queue"],
     &[
         "quorate-quorum",
         "quorate-client",
@@ -37,7 +38,7 @@ const LAYERS: [&[&str]; 11] = [
     &["cluster-tests"],
 ];
 
-const PURE_CRATES: [&str; 10] = [
+const PURE_CRATES: [&str; 11] = [
     "quorate-balance",
     "quorate-auth",
     "quorate-types",
@@ -48,6 +49,7 @@ const PURE_CRATES: [&str; 10] = [
     "quorate-replication",
     "quorate-group",
     "quorate-liveness",
+    "quorate-queue",
 ];
 
 const IMPURE_LIBRARIES: [&str; 4] = ["tokio", "tonic", "sled", "rand"];

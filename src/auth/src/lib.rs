@@ -17,6 +17,7 @@ mod quota;
 mod report;
 mod secret;
 mod security;
+mod shared_limit;
 mod subject;
 mod tenant;
 
@@ -37,5 +38,6 @@ pub use quota::{Bucket, QuotaEntity, QuotaKind, QuotaName, Quotas, Rate};
 pub use report::{CertificateReport, SecurityReport, SeenClient, SeenRefusal};
 pub use secret::Secret;
 pub use security::{Denial, Mode, Policy, Security, User};
+pub use shared_limit::{SharedLimit, SharedPermit};
 pub use subject::Subject;
 pub use tenant::Tenant;

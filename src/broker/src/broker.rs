@@ -62,7 +62,7 @@ use crate::totals::{TotalCounters, Totals};
 
 pub use fetch_set::FetchSet;
 pub use produce::PendingProduce;
-pub use watched_logs::{LogChanges, WatchedLog};
+pub use watched_logs::LogChanges;
 
 /// The settings and identity of a broker.
 pub struct BrokerConfig {

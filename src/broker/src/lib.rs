@@ -22,7 +22,7 @@ mod streams;
 mod totals;
 mod transport;
 
-pub use broker::{Broker, BrokerConfig, FetchSet, LogChanges, PendingProduce, WatchedLog};
+pub use broker::{Broker, BrokerConfig, FetchSet, LogChanges, PendingProduce};
 pub use calls::{
     AccountedBy, FetchError, FetchLimits, FetchPosition, Fetched, FetchedSet, FirstSequence,
     Holder, ListedOffset, LogDescription, MIN_STREAMED_PRODUCE, OffsetPosition,

@@ -44,7 +44,7 @@ const WAITING_FETCHES: u64 = 96 << 20;
 const COORDINATOR_MEMORY: u64 = 128 << 20;
 
 /// Memory in bytes for queues: 128 MiB for sessions, 64 MiB for decoded records, and 8 million held-back records of 24
-/// bytes each (`src/gateway/src/groups/queues`).
+/// bytes each (`src/queue/src/dispatcher`).
 const QUEUE_MEMORY: u64 = 384 << 20;
 /// Memory in bytes of the transaction changes that wait for the quorum (`src/broker/src/quorum/transaction_changes.rs`).
 const TRANSACTION_CHANGES: u64 = 16 << 20;

@@ -16,9 +16,9 @@ use quorate_broker::{
 };
 use quorate_config::Retention;
 use quorate_controller::LoadSource;
-use quorate_group::QueueStatus;
 use quorate_metadata::Committer;
 use quorate_net::SharedPermit;
+use quorate_queue::QueueStatus;
 use quorate_quorum::QuorumDescription;
 use quorate_replication::Produced;
 use quorate_types::{

@@ -18,7 +18,7 @@ use quorate_replication::KeptEpochs;
 use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
 
 use crate::forward::Forward;
-use crate::groups::queues::dispatcher::Queues;
+use crate::groups::queues::state::Queues;
 use crate::security::audit::Audit;
 use crate::security::issuer_keys::IssuerKeys;
 use crate::security::login_queue::LoginQueue;

@@ -6,8 +6,6 @@
 //! it takes effect when the image shows it. Only session timers and waiting requests are local to the coordinator, so a new
 //! coordinator has nothing to load. The crate's README specifies the rules (M21 to M26, G1 to G12).
 //!
-//! [`SharePartition`] makes the decisions for a queue in one partition (Q1 to Q11).
-//!
 //! Invariant: the coordinator assigns a partition to its next owner only after the image shows that the previous owner has
 //! released it or is no longer a member.
 
@@ -21,7 +19,6 @@ mod member;
 mod members;
 mod memory;
 mod plan;
-mod queue;
 mod reset;
 mod responder;
 mod sessions;
@@ -46,15 +43,6 @@ pub use member::{
 };
 pub use members::{GroupState, classic_partitions, partition_owners};
 pub use plan::{PendingChanges, Release, next_change, preferred_assignor};
-pub use queue::attempts::{Company, SessionEnd};
-pub use queue::partition::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, Demand, DiscardCause,
-    LeaderLog, QueueContext, SharePartition, WorkerSession,
-};
-pub use queue::reads::{BacklogLimits, QueueRead, QueueRecord};
-pub use queue::reservations::{MAX_RESERVATIONS, Reservations};
-pub use queue::settings::{QueueSettings, ReleaseBackoff};
-pub use queue::status::{QueueProblem, QueueProblemKind, QueueStatus};
 pub use reset::{OffsetTarget, ResolvedTarget};
 pub use subscription::SubscriptionSize;
 pub use timing::{GroupTiming, MANY_GROUPS_PERCENT};

@@ -10,8 +10,8 @@ use quorate_balance::Loads;
 use quorate_broker::{Broker, PartitionTransaction};
 use quorate_config::SettingValue;
 use quorate_controller::LoadSource;
-use quorate_group::{QueueProblem, QueueStatus};
 use quorate_metadata::MetadataImage;
+use quorate_queue::{QueueProblem, QueueStatus};
 use quorate_quorum::QuorumHandle;
 use quorate_types::{Endpoint, GroupId, NodeId, RequestError, Timestamp, TopicPartition};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_auth::SecurityReport;
 use quorate_config::SettingValue;
-use quorate_group::QueueProblem;
+use quorate_queue::QueueProblem;
 use quorate_types::{NodeId, Timestamp};
 use tokio::time::Instant;
 

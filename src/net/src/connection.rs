@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
+use quorate_auth::SharedPermit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -26,7 +27,6 @@ use crate::incoming::Accepted;
 use crate::log_limit::LogLimit;
 use crate::peer::Peer;
 use crate::quota::{Displaced, OpenConnection};
-use crate::shared_limit::SharedPermit;
 
 /// The end of an HTTP/1.1 request's headers. The HTTP/2 connection preface contains the same sequence.
 const HEADER_END: &[u8] = b"\r\n\r\n";

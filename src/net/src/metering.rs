@@ -8,10 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_auth::Tenant;
+use quorate_auth::{SharedLimit, Tenant};
 use tokio::task::{JoinError, JoinHandle};
-
-use crate::shared_limit::SharedLimit;
 
 tokio::task_local! {
     static METER: Meter;

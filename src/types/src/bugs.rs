@@ -337,6 +337,14 @@ pub enum Bug {
     FinishBeforeRescan,
     /// The distance between open records is limited instead of their number (violates Q11).
     LimitOffsetRange,
+    /// A queue's start is looked up only when a worker first fetches from the partition (violates Q15).
+    StartAtFirstFetch,
+    /// A suspect counts as alone although its worker has records from other nodes (violates Q14).
+    AloneOnOneNode,
+    /// A queue does not move back if the lost records are older than the leader's local log (violates Q3).
+    QueueIgnoresRemoteLoss,
+    /// A failed update or dead-letter transaction ends all locks of its partition (violates Q5).
+    FailureEndsLocks,
     /// An object is planned with records above the high watermark (violates TS-7).
     PlanUncommitted,
     /// An object is planned with records of open transactions (violates TS-7).

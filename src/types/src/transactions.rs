@@ -121,7 +121,7 @@ pub enum Decision {
 }
 
 /// Determines which transactional records a consumer receives (Kafka's `isolation.level`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Isolation {
     /// Only the records of committed transactions. Reads end at the last stable offset.
     #[default]

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_group::{
+use quorate_metadata::{CommittedPosition, DeadCause, QueueUpdate};
+use quorate_queue::{
     AcknowledgeTicket, DiscardCause, LeaderLog, QueueRecord, SharePartition, WorkerSession,
 };
-use quorate_metadata::{CommittedPosition, DeadCause, QueueUpdate};
 use quorate_types::{LeaderEpoch, Offset, Timestamp, TransactionKey};
 
 use crate::queues::metadata::{PARTITION, QueueImage, group};

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_group::{
+use quorate_metadata::{CommittedPosition, KeyHash, QueueState, QueueUpdate, TransactionStatus};
+use quorate_queue::{
     AcknowledgeType, BacklogLimits, Company, Demand, QueueContext, QueueRead, QueueSettings,
     ReleaseBackoff, SessionEnd, SharePartition, WorkerSession,
 };
-use quorate_metadata::{CommittedPosition, KeyHash, QueueState, QueueUpdate, TransactionStatus};
 use quorate_types::{ClusterTime, LeaderEpoch, Offset, Timestamp};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_queue::{LogWatch, LogWatcher};
 use quorate_replication::ReadView;
 use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 
@@ -10,7 +11,7 @@ use super::Broker;
 use crate::fetch::changes::Changes;
 use crate::replicas::hosted::HostedReplica;
 
-/// Collects the partitions whose [watched logs](WatchedLog) have changed. Clones share the collection.
+/// Collects the partitions whose [watched logs](LogWatch) have changed. Clones share the collection.
 #[derive(Clone)]
 pub struct LogChanges {
     broker: Broker,
@@ -18,7 +19,7 @@ pub struct LogChanges {
 }
 
 /// A log whose changes are reported for as long as this value exists.
-pub struct WatchedLog {
+struct WatchedLog {
     hosted: Arc<HostedReplica>,
     changes: Arc<Changes>,
 }
@@ -55,14 +56,6 @@ impl Broker {
 }
 
 impl LogChanges {
-    /// Starts watching a log. Returns `None` if this node does not host the partition.
-    pub fn watch(&self, id: &TopicPartition) -> Option<WatchedLog> {
-        let hosted = self.broker.inner.hosted.get(id)?;
-        hosted.watch(&self.changes);
-        let changes = Arc::clone(&self.changes);
-        Some(WatchedLog { hosted, changes })
-    }
-
     /// Returns the partitions that have changed since the last call.
     pub fn take(&self) -> BTreeSet<TopicPartition> {
         self.changes.take()
@@ -74,14 +67,21 @@ impl LogChanges {
     }
 }
 
-impl WatchedLog {
-    /// The replica's current state.
-    pub fn view(&self) -> ReadView {
+impl LogWatcher for LogChanges {
+    fn watch(&self, id: &TopicPartition) -> Option<Box<dyn LogWatch>> {
+        let hosted = self.broker.inner.hosted.get(id)?;
+        hosted.watch(&self.changes);
+        let changes = Arc::clone(&self.changes);
+        Some(Box::new(WatchedLog { hosted, changes }))
+    }
+}
+
+impl LogWatch for WatchedLog {
+    fn view(&self) -> ReadView {
         self.hosted.state()
     }
 
-    /// The [common end](ReadView::common_end) of this log and that of the leader of `epoch`.
-    pub fn common_end(&self, epoch: LeaderEpoch) -> Offset {
+    fn common_end(&self, epoch: LeaderEpoch) -> Offset {
         self.view().common_end(&self.hosted.history.read(), epoch)
     }
 }

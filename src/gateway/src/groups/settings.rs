@@ -6,11 +6,12 @@ use quorate_auth::{AclIdentity, Operation, Resource};
 use quorate_config::{GroupSetting, GroupSettings, InvalidSetting, NodeGroupSettings};
 use quorate_macros::boxed;
 use quorate_metadata::{AlterGroupSettings, Command, MetadataImage};
+use quorate_queue::dead_letter_topic;
 use quorate_types::{ErrorCode, GroupId, RequestError};
 
 use crate::admin::{ChangeMode, check_setting_names, invalid_config, propose_or_validate};
 use crate::caller::Groups;
-use crate::groups::queues::dead_letters::{dead_letter_topic, source_operation};
+use crate::groups::queues::dead_letters::source_operation;
 
 impl<'a> Groups<'a> {
     /// This node's defaults and bounds for the settings of groups.
@@ -128,8 +129,8 @@ impl<'a> Groups<'a> {
         self.caller
             .authorize(Operation::Write, Resource::topic(name.as_str()))
             .await?;
-        let invalid = |message| RequestError::new(ErrorCode::InvalidConfig, message);
-        dead_letter_topic(image, name).map_err(invalid)?;
+        dead_letter_topic(image, name)
+            .map_err(|error| RequestError::new(ErrorCode::InvalidConfig, error.to_string()))?;
 
         let offsets = image.offsets(&alter.group);
         let operation = source_operation(settings.copies_dead_records);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_group::{QueueProblem, QueueProblemKind};
 use quorate_metadata::MetadataImage;
+use quorate_queue::{QueueProblem, QueueProblemKind};
 use quorate_types::words::{counted, sentence};
 use quorate_types::{GroupId, NodeId, TopicName};
 

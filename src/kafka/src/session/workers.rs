@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::{Operation, Resource};
-use quorate_group::SessionEnd;
+use quorate_queue::SessionEnd;
 use tokio::time::sleep;
 
 use crate::session::Session;

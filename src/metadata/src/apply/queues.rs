@@ -86,7 +86,8 @@ impl PendingImage<'_> {
             let epoch = old.queue.as_ref().map(|state| state.update.leader_epoch);
             let mut new = old.clone();
             new.truncate(loss.from);
-            if epoch >= Some(loss.epoch) || new == *old {
+            if epoch >= Some(loss.epoch) || new == *old || is_injected(Bug::QueueIgnoresRemoteLoss)
+            {
                 continue;
             }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_group::QueueStatus;
 use quorate_metadata::MetadataImage;
+use quorate_queue::QueueStatus;
 use quorate_types::{GroupId, TopicId, TopicPartition};
 
 use super::exposition::{Exposition, escape_label};

@@ -297,7 +297,9 @@ impl ReadView {
             Some((leader_epoch, epoch_start)) if epoch < leader_epoch => epoch_start,
             _ => self.log_end,
         };
-        if let Some(end) = self.end_of_remote_epoch(history, epoch) {
+        if let Some(end) = self.end_of_remote_epoch(history, epoch)
+            && !is_injected(Bug::QueueIgnoresRemoteLoss)
+        {
             return end.min(limit);
         }
         let Some((last_common, end)) = history.epochs.end_offset_for_client(epoch, self.log_end)

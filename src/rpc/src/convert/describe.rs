@@ -6,7 +6,6 @@ use quorate_auth::{Operation, Resource};
 use quorate_broker::LogDescription;
 use quorate_config::{EffectiveSetting, SettingSource, SettingValue};
 use quorate_gateway::Caller;
-use quorate_group::{QueueProblem, QueueProblemKind};
 use quorate_insight::{
     ClusterCounts, Finding, Incident, NodeReport, RemoteProblems, Severity, Storage, Subject,
     count_repairs,
@@ -16,6 +15,7 @@ use quorate_metadata::{
     MetadataImage, Registration, Topic,
 };
 use quorate_proto::v1;
+use quorate_queue::{QueueProblem, QueueProblemKind};
 use quorate_quorum::{QuorumDescription, QuorumMember, RaftId};
 use quorate_types::{
     GroupId, LeaderEpoch, NegativeNumber, NodeId, Offset, PartitionId, RaftIndex, Term, Timestamp,

@@ -1,8 +1,8 @@
 //! Converts the state of a queue to its message and back.
 
-use quorate_group::QueueStatus;
 use quorate_proto::internal::describe_queue_response::Partition;
 use quorate_proto::v1;
+use quorate_queue::QueueStatus;
 use quorate_types::{Offset, PartitionId, TopicPartition};
 
 pub(crate) fn status_to_proto(status: QueueStatus) -> v1::QueueStatus {

@@ -14,11 +14,11 @@ use quorate_config::Retention;
 use quorate_gateway::{
     Deletion, Forward, ForwardError, NamedOffset, OffsetLookup, PartitionMetadata, TopicKey,
 };
-use quorate_group::QueueStatus;
 use quorate_insight::{HistoryPart, HistoryQuery, NodeReport, OtherNodes};
 use quorate_macros::boxed_methods;
 use quorate_metadata::{CommittedPosition, Committer};
 use quorate_proto::{internal, v1};
+use quorate_queue::QueueStatus;
 use quorate_quorum::QuorumDescription;
 use quorate_replication::Produced;
 use quorate_types::{

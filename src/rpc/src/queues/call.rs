@@ -10,7 +10,6 @@ use futures::TryStreamExt;
 use prost::Message;
 use quorate_auth::{Operation, Resource};
 use quorate_gateway::Caller;
-use quorate_group::SessionEnd;
 use quorate_net::Peer;
 use quorate_proto::internal::QueuedRecord;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request, Type};
@@ -18,6 +17,7 @@ use quorate_proto::internal::worker_session_response::{self as response, Message
 use quorate_proto::v1;
 use quorate_proto::v1::work_request::{Join, Message as ClientMessage};
 use quorate_proto::v1::work_response::{self, Message as NodeMessage};
+use quorate_queue::SessionEnd;
 use quorate_record::Batch;
 use quorate_types::{ErrorCode, Offset};
 use quorate_wire::ErrorInfo;

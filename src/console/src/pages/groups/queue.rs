@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use maud::{Markup, html};
-use quorate_group::QueueStatus;
 use quorate_metadata::{Group, MetadataImage};
+use quorate_queue::QueueStatus;
 use quorate_types::words::{counted, with_commas};
 use quorate_types::{GroupId, PartitionId, TopicName};
 

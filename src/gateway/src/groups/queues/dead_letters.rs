@@ -7,28 +7,18 @@ use std::time::Duration;
 
 use quorate_auth::{Login, Operation, Resource};
 use quorate_broker::{ProduceCall, SizeLimit};
-use quorate_config::{ACCEPTS_DEAD_LETTERS, MAX_BATCH_BYTES};
-use quorate_metadata::{MetadataImage, OpenRecord, Topic};
-use quorate_record::{
-    Batch, BatchBuilder, Compression, HEADER_LEN, Headers, ProducerTag, Record, RecordHeader,
-};
+use quorate_queue::{Answer, DeadLetter, DeadLetterError, DeadLetterJob, DeadLetters};
+use quorate_record::{Batch, ProducerTag, Record};
 use quorate_replication::Produced;
-use quorate_types::{
-    Offset, PartitionId, RequestError, Sequence, TopicName, TopicPartition, TransactionKey,
-};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use quorate_types::{ErrorCode, Offset, RequestError, Sequence, TopicPartition, TransactionKey};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::Caller;
+use crate::calls::TopicKey;
 use crate::gateway::Gateway;
-use crate::groups::queues::jobs::DeadLetterJob;
-use crate::groups::queues::shared::dead_reason;
 use crate::transactions::node_producers::NodeProducer;
 use crate::writes::Retries;
 
-const HEADER_PREFIX: &str = "__dlq.errors.";
-/// The header of a letter that lacks the key, value and headers of its record. Its value says why.
-const OMITTED_HEADER: &str = "__dlq.errors.record.omitted";
 /// A transaction stops looking for further readable records after this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long each step of a transaction is retried.
@@ -37,34 +27,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A transaction takes no further letters once it has this size.
 const TRANSACTION_BYTES: usize = 1 << 20;
-/// An upper bound for the size of a record's encoding without its content.
-const RECORD_OVERHEAD: usize = 40;
-
-/// Looks up a dead-letter topic.
-///
-/// # Errors
-/// A message for the operator if the topic does not exist or does not accept dead letters.
-pub(crate) fn dead_letter_topic<'a>(
-    image: &'a MetadataImage,
-    name: &TopicName,
-) -> Result<&'a Topic, String> {
-    let Some(topic) = image.topic_by_name(name) else {
-        return Err(format!(
-            "the dead-letter topic {name} does not exist; create it with {ACCEPTS_DEAD_LETTERS}=true"
-        ));
-    };
-    if topic
-        .config
-        .get(ACCEPTS_DEAD_LETTERS)
-        .is_none_or(|value| value != "true")
-    {
-        return Err(format!(
-            "the topic {name} does not accept dead letters; set {ACCEPTS_DEAD_LETTERS}=true on it"
-        ));
-    }
-    Ok(topic)
-}
-
 /// The permission on a queue's topic that its dead letters need. Even without a copy of the record, a letter reveals the
 /// topic's name and one of its offsets.
 pub(crate) fn source_operation(copies_records: bool) -> Operation {
@@ -75,74 +37,8 @@ pub(crate) fn source_operation(copies_records: bool) -> Operation {
     }
 }
 
-/// The content of one transaction.
-#[derive(Default)]
-struct DeadLetters {
-    /// The records that the transaction removes from the queue.
-    offsets: Vec<Offset>,
-    batches: Vec<Batch>,
-}
-
-impl DeadLetters {
-    /// Adds the letters in `builder` as a batch, if there are any, and empties it.
-    fn close_batch(&mut self, builder: &mut BatchBuilder) {
-        if !builder.is_empty() {
-            let full = std::mem::replace(builder, BatchBuilder::new(Compression::None));
-            self.batches.push(full.build());
-        }
-    }
-}
-
-fn letter_partition(job: &DeadLetterJob, topic: &Topic) -> PartitionId {
-    PartitionId::new(job.load.partition.partition.get() % topic.partitions)
-}
-
-fn context_headers(
-    job: &DeadLetterJob,
-    topic: &TopicName,
-    offset: Offset,
-    open: &OpenRecord,
-) -> Headers {
-    let reason = open.dead.map_or("was given up", dead_reason);
-    let values = [
-        ("topic", topic.to_string()),
-        ("partition", job.load.partition.partition.to_string()),
-        ("offset", offset.to_string()),
-        ("group", job.load.group.to_string()),
-        ("delivery.count", open.deliveries.to_string()),
-        ("message", format!("the record {reason}")),
-    ];
-    let headers = values.into_iter().map(|(name, value)| RecordHeader {
-        key: format!("{HEADER_PREFIX}{name}"),
-        value: Some(value.into()),
-    });
-    headers.collect()
-}
-
-/// Adds the content of its record to a letter.
-fn with_copy(letter: &Record, original: &Record) -> Record {
-    // A record that was written back from a dead letter may still have that letter's headers.
-    let own_headers = original.headers.without_prefix(HEADER_PREFIX);
-    Record {
-        key: original.key.clone(),
-        value: original.value.clone(),
-        headers: own_headers.followed_by(&letter.headers),
-        ..letter.clone()
-    }
-}
-
-/// Adds the header that says why a letter lacks the content of its record.
-fn without_copy(mut letter: Record, reason: &str) -> Record {
-    let header = RecordHeader {
-        key: OMITTED_HEADER.to_owned(),
-        value: Some(format!("the key, value and headers were not copied, because {reason}").into()),
-    };
-    letter.headers = letter.headers.followed_by(&Headers::from_iter([header]));
-    letter
-}
-
 /// Repeats a request for [`STEP_TIMEOUT`] while its error is retriable.
-async fn retrying<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, String>
+async fn retrying<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, RequestError>
 where
     F: Future<Output = Result<T, RequestError>>,
 {
@@ -152,7 +48,7 @@ where
             Err(error) if error.code.is_retriable() && Instant::now() < deadline => {
                 sleep(RETRY_DELAY).await
             }
-            result => return result.map_err(|error| error.message),
+            result => return result,
         }
     }
 }
@@ -165,37 +61,33 @@ impl DeadLetterWriter<'_> {
     /// Runs one transaction. It may leave some of the job's records for the next one.
     ///
     /// # Errors
-    /// A message for the operator. The transaction may have been committed nevertheless.
-    pub(super) async fn write(&self, job: &DeadLetterJob) -> Result<(), String> {
-        let source_id = job.load.partition.topic_id;
-        let source_topic = self.gateway.image().topic(source_id).cloned();
-        let source_topic = source_topic.ok_or("the queue's topic was deleted")?;
-        self.authorize(job, &source_topic)
-            .await
-            .map_err(|error| error.message)?;
+    /// The transaction may have been committed nevertheless.
+    pub(super) async fn write(&self, job: &DeadLetterJob) -> Result<(), DeadLetterError> {
+        self.authorize(job).await?;
+        let letters = DeadLetters::new(job, &self.gateway.image())?;
+        let timestamp = self.gateway.broker().record_time().await;
+        let timestamp =
+            timestamp.map_err(|error| RequestError::new(error.code(), error.to_string()))?;
+        let records = self.read_records(job, &letters).await?;
 
-        let topic = dead_letter_topic(&self.gateway.image(), &job.topic)?.clone();
-        // Do not occupy a producer with writes that are certain to fail.
-        let id = TopicPartition::new(topic.id, letter_partition(job, &topic));
-        if self
-            .gateway
-            .image()
-            .partition(&id)
-            .is_none_or(|partition| partition.leader.is_none())
-        {
-            return Err(format!("{}-{} has no leader", topic.name, id.partition));
-        }
-        let letters = self.compose(job, &source_topic, &topic).await?;
+        let id = letters.partition;
+        let offsets = records.iter().map(|(offset, ..)| *offset).collect();
+        let compose = move || letters.compose(records, timestamp);
+        let batches = self.gateway.queues().chunks.decodes.run(compose).await;
+        let batches = batches
+            .map_err(|error| RequestError::new(ErrorCode::UnknownServerError, error.to_string()))?;
 
         let mut node = self.gateway.caller(Login::node()).forwarding();
         node.charged_to = Some(job.tenant.clone());
         let timeout = TRANSACTION_TIMEOUT.min(self.gateway.config().max_transaction_timeout);
         let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
-        let producer = node.transactions().node_producer(None, timeout_ms, 0).await;
-        let producer = producer.map_err(|error| error.message)?;
+        let producer = node
+            .transactions()
+            .node_producer(None, timeout_ms, 0)
+            .await?;
 
         let key = retrying(|| producer.begin()).await?;
-        let result = self.commit(job, &topic, letters, &producer, key).await;
+        let result = self.commit(job, id, batches, offsets, &producer, key).await;
         if result.is_err() {
             producer.abort(key).await;
         }
@@ -204,187 +96,107 @@ impl DeadLetterWriter<'_> {
 
     /// Checks that the user who configured the dead letters may write them. The node uses its own permissions for that,
     /// and both the ACLs and the queue's topics may have changed since the settings were checked.
-    async fn authorize(
-        &self,
-        job: &DeadLetterJob,
-        source_topic: &Topic,
-    ) -> Result<(), RequestError> {
+    async fn authorize(&self, job: &DeadLetterJob) -> Result<(), DeadLetterError> {
         let Some(user) = &job.user else {
             return Ok(());
         };
 
+        let image = self.gateway.image();
+        let source = image.topic(job.source.partition.topic_id);
+        let source = Resource::topic(source.ok_or(DeadLetterError::SourceDeleted)?.name.as_str());
+        let target = Resource::topic(job.topic.as_str());
         let caller = self.gateway.caller(user.to_login());
-        let source = Resource::topic(source_topic.name.as_str());
         caller
             .authorize(source_operation(job.copies_records), source)
             .await?;
-        caller
-            .authorize(Operation::Write, Resource::topic(job.topic.as_str()))
-            .await
+        Ok(caller.authorize(Operation::Write, target).await?)
     }
 
-    async fn compose(
+    /// Reads the records for one transaction. One that cannot be read waits for a later one, and does not hold up the others.
+    async fn read_records(
         &self,
         job: &DeadLetterJob,
-        source_topic: &Topic,
-        topic: &Topic,
-    ) -> Result<DeadLetters, String> {
-        let max_batch_bytes = topic.settings.max_message_bytes as usize;
-        let fits = |batch_bytes, record: &Record| {
-            batch_bytes + record.content_len() + RECORD_OVERHEAD <= max_batch_bytes
-        };
-        let group_header = format!("{HEADER_PREFIX}group");
-        let timestamp = self.gateway.broker().record_time().await;
-        let timestamp = timestamp.map_err(|error| error.to_string())?;
-
-        let mut letters = DeadLetters::default();
-        let mut builder = BatchBuilder::new(Compression::None);
+        letters: &DeadLetters,
+    ) -> Result<Vec<DeadLetter>, DeadLetterError> {
+        let chunks = &self.gateway.queues().chunks;
+        let deadline = Instant::now() + READ_TIMEOUT;
+        let mut records = Vec::new();
         let mut bytes = 0;
         let mut read_error = None;
-        let read_deadline = Instant::now() + READ_TIMEOUT;
-        for (offset, open) in &job.records {
-            if bytes >= TRANSACTION_BYTES
-                || (read_error.is_some() && Instant::now() >= read_deadline)
-            {
+        for &(offset, open) in &job.records {
+            if bytes >= TRANSACTION_BYTES || (read_error.is_some() && Instant::now() >= deadline) {
                 break;
             }
-
-            let is_own_topic = source_topic.id == topic.id;
-            let mut original = None;
-            if job.copies_records || is_own_topic {
-                let chunks = &self.gateway.queues().chunks;
-                // A store that hangs must not hold up the letters that are ready.
-                let max_wait = (!letters.offsets.is_empty()).then_some(READ_TIMEOUT);
-                match chunks
-                    .get(job.source, *offset, job.tenant.clone(), max_wait)
-                    .await
-                {
-                    Ok(chunk) => {
-                        original = chunk.record(*offset).map(|stored| stored.record.clone())
-                    }
-                    // The record waits for a later transaction, and does not hold up the others.
-                    Err(error) => {
-                        read_error = Some(format!(
-                            "the record at offset {offset} cannot be read: {error}"
-                        ));
-                        continue;
-                    }
-                }
-            }
-            letters.offsets.push(*offset);
-
-            // A queue that reads its own dead-letter topic would otherwise write the same letter forever.
-            let group = original
-                .as_ref()
-                .and_then(|record| record.headers.last_value(&group_header));
-            if is_own_topic && group.is_some_and(|group| group == job.load.group.as_str()) {
+            if !letters.needs_content() {
+                records.push((offset, open, None));
                 continue;
             }
 
-            let letter = Record {
-                offset: *offset,
-                timestamp,
-                key: None,
-                value: None,
-                headers: context_headers(job, &source_topic.name, *offset, open),
-            };
-            let letter = match original.map(|original| with_copy(&letter, &original)) {
-                _ if !job.copies_records => {
-                    without_copy(letter, "errors.deadletterqueue.copy.record.enable is false")
+            // A store that hangs must not hold up the letters that are ready.
+            let max_wait = (!records.is_empty()).then_some(READ_TIMEOUT);
+            match chunks
+                .get(job.source, offset, job.tenant.clone(), max_wait)
+                .await
+            {
+                Ok(chunk) => {
+                    let original = chunk.record(offset).map(Record::detached);
+                    bytes += original.as_ref().map_or(0, Record::content_len);
+                    records.push((offset, open, original));
                 }
-                None => without_copy(letter, "the record is no longer in its topic"),
-                Some(copy) if fits(HEADER_LEN, &copy) => copy,
-                Some(copy) => {
-                    bytes += copy.content_len();
-                    if let Some(batch) = self.large_letter(copy, topic).await? {
-                        letters.close_batch(&mut builder);
-                        letters.batches.push(batch);
-                        continue;
-                    }
-                    without_copy(letter, "the letter would be too large for any topic")
-                }
-            };
-
-            if !fits(builder.size_estimate(), &letter) {
-                letters.close_batch(&mut builder);
+                Err(error) => read_error = Some(DeadLetterError::Unreadable(offset, error)),
             }
-            builder.push_record(&letter);
-            bytes += letter.content_len();
         }
 
-        letters.close_batch(&mut builder);
         match read_error {
-            Some(error) if letters.offsets.is_empty() => Err(error),
-            _ => Ok(letters),
+            Some(error) if records.is_empty() => Err(error),
+            _ => Ok(records),
         }
     }
 
-    /// Compresses a letter that exceeds the topic's `max.message.bytes`. It may still exceed that afterward. Returns `None`
-    /// if nodes could not replicate it, or consumers could not decompress it.
-    async fn large_letter(&self, letter: Record, topic: &Topic) -> Result<Option<Batch>, String> {
-        if letter.content_len() + RECORD_OVERHEAD > Batch::MAX_DECOMPRESSED {
-            return Ok(None);
-        }
-
-        // Every client can read gzip.
-        let codec = topic.settings.compression.unwrap_or(Compression::Gzip);
-        let build = move || {
-            let mut builder = BatchBuilder::new(codec);
-            builder.push_record(&letter);
-            builder.build()
-        };
-        let batch = self.gateway.queues().chunks.decodes.run(build).await;
-        let batch = batch.map_err(|error| error.to_string())?;
-        Ok((batch.size() <= MAX_BATCH_BYTES as usize).then_some(batch))
-    }
-
+    /// Writes the letters to the partition `id`, and commits them with the update that removes the records at `offsets`.
     async fn commit(
         &self,
         job: &DeadLetterJob,
-        topic: &Topic,
-        letters: DeadLetters,
+        id: TopicPartition,
+        batches: Vec<Batch>,
+        offsets: Vec<Offset>,
         producer: &NodeProducer,
         key: TransactionKey,
-    ) -> Result<(), String> {
+    ) -> Result<(), DeadLetterError> {
         let writer = producer.writer();
-        let partition = letter_partition(job, topic);
-        let id = TopicPartition::new(topic.id, partition);
         let mut sequence = Sequence::ZERO;
-        for batch in letters.batches {
+        for batch in batches {
             let batch = batch.in_transaction(ProducerTag::of(key, sequence));
             sequence = sequence.plus(batch.header().offset_count());
-            let write = retrying(|| write_batch(&writer, topic, id, batch.clone())).await;
-            write.map_err(|message| {
-                format!("writing to {}-{partition} failed: {message}", topic.name)
+            let write = retrying(|| write_batch(&writer, id, batch.clone())).await;
+            write.map_err(|error| {
+                DeadLetterError::Write(job.topic.clone(), id.partition, Box::new(error))
             })?;
         }
-        let count = u64::from(sequence.get());
 
-        let (reply, update) = oneshot::channel();
-        self.gateway.queues().with(|dispatcher| {
-            dispatcher.with_partition(&job.load, |partition, _, _| {
-                partition.on_dead_letters_written(&job.load, letters.offsets, reply);
-            });
+        let answer = self.gateway.queues().with(|state| {
+            let id = state.dispatcher.on_dead_letters_written(&job.load, offsets);
+            state.wait_for(id)
         });
-        let Ok(Ok(update)) = timeout_at(Instant::now() + STEP_TIMEOUT, update).await else {
-            return Err("the queue has changed during the transaction, or the metadata quorum is not responding".to_owned());
+        let Ok(Ok(Answer::CommitWith(update))) = timeout(STEP_TIMEOUT, answer).await else {
+            return Err(DeadLetterError::NoUpdate);
         };
 
-        retrying(|| producer.commit_with_queue_update(key, update.clone())).await?;
-        metrics::counter!("quorate_queue_dead_letters_total").increment(count);
+        retrying(|| producer.commit_with_queue_update(key, *update.clone())).await?;
+        metrics::counter!("quorate_queue_dead_letters_total").increment(sequence.get().into());
         Ok(())
     }
 }
 
 async fn write_batch(
     writer: &Caller,
-    topic: &Topic,
     id: TopicPartition,
     batch: Batch,
 ) -> Result<Produced, RequestError> {
+    let topic = writer.topics().find_cached(TopicKey::Id(id.topic_id))?;
     let call = ProduceCall {
         size_limit: SizeLimit::Replication,
         ..ProduceCall::new(id, batch, STEP_TIMEOUT)
     };
-    writer.writes().write(topic, call, Retries::Never).await
+    writer.writes().write(&topic, call, Retries::Never).await
 }

@@ -5,17 +5,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_auth::{Operation, Resource};
-use quorate_group::{QueueProblem, QueueProblemKind, QueueStatus};
 use quorate_macros::boxed;
 use quorate_metadata::CommittedOffset;
-use quorate_types::words::counted;
+use quorate_queue::{QueueProblem, QueueStatus, known_position};
 use quorate_types::{GroupId, TopicPartition};
 use tokio::time::timeout;
 
 use crate::caller::Groups;
 use crate::gateway::Gateway;
-use crate::groups::queues::positions::known_position;
-use crate::groups::queues::shared::dead_reason;
 
 const MAX_STATUSES: usize = 100_000;
 const MAX_PROBLEMS: usize = 100;
@@ -44,11 +41,10 @@ impl<'a> QueueInspector<'a> {
 
         let mut statuses = Vec::new();
         for (group, _) in groups {
-            let mut loaded = BTreeMap::new();
-            self.gateway.queues().with_queue(group, |queue, shared| {
-                let ids = queue.partitions.keys();
-                loaded.extend(ids.filter_map(|id| Some((*id, queue.status(shared, id)?))));
-            });
+            let mut loaded = self
+                .gateway
+                .queues()
+                .with(|state| state.dispatcher.statuses(group));
 
             let isolation = image.group_settings(group).isolation;
             for (id, committed) in &image.offsets(group) {
@@ -80,52 +76,10 @@ impl<'a> QueueInspector<'a> {
 
     /// The problems of queues in the partitions that this node leads, at most 100. They are not filtered by permissions.
     pub fn problems(&self) -> Vec<QueueProblem> {
-        let mut problems = Vec::new();
-        let mut add = |group: &GroupId, partition, kind, detail| {
-            let group = group.clone();
-            problems.push(QueueProblem {
-                group,
-                partition,
-                kind,
-                detail,
-            });
-        };
-
-        self.gateway.queues().with(|dispatcher| {
-            let shared = &mut dispatcher.shared;
-            for (group, queue) in &dispatcher.queues {
-                for (id, partition) in &queue.partitions {
-                    if let Some(error) = partition.dead_letter_error() {
-                        add(
-                            group,
-                            *id,
-                            QueueProblemKind::DeadLettersBlocked,
-                            error.to_owned(),
-                        );
-                    } else if partition.is_stalled(shared, &queue.config)
-                        && let Some((offset, reason)) =
-                            queue.status(shared, id).and_then(|status| status.oldest)
-                    {
-                        let detail = format!("the oldest record, at offset {offset}, {reason}");
-                        add(group, *id, QueueProblemKind::Stalled, detail);
-                    }
-                }
-            }
-
-            for ((group, id), detail) in shared.lasting_read_failures() {
-                add(group, *id, QueueProblemKind::Unreadable, detail.to_owned());
-            }
-
-            for ((group, id), dropped) in shared.recently_dropped() {
-                let (offset, cause) = dropped.last;
-                let records = counted(dropped.count, "record was", "records were");
-                let detail = format!(
-                    "{records} given up; the last one, at offset {offset}, {}",
-                    dead_reason(cause)
-                );
-                add(group, *id, QueueProblemKind::GivenUp, detail);
-            }
-        });
+        let mut problems = self
+            .gateway
+            .queues()
+            .with(|state| state.dispatcher.problems());
         problems.truncate(MAX_PROBLEMS);
         problems
     }

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use quorate_auth::Tenant;
+use quorate_queue::other_leaders;
 use quorate_types::{GroupId, MemberId, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -69,7 +70,7 @@ impl OtherLeaders {
     /// Sends a request to each leader that has none. Returns `false` if the node's limit prevents that.
     fn ask_all(&mut self, gateway: &Gateway, group: &GroupId, tenant: &Tenant) -> bool {
         if self.listed_at.is_none_or(|at| at.elapsed() > LIST_LIFETIME) {
-            self.leaders = other_leaders(gateway, group);
+            self.leaders = other_leaders(&gateway.image(), group, gateway.me());
             self.listed_at = Some(Instant::now());
         }
 
@@ -101,12 +102,4 @@ async fn ask(gateway: Gateway, node: NodeId, group: GroupId, member: MemberId) -
     }
     sleep(RETRY_DELAY).await;
     false
-}
-
-/// The other nodes that lead a partition in which a queue has a position.
-pub(super) fn other_leaders(gateway: &Gateway, group: &GroupId) -> BTreeSet<NodeId> {
-    let image = gateway.image();
-    let offsets = image.offsets(group);
-    let leaders = offsets.keys().filter_map(|id| image.partition(id)?.leader);
-    leaders.filter(|node| *node != gateway.me()).collect()
 }

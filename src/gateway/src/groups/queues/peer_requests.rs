@@ -33,12 +33,9 @@ impl<'a> QueuePeerHandler<'a> {
         node: NodeId,
         workers: BTreeSet<MemberId>,
     ) -> BTreeSet<MemberId> {
-        self.gateway.queues().with(|dispatcher| {
-            let busy = dispatcher.with_new_queue(group, |queue, shared| {
-                queue.on_foreign_round(shared, node, workers)
-            });
-            QueueDriver::start(self.gateway, dispatcher);
-            busy
+        self.gateway.queues().with(|state| {
+            QueueDriver::start(self.gateway, state);
+            state.dispatcher.on_reservations(group, node, workers)
         })
     }
 
@@ -47,11 +44,12 @@ impl<'a> QueuePeerHandler<'a> {
     pub async fn wait_for_records(&self, group: &GroupId, member: &MemberId) -> bool {
         let deadline = Instant::now() + MAX_WAIT;
         loop {
-            let state = self.gateway.queues().with_queue(group, |queue, _| {
-                let session = queue.session_of(member)?;
-                Some((queue.has_work_for(session), queue.watch_work()))
+            let work = self.gateway.queues().with(|state| {
+                let has_work = state.dispatcher.has_work_for(group, member)?;
+                let changes = state.work_watchers.entry(group.clone()).or_default();
+                Some((has_work, changes.subscribe()))
             });
-            let Some((has_work, mut changes)) = state.flatten() else {
+            let Some((has_work, mut changes)) = work else {
                 sleep(RETRY_DELAY).await;
                 return false;
             };

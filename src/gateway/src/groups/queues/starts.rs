@@ -1,7 +1,4 @@
 //! Looks up and stores where a queue starts, before a worker joins it or subscribes to a new topic (Q15).
-//!
-//! The start must never lie above a record that is written after the worker has joined. Where the exact offset is unknown,
-//! the queue starts earlier.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,19 +11,16 @@ use quorate_broker::OffsetPosition;
 use quorate_config::QueueStart;
 use quorate_group::{Heartbeat, Leave};
 use quorate_macros::boxed;
-use quorate_metadata::{
-    Command, CommittedPosition, DeferredStart, MetadataImage, PartitionStart, StartQueue,
-    TopicStart,
-};
+use quorate_metadata::{Command, MetadataImage, PartitionStart, StartQueue, TopicStart};
+use quorate_queue::{LookupFailure, StartPlan, StartStep, partitions_to_start};
 use quorate_types::{
-    ErrorCode, GroupEpoch, GroupId, Isolation, LeaderEpoch, NodeId, Offset, PartitionId,
-    RequestError, Timestamp, TopicName, TopicPartition,
+    ErrorCode, GroupEpoch, GroupId, Isolation, NodeId, Offset, RequestError, TopicName,
+    TopicPartition,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::{Caller, Groups};
 use crate::calls::{OffsetLookup, PartitionMetadata};
-use crate::groups::queues::positions::time_before;
 
 /// How long a lookup is repeated. That is long enough for a failed leader to be replaced.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,9 +31,6 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const PROPOSAL_BYTES: usize = 256 << 10;
 /// The maximum number of concurrent lookups for one queue.
 const MAX_LOOKUPS: usize = 32;
-/// If a leader does not respond, timestamps have to show which of its records are new. A producer's clock may be this far behind.
-const CLOCK_MARGIN: Duration = Duration::from_secs(60);
-
 /// The topics of a worker that joins or changes its subscription with this heartbeat.
 pub(crate) fn new_topics(
     image: &MetadataImage,
@@ -57,21 +48,11 @@ pub(crate) fn new_topics(
     is_new.then(|| profile.topics.clone())
 }
 
-/// Why a lookup has no result.
-enum LookupFailure {
-    /// The partition has committed no record in a later leader epoch than this one, and its leader cannot tell more.
-    EndsWith(LeaderEpoch),
-    /// The leader of this epoch does not respond, but may still accept records.
-    Unanswered(LeaderEpoch),
-}
-
 /// Looks up the starts of one queue.
 struct StartFinder {
     node: Caller,
     isolation: Isolation,
-    start: QueueStart,
-    /// The oldest timestamp that a queue with `by_duration` wants.
-    since: Option<Timestamp>,
+    plan: StartPlan,
     /// The leaders that have not responded in time, each with whether that was a search by time. They are not asked again.
     unresponsive: Mutex<BTreeSet<(NodeId, bool)>>,
 }
@@ -87,10 +68,7 @@ impl StartFinder {
             return TopicStart::unseen(name.clone());
         };
 
-        let offsets = image.offsets(group);
-        let ids = (0..topic.partitions)
-            .map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
-        let ids: Vec<_> = ids.filter(|id| !offsets.contains_key(id)).collect();
+        let ids = partitions_to_start(image, group, topic);
         let lookups = stream::iter(ids).map(|id| self.partition_start(image, id));
         TopicStart {
             name: name.clone(),
@@ -100,51 +78,14 @@ impl StartFinder {
     }
 
     async fn partition_start(&self, image: &MetadataImage, id: TopicPartition) -> PartitionStart {
-        let exactly = |position| PartitionStart {
-            partition: id.partition,
-            position,
-            deferred: None,
-        };
-        if self.start == QueueStart::Earliest {
-            let log_start = self.look_up(id, OffsetPosition::Earliest).await;
-            return exactly(
-                log_start
-                    .ok()
-                    .flatten()
-                    .map_or(CommittedPosition::Earliest, Into::into),
-            );
-        }
-
-        let remote_log = image.remote_log(&id);
-        let deferred = |position, last_epoch, since| PartitionStart {
-            deferred: Some(DeferredStart {
-                last_epoch,
-                uploaded_end: remote_log.map_or(Offset::ZERO, |log| log.max_local_start()),
-                since,
-            }),
-            ..exactly(position)
-        };
-
-        // The end is read first, so that no record can arrive between the two lookups and be skipped.
-        let end = match self.look_up(id, OffsetPosition::Latest).await {
-            Ok(end) => end.unwrap_or_default(),
-            Err(LookupFailure::EndsWith(epoch)) => {
-                return deferred(CommittedPosition::Latest, epoch, self.since);
-            }
-            Err(LookupFailure::Unanswered(epoch)) => {
-                let recently = time_before(self.node.gateway.time(), CLOCK_MARGIN);
-                let since = self.since.map_or(recently, |since| since.min(recently));
-                return deferred(CommittedPosition::Latest, epoch, Some(since));
-            }
-        };
-        let Some(since) = self.since else {
-            return exactly(end.into());
-        };
-
-        match self.look_up(id, OffsetPosition::Timestamp(since)).await {
-            Ok(first_recent) => exactly(first_recent.map_or(end, |first| first.min(end)).into()),
-            Err(LookupFailure::EndsWith(epoch) | LookupFailure::Unanswered(epoch)) => {
-                deferred(end.into(), epoch, Some(since))
+        let mut results = Vec::new();
+        loop {
+            match self
+                .plan
+                .next_step(image, id, self.node.gateway.time(), &results)
+            {
+                StartStep::LookUp(position) => results.push(self.look_up(id, position).await),
+                StartStep::Done(start) => return start,
             }
         }
     }
@@ -165,7 +106,7 @@ impl StartFinder {
             };
             let epoch = registration.leader_epoch;
             let Some(leader) = registration.leader else {
-                return Err(LookupFailure::EndsWith(epoch));
+                return Err(LookupFailure::NoLeader(epoch));
             };
 
             let peer = (leader, matches!(position, OffsetPosition::Timestamp(_)));
@@ -188,10 +129,8 @@ impl StartFinder {
             let request = self.node.logs().list_offset(&partition, lookup);
             match timeout(ATTEMPT_TIMEOUT, request).await {
                 Ok(Ok(listed)) => return Ok(listed.offset),
-                // The high watermark has not reached the leader's own epoch yet (R10).
                 Ok(Err(error)) if error.code == ErrorCode::OffsetNotAvailable => {
-                    let previous = LeaderEpoch::new(epoch.get().saturating_sub(1));
-                    return Err(LookupFailure::EndsWith(previous));
+                    return Err(LookupFailure::NotAvailable(epoch));
                 }
                 _ if Instant::now() < deadline => sleep(RETRY_DELAY).await,
                 _ => drop(self.unresponsive.lock().insert(peer)),
@@ -299,20 +238,13 @@ impl<'a> Groups<'a> {
     ) -> Result<StartFinder, RequestError> {
         let settings = image.group_settings(group);
         let start = start.unwrap_or(settings.queue_start);
-        let since = match (start, self.gateway.broker().cluster_time().agreed()) {
-            (QueueStart::ByDuration(age), Some(now)) => Some(time_before(now, age)),
-            // A clock that is ahead would make the queue skip records for good.
-            (QueueStart::ByDuration(_), None) => {
-                return Err(unavailable("the clocks of the nodes do not agree"));
-            }
-            _ => None,
-        };
+        let plan = StartPlan::new(start, self.gateway.broker().cluster_time());
+        let plan = plan.ok_or_else(|| unavailable("the clocks of the nodes do not agree"))?;
 
         Ok(StartFinder {
             node: self.gateway.caller(Login::node()).forwarding(),
             isolation: settings.isolation,
-            start,
-            since,
+            plan,
             unresponsive: Mutex::default(),
         })
     }

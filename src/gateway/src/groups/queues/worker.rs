@@ -9,14 +9,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_auth::{Operation, Resource};
-use quorate_group::{AcknowledgeType, WorkerSession};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
+use quorate_queue::{
+    AcknowledgeType, Acknowledgments, Answer, Delivery, Grant, Session, WorkerSession,
+    out_of_memory,
+};
 use quorate_types::{
     ErrorCode, GroupId, MemberId, Offset, PartitionId, RequestError, TopicName, TopicPartition,
 };
@@ -28,8 +30,6 @@ use crate::calls::TopicKey;
 use crate::gateway::Gateway;
 use crate::groups::queues::driver::QueueDriver;
 use crate::groups::queues::other_leaders::OtherLeaders;
-use crate::groups::queues::queue::{Acknowledgments, Grant, PendingAnswers, Queue, out_of_memory};
-use crate::groups::queues::shared::SharedState;
 
 /// The memory that is charged for a session, and for each partition that it names or fetches from.
 const SESSION_BYTES: usize = 2 << 10;
@@ -61,19 +61,6 @@ pub struct QueueFetch {
     pub asks_one_leader: bool,
 }
 
-/// The records of one partition that are now locked for a worker.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Delivery {
-    /// The partition.
-    pub partition: TopicPartition,
-    /// The name of its topic.
-    pub topic: TopicName,
-    /// Uncompressed batches with exactly these records (Q4).
-    pub batches: Bytes,
-    /// The offsets in ascending order, each with the number of this delivery, counted from 1.
-    pub records: Vec<(Offset, u16)>,
-}
-
 /// The result of a worker's fetch.
 #[derive(Debug, Default)]
 pub struct Deliveries {
@@ -101,6 +88,7 @@ struct WorkerSubscription {
 pub struct Worker {
     gateway: Gateway,
     group: GroupId,
+    member: MemberId,
     session: WorkerSession,
     wake: Arc<Notify>,
     subscription: Mutex<WorkerSubscription>,
@@ -112,14 +100,18 @@ struct FetchGuard<'a>(&'a Worker);
 
 impl Drop for FetchGuard<'_> {
     fn drop(&mut self) {
-        let worker = self.0;
-        worker.with_queue(|queue, shared| queue.cancel_fetch(shared, worker.session));
+        self.0.with_session(|session| session.cancel_fetch());
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.with_queue(|queue, shared| queue.close_session(shared, self.session));
+        self.gateway.queues().with(|state| {
+            state.sessions.remove(&self.session);
+            state
+                .dispatcher
+                .with_session(&self.group, self.session, |session| session.close());
+        });
     }
 }
 
@@ -139,14 +131,14 @@ impl Groups<'_> {
         let tenant = self.caller.tenant();
         let wake = Arc::new(Notify::new());
         let other_leaders = OtherLeaders::new(member.clone());
-        let opened = self.gateway.queues().with(|dispatcher| {
-            let shared = &mut dispatcher.shared;
-            let memory = shared.session_memory.try_acquire(&tenant, SESSION_BYTES)?;
-            let session = WorkerSession(shared.next_number());
-            dispatcher.with_new_queue(&group, |queue, shared| {
-                queue.open_session(shared, session, member, Arc::clone(&wake));
-            });
-            QueueDriver::start(self.gateway, dispatcher);
+        let opened = self.gateway.queues().with(|state| {
+            let memory = state
+                .dispatcher
+                .session_memory()
+                .try_acquire(&tenant, SESSION_BYTES)?;
+            let session = state.dispatcher.open_session(&group, member.clone());
+            state.sessions.insert(session, Arc::clone(&wake));
+            QueueDriver::start(self.gateway, state);
             Some((session, memory))
         });
         let (session, memory) = opened.ok_or_else(out_of_memory)?;
@@ -154,6 +146,7 @@ impl Groups<'_> {
         Ok(Worker {
             gateway: self.gateway.clone(),
             group,
+            member,
             session,
             wake,
             other_leaders: other_leaders.into(),
@@ -169,9 +162,13 @@ impl Groups<'_> {
 }
 
 impl Worker {
-    fn with_queue<T>(&self, access: impl FnOnce(&mut Queue, &mut SharedState) -> T) -> T {
-        let result = self.gateway.queues().with_queue(&self.group, access);
-        result.expect("a queue has state for as long as it has sessions")
+    fn with_session<T>(&self, access: impl FnOnce(&mut Session<'_>) -> T) -> T {
+        self.gateway.queues().with(|state| {
+            let dispatcher = &mut state.dispatcher;
+            dispatcher.with_session(&self.group, self.session, |mut session| {
+                access(&mut session)
+            })
+        })
     }
 
     /// The worker's group.
@@ -220,7 +217,7 @@ impl Worker {
 
     /// Whether any record is locked for the worker.
     pub fn has_locks(&self) -> bool {
-        self.with_queue(|queue, _| queue.has_locks(self.session))
+        self.with_session(|session| session.has_locks())
     }
 
     /// Looks up and authorizes the worker's partitions, unless nothing has changed. Returns the layout version for which
@@ -231,11 +228,9 @@ impl Worker {
             .authorize(Operation::Read, self.group.as_str())
             .await?;
         let queues = self.gateway.queues();
-        let (version, image) = queues.with(|dispatcher| {
-            (
-                dispatcher.layout_version,
-                Arc::clone(&dispatcher.shared.image),
-            )
+        let (version, image) = queues.with(|state| {
+            let dispatcher = &state.dispatcher;
+            (dispatcher.layout_version(), Arc::clone(dispatcher.image()))
         });
         let (topics, named) = {
             let subscription = self.subscription.lock();
@@ -283,7 +278,7 @@ impl Worker {
         let mut subscription = self.subscription.lock();
         subscription.charge_for(named.len().max(led.len()))?;
         let tenant = caller.tenant();
-        self.with_queue(|queue, shared| queue.set_partitions(shared, self.session, &led, &tenant))?;
+        self.with_session(|session| session.set_partitions(&led, &tenant))?;
         // A denial that the quorum could not confirm must be checked again.
         let is_settled = errors
             .iter()
@@ -324,7 +319,7 @@ impl Worker {
                     continue;
                 };
                 if !grants.is_empty() {
-                    let response = self.deliver(caller, &grants, fetch.max_bytes).await;
+                    let response = self.deliver(caller, grants, fetch.max_bytes).await;
                     drop(guard);
                     match response {
                         Some(response) => deliveries = response,
@@ -354,8 +349,10 @@ impl Worker {
         fetch: QueueFetch,
         deadline: &mut Instant,
     ) -> Option<Vec<Grant>> {
-        let had_work =
-            fetch.asks_one_leader && self.with_queue(|queue, _| queue.has_work_for(self.session));
+        let queues = self.gateway.queues();
+        let had_work = fetch.asks_one_leader
+            && queues.with(|state| state.dispatcher.has_work_for(&self.group, &self.member))
+                == Some(true);
         let mut work_elsewhere = pin!(async {
             if !fetch.asks_one_leader {
                 return pending().await;
@@ -368,15 +365,16 @@ impl Worker {
 
         let mut has_begun = false;
         loop {
-            let grants = self.gateway.queues().with(|dispatcher| {
-                if dispatcher.layout_version != layout_version {
+            let grants = queues.with(|state| {
+                let dispatcher = &mut state.dispatcher;
+                if dispatcher.layout_version() != layout_version {
                     return None;
                 }
-                dispatcher.with_queue(&self.group, |queue, shared| {
+                dispatcher.with_session(&self.group, self.session, |mut session| {
                     if !has_begun {
-                        queue.begin_fetch(shared, self.session, fetch.max_records);
+                        session.begin_fetch(fetch.max_records);
                     }
-                    queue.grants(self.session)
+                    Some(session.grants())
                 })
             })?;
             if !grants.is_empty() || Instant::now() >= *deadline {
@@ -396,7 +394,7 @@ impl Worker {
     /// Notes that the session is about to end in an orderly way, so that its records lose no attempt, including those that
     /// it releases from now on (Q6).
     pub fn announce_close(&self) {
-        self.with_queue(|queue, _| queue.announce_close(self.session));
+        self.with_session(|session| session.announce_close());
     }
 
     /// Gives back records that were fetched but never sent to the worker. That does not count as a delivery.
@@ -405,11 +403,9 @@ impl Worker {
         for (partition, offset) in records {
             by_partition.entry(partition).or_default().push(offset);
         }
-        self.with_queue(|queue, shared| {
+        self.with_session(|session| {
             for (id, offsets) in by_partition {
-                queue.change(shared, id, |partition, _, _| {
-                    partition.return_unsent(self.session, &offsets)
-                });
+                session.return_unsent(id, &offsets);
             }
         });
     }
@@ -435,7 +431,6 @@ impl Worker {
             .authorize(Operation::Read, self.group.as_str())
             .await;
         let image = self.gateway.image();
-        let allows_renewal = image.group_settings(&self.group).allows_renewal;
 
         let mut topic_checks = BTreeMap::new();
         let mut checked = Vec::with_capacity(items.len());
@@ -448,39 +443,32 @@ impl Worker {
                 };
                 entry.insert(result);
             }
-
-            let leader = image.partition(&id).map(|partition| partition.leader);
-            let renews = || {
-                item.ranges
-                    .iter()
-                    .any(|(_, kind)| *kind == AcknowledgeType::Renew)
-            };
-            checked.push(match &topic_checks[&id.topic_id] {
-                Err(error) => Err(error.clone()),
-                Ok(_) if leader.is_none() => Err(RequestError::new(ErrorCode::UnknownTopicOrPartition, "there is no such partition")),
-                Ok(_) if leader != Some(Some(self.gateway.me())) => Err(unknown_outcome()),
-                Ok(_) if !allows_renewal && renews() => {
-                    let message = "locks cannot be renewed, because the queue has share.renew.acknowledge.enable=false";
-                    Err(RequestError::new(ErrorCode::InvalidRecordState, message))
-                }
-                Ok(_) => Ok(item),
-            });
+            checked.push(topic_checks[&id.topic_id].clone().map(|_| item));
         }
 
-        let pending = self.with_queue(|queue, shared| {
-            let pending = queue.acknowledge(shared, self.session, &checked);
-            queue.on_worker_responded(self.session);
-            pending
+        let (pending, answers) = self.gateway.queues().with(|state| {
+            let acknowledge = |mut session: Session<'_>| session.acknowledge(checked);
+            let pending = state
+                .dispatcher
+                .with_session(&self.group, self.session, acknowledge);
+            let ids = pending.results.iter().flatten();
+            let answers: Vec<_> = ids.map(|id| (*id, state.wait_for(Some(*id)))).collect();
+            (pending, answers)
         });
-        count_outcomes(
-            items
-                .iter()
-                .zip(&pending.results)
-                .filter(|(_, result)| result.is_ok())
-                .map(|(item, _)| item),
-        );
-        let answers: BoxFuture<'static, _> = Box::pin(wait_for_answers(pending));
-        answers
+        let results = items.iter().zip(&pending.results);
+        count_outcomes(results.filter_map(|(item, result)| result.is_ok().then_some(item)));
+
+        let results: BoxFuture<'static, _> = Box::pin(async move {
+            let deadline = Instant::now() + ANSWER_TIMEOUT;
+            let mut stored = BTreeSet::new();
+            for (id, answer) in answers {
+                if let Ok(Ok(Answer::Stored)) = timeout_at(deadline, answer).await {
+                    stored.insert(id);
+                }
+            }
+            pending.finish(&stored)
+        });
+        results
     }
 }
 
@@ -513,32 +501,6 @@ async fn check_topic(
     let topics = caller.topics().for_operation(Operation::Read);
     topics.find(TopicKey::Id(id.topic_id)).await?;
     Ok(topic.partitions)
-}
-
-fn unknown_outcome() -> RequestError {
-    let message = "the partition's leader has changed, or could not store the outcome in time; if it is not stored, \
-                   the record will be delivered again";
-    RequestError::new(ErrorCode::NotLeaderOrFollower, message)
-}
-
-async fn wait_for_answers(pending: PendingAnswers) -> Vec<Result<(), RequestError>> {
-    let deadline = Instant::now() + ANSWER_TIMEOUT;
-    let mut stored = BTreeSet::new();
-    for (partition, answer) in pending.stored {
-        if let Ok(Ok(())) = timeout_at(deadline, answer).await {
-            stored.insert(partition);
-        }
-    }
-
-    let results = pending.results.into_iter();
-    let results = results.map(|result| {
-        if stored.contains(&result?) {
-            Ok(())
-        } else {
-            Err(unknown_outcome())
-        }
-    });
-    results.collect()
 }
 
 fn count_outcomes<'a>(items: impl Iterator<Item = &'a Acknowledgments>) {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_gateway::Acknowledgments;
-use quorate_group::AcknowledgeType;
+use quorate_queue::AcknowledgeType;
 use quorate_types::{ErrorCode, Offset, PartitionId, RequestError, TopicId, TopicPartition};
 
 use crate::api::MessageBudget;

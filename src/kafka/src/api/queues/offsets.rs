@@ -12,8 +12,8 @@ use kafka_protocol::messages::delete_share_group_offsets_response::DeleteShareGr
 use kafka_protocol::messages::{AlterShareGroupOffsetsResponse, DeleteShareGroupOffsetsResponse};
 use quorate_auth::Operation;
 use quorate_gateway::{NamedOffset, TopicKey};
-use quorate_group::QueueStatus;
 use quorate_metadata::{CommittedPosition, MetadataImage, Offsets};
+use quorate_queue::QueueStatus;
 use quorate_types::{
     ErrorCode, GroupId, Offset, PartitionId, RequestError, TopicId, TopicPartition,
 };

@@ -1,28 +1,17 @@
-//! Assembles the response to a worker's fetch from the records that are locked for it (Q4).
+//! Reads the records that are locked for a worker, within its permissions and the node's memory for responses (Q4).
 
-use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::{Operation, QuotaKind, Resource};
 use quorate_broker::{FetchBudget, Holder};
-use quorate_group::AcknowledgeType;
 use quorate_net::SharedPermit;
-use quorate_types::{Offset, TopicPartition};
-use tokio::time::Instant;
+use quorate_queue::{Assembly, Grant};
 
 use crate::caller::Caller;
-use crate::groups::queues::batch_writer::BatchWriter;
-use crate::groups::queues::chunks::Chunk;
-use crate::groups::queues::queue::{Acknowledgments, Grant};
-use crate::groups::queues::worker::{Deliveries, Delivery, Worker};
+use crate::groups::queues::worker::{Deliveries, Worker};
 
 /// The maximum size of the records of one fetch. The first record may be larger.
 const MAX_FETCH_BYTES: usize = 4 << 20;
-/// The approximate size of a record in a batch without its content.
-const RECORD_OVERHEAD: usize = 16;
-/// If assembling a response takes this long, its locks are checked and started again.
-const SLOW_RESPONSE: Duration = Duration::from_millis(10);
 /// How long a fetch waits for a record from the object store. The record is then set aside until it has arrived.
 const STORE_WAIT: Duration = Duration::from_millis(200);
 
@@ -32,237 +21,116 @@ impl Worker {
     pub(super) async fn deliver(
         &self,
         caller: &Caller,
-        grants: &[Grant],
+        grants: Vec<Grant>,
         max_bytes: usize,
     ) -> Option<Deliveries> {
-        let started_at = Instant::now();
         let budget = caller.logs().fetch_memory();
         let (room, mut memory) = budget.try_reserve(max_bytes.clamp(1, MAX_FETCH_BYTES));
         if memory.is_none() {
             memory = budget.reserve_exact(room, Holder::Response).await.ok()?;
         }
 
-        let mut response = ResponseBuilder {
-            partitions: Vec::new(),
-            unsent: Vec::new(),
+        let mut response = ResponseMemory {
             room,
             budget,
             memory,
+            has_records: false,
             has_failed: false,
         };
+        let mut topics = Vec::new();
+        let mut assemblies = Vec::new();
         for grant in grants {
-            self.collect(caller, grant, &mut response).await;
+            let image = self.gateway.image();
+            let topic = image
+                .topic(grant.source.partition.topic_id)
+                .filter(|topic| {
+                    let resource = Resource::topic(topic.name.as_str());
+                    caller.check(Operation::Read, resource).is_ok()
+                });
+            topics.push(topic.map(|topic| topic.name.clone()));
+            if topic.is_some() {
+                assemblies.push(self.assemble(caller, grant, &mut response).await);
+            } else {
+                self.subscription.lock().layout_version = None;
+                response.has_failed = true;
+                assemblies.push(Assembly::new(grant));
+            }
         }
-        if response.has_failed && response.partitions.is_empty() {
+        if (response.has_failed && !response.has_records)
+            || !self.with_session(|session| session.complete_fetch(&assemblies))
+        {
             return None;
         }
 
-        self.with_queue(|queue, shared| {
-            // A worker must not get a record whose lock has ended, because another one may have finished it (I41).
-            if started_at.elapsed() >= SLOW_RESPONSE {
-                let renewals: Vec<_> = response.partitions.iter().map(Delivery::renewal).collect();
-                let items: Vec<_> = renewals.iter().map(Ok).collect();
-                let results = queue.acknowledge(shared, self.session, &items).results;
-                if results.iter().any(Result::is_err) {
-                    return None;
-                }
-            }
-
-            queue.complete_fetch(self.session);
-            for unsent in &response.unsent {
-                queue.change(shared, unsent.partition, |partition, _, config| {
-                    partition.return_unsent(self.session, &unsent.offsets);
-                    for (range, offset) in &unsent.unreadable {
-                        partition.set_aside(range.clone(), *offset);
-                    }
-                    for chunk in &unsent.gaps {
-                        partition.on_chunk(config, chunk);
-                    }
-                });
-            }
-            Some(())
-        })?;
-
-        let bytes: usize = response
-            .partitions
-            .iter()
-            .map(|delivery| delivery.batches.len())
-            .sum();
+        let parts = assemblies.into_iter().zip(topics);
+        let partitions: Vec<_> = parts
+            .filter_map(|(assembly, topic)| assembly.finish(topic?))
+            .collect();
+        let bytes: usize = partitions.iter().map(|part| part.batches.len()).sum();
+        let count: usize = partitions.iter().map(|part| part.records.len()).sum();
         if let Some(memory) = &mut response.memory {
             memory.shrink_to(bytes);
         }
+
         // The next fetch waits for the quota. Waiting now would use up the time of the locks (SEC-30).
         caller
             .quotas()
             .charge(QuotaKind::ConsumerByteRate, bytes as f64);
-        let count = response
-            .partitions
-            .iter()
-            .map(|delivery| delivery.records.len() as u64)
-            .sum();
-        metrics::counter!("quorate_queue_deliveries_total").increment(count);
+        metrics::counter!("quorate_queue_deliveries_total").increment(count as u64);
         Some(Deliveries {
-            partitions: response.partitions,
+            partitions,
             errors: Vec::new(),
             memory: response.memory,
         })
     }
 
-    /// Adds the records of one partition to a response, up to the first one that does not fit.
-    async fn collect(&self, caller: &Caller, grant: &Grant, response: &mut ResponseBuilder) {
-        let partition = grant.source.partition;
-        let image = self.gateway.image();
-        let mut topic = image.topic(partition.topic_id).map(|topic| &topic.name);
-        if topic
-            .take_if(|name| {
-                caller
-                    .check(Operation::Read, Resource::topic(name.as_str()))
-                    .is_err()
-            })
-            .is_some()
-        {
-            self.subscription.lock().layout_version = None;
-        }
-        response.has_failed |= topic.is_none();
-
-        let mut batches = BatchWriter::default();
-        let mut records = Vec::new();
-        let mut gaps = Vec::new();
-        let mut unreadable = Vec::<(Range<Offset>, Offset)>::new();
-        let mut last_chunk: Option<Arc<Chunk>> = None;
-        for &(offset, count) in &grant.acquisition.records {
-            if response.room == 0 || topic.is_none() {
-                break;
-            }
-            if unreadable.iter().any(|(range, _)| range.contains(&offset)) {
-                continue;
-            }
-            let chunk = match last_chunk.take() {
-                Some(chunk) if chunk.range.contains(&offset) => Ok(chunk),
-                _ => self.read(caller, grant, offset).await,
-            };
-            let chunk = match chunk {
-                Ok(chunk) => last_chunk.insert(chunk),
-                Err(range) => {
-                    unreadable.push((range, offset));
-                    continue;
-                }
-            };
-
-            let Some(stored) = chunk.record(offset) else {
-                gaps.push(chunk.gap_at(offset));
-                continue;
-            };
-            let is_first = records.is_empty() && response.partitions.is_empty();
-            if !response.make_room(stored.record.content_len() + RECORD_OVERHEAD, is_first) {
-                break;
-            }
-            batches.push(stored);
-            records.push((offset, count));
-        }
-
-        let unsent = grant
-            .acquisition
-            .records
-            .iter()
-            .filter(|record| records.binary_search(record).is_err());
-        let offsets: Vec<_> = unsent.map(|(offset, _)| *offset).collect();
-        if !offsets.is_empty() {
-            response.unsent.push(UnsentRecords {
-                partition,
-                offsets,
-                gaps,
-                unreadable,
-            });
-        }
-        if let Some(topic) = topic
-            && !records.is_empty()
-        {
-            response.partitions.push(Delivery {
-                partition,
-                topic: topic.clone(),
-                batches: batches.finish(),
-                records,
-            });
-        }
-    }
-
-    /// Reads the chunk with one of a grant's records.
-    ///
-    /// # Errors
-    /// The offsets to set aside (Q4). They include those whose reads would probably fail too, and delay the next fetches.
-    async fn read(
+    /// Reads the records of one partition, up to the first one that does not fit.
+    async fn assemble(
         &self,
         caller: &Caller,
-        grant: &Grant,
-        offset: Offset,
-    ) -> Result<Arc<Chunk>, Range<Offset>> {
-        let view = self.gateway.broker().read_view(&grant.source.partition);
-        let last = grant
-            .acquisition
-            .records
-            .last()
-            .map_or(offset, |(last, _)| *last);
-        let (neighbors, max_wait) = match view {
-            Some(view) if view.is_remote(offset) => {
-                (Offset::ZERO..view.local_start, Some(STORE_WAIT))
-            }
-            _ => (offset..last.next(), None),
-        };
-
+        grant: Grant,
+        response: &mut ResponseMemory,
+    ) -> Assembly {
+        let source = grant.source;
         let chunks = &self.gateway.queues().chunks;
-        let result = chunks
-            .get(grant.source, offset, caller.tenant(), max_wait)
-            .await;
-        result.map_err(|_| neighbors)
-    }
-}
-
-impl Delivery {
-    fn renewal(&self) -> Acknowledgments {
-        let ranges = self
-            .records
-            .iter()
-            .map(|(offset, _)| (*offset..offset.next(), AcknowledgeType::Renew));
-        Acknowledgments {
-            partition: self.partition,
-            ranges: ranges.collect(),
+        let mut assembly = Assembly::new(grant);
+        while response.room > 0
+            && let Some(offset) = assembly.next_offset()
+        {
+            let view = self.gateway.broker().read_view(&source.partition);
+            let is_remote = view.is_some_and(|view| view.is_remote(offset));
+            let max_wait = is_remote.then_some(STORE_WAIT);
+            match chunks.get(source, offset, caller.tenant(), max_wait).await {
+                Ok(chunk) => assembly.add(&chunk, |size| response.make_room(size)),
+                Err(_) => assembly.skip_unreadable(view),
+            }
         }
+        assembly
     }
 }
 
-struct ResponseBuilder {
-    partitions: Vec<Delivery>,
-    unsent: Vec<UnsentRecords>,
+struct ResponseMemory {
     /// The reserved bytes that are still unused.
     room: usize,
     budget: FetchBudget,
     memory: Option<SharedPermit>,
+    has_records: bool,
     /// Whether records were left out for lack of permission or memory.
     has_failed: bool,
 }
 
-impl ResponseBuilder {
+impl ResponseMemory {
     /// Returns whether a record fits. The first one may exceed the response's size if there is memory for it.
-    fn make_room(&mut self, size: usize, is_first: bool) -> bool {
+    fn make_room(&mut self, size: usize) -> bool {
         let mut fits = size <= self.room;
-        if is_first && !fits {
+        if !self.has_records && !fits {
             self.memory = None;
             self.memory = self.budget.try_reserve_exact(size);
             fits = self.memory.is_some();
             self.has_failed |= !fits;
         }
         self.room = self.room.saturating_sub(size);
+        self.has_records |= fits;
         fits
     }
-}
-
-/// Locked records that a response does not contain.
-struct UnsentRecords {
-    partition: TopicPartition,
-    offsets: Vec<Offset>,
-    /// One chunk for each of them that is no longer in the log.
-    gaps: Vec<Chunk>,
-    /// The ranges to set aside, each with the offset whose read has failed.
-    unreadable: Vec<(Range<Offset>, Offset)>,
 }

@@ -5,16 +5,17 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_group::{AcknowledgeTicket, BacklogLimits, QueueContext, QueueRead, SharePartition};
-use quorate_metadata::{QueueUpdate, QueueUpdateId};
-use quorate_net::SharedPermit;
+use quorate_auth::SharedPermit;
+use quorate_metadata::QueueUpdateId;
 use quorate_replication::ReadView;
-use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
-use tokio::sync::oneshot;
+use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 
-use crate::groups::queues::chunks::{Chunk, Reading, Source};
-use crate::groups::queues::jobs::{Job, LoadId, ReadJob, ReadKind};
-use crate::groups::queues::shared::{QueueConfig, SharedState};
+use crate::chunks::{Chunk, Reading, Source};
+use crate::dispatcher::shared::{QueueConfig, SharedState};
+use crate::jobs::{Answer, AnswerId, Job, ReadJob, ReadKind};
+use crate::logs::LoadId;
+use crate::share::partition::{AcknowledgeTicket, QueueContext, SharePartition};
+use crate::share::reads::{BacklogLimits, QueueRead};
 
 /// A partition may have this many open and held-back records even if the shared limits are used up (Q11).
 const GUARANTEED_RECORDS: usize = 100;
@@ -24,7 +25,7 @@ pub(super) enum DeadLetterState {
     Idle,
     Writing,
     /// The letters for these offsets are written, and the transaction needs its update.
-    Written(Vec<Offset>, oneshot::Sender<QueueUpdate>),
+    Written(Vec<Offset>, AnswerId),
     Committing(QueueUpdateId),
 }
 
@@ -44,8 +45,8 @@ pub(super) struct LoadedQueue {
     pub(super) share: SharePartition,
     /// The state of the log at the last [`QueuePartition::refresh`].
     pub(super) view: ReadView,
-    /// The acknowledgments that wait for the image. Dropping a sender means that the outcome is unknown.
-    pub(super) answers: VecDeque<(AcknowledgeTicket, oneshot::Sender<()>)>,
+    /// The acknowledgments that wait for the image.
+    pub(super) answers: VecDeque<(AcknowledgeTicket, AnswerId)>,
     /// Whether the partition is listed in [`SharedState::updates`].
     pub(super) is_update_listed: bool,
     /// The last update that was proposed and has not failed.
@@ -90,12 +91,16 @@ impl LoadedQueue {
         let in_image = shared.image.room_for_open_records(&self.id.group);
         let in_image = usize::try_from(in_image).unwrap_or(usize::MAX);
 
-        let most = BacklogLimits::default();
+        let most = shared.backlog_limits;
         BacklogLimits {
-            max_open: (open + in_memory.min(in_image)).clamp(GUARANTEED_RECORDS, most.max_open),
+            max_open: (open + in_memory.min(in_image))
+                .max(GUARANTEED_RECORDS)
+                .min(most.max_open),
             // Without key order, no further record is held back, so those that already are must not stop the reads.
             max_held: if config.settings.has_key_order {
-                (held + in_memory).clamp(GUARANTEED_RECORDS, most.max_held)
+                (held + in_memory)
+                    .max(GUARANTEED_RECORDS)
+                    .min(most.max_held)
             } else {
                 usize::MAX
             },
@@ -160,7 +165,7 @@ impl LoadedQueue {
         {
             let log_start = self.view.log_start;
             if next < log_start {
-                shared.on_deleted(config, self.id.partition, next, log_start.since(next));
+                shared.on_deleted(config, self.id.partition, next..log_start);
                 self.share
                     .read_new_records(&cx, &no_records(next..log_start), wanted, limits);
                 continue;
@@ -169,7 +174,7 @@ impl LoadedQueue {
             let is_next =
                 |chunk: &Arc<Chunk>| chunk.source == source && chunk.range.contains(&next);
             let fresh = reading.fresh.clone().filter(is_next);
-            let Some(chunk) = fresh.or_else(|| shared.chunks.cached(source, next)) else {
+            let Some(chunk) = fresh.or_else(|| shared.chunks.lock().get(source, next)) else {
                 return self.start_read(shared, config, next, reading.max_bytes, ReadKind::New);
             };
             self.share
@@ -179,29 +184,41 @@ impl LoadedQueue {
 
     /// Gives a dead-letter transaction its update as soon as no other update is pending.
     pub(super) fn continue_dead_letters(&mut self, shared: &mut SharedState) {
-        if self.share.pending_update().is_some() {
+        let (DeadLetterState::Written(offsets, id), None) =
+            (&self.dead_letters, self.share.pending_update())
+        else {
             return;
+        };
+
+        let number = shared.next_number();
+        let Some(update) = self
+            .share
+            .update_with_dead_letters(shared.now, number, offsets)
+        else {
+            return self.set_dead_letter_state(shared, DeadLetterState::Writing);
+        };
+        let update_id = update.id;
+        shared.answer(*id, Answer::CommitWith(Box::new(update)));
+        self.proposed = Some(update_id);
+        self.dead_letters = DeadLetterState::Committing(update_id);
+    }
+
+    /// Changes the state of the dead-letter transaction, and fails its wait for an update.
+    pub(super) fn set_dead_letter_state(
+        &mut self,
+        shared: &mut SharedState,
+        state: DeadLetterState,
+    ) {
+        if let DeadLetterState::Written(_, id) = std::mem::replace(&mut self.dead_letters, state) {
+            shared.answer(id, Answer::Failed);
         }
-        self.dead_letters =
-            match std::mem::replace(&mut self.dead_letters, DeadLetterState::Writing) {
-                DeadLetterState::Written(offsets, reply) => {
-                    let number = shared.next_number();
-                    match self
-                        .share
-                        .update_with_dead_letters(shared.now, number, &offsets)
-                    {
-                        Some(update) => {
-                            let id = update.id;
-                            // If the transaction has given up waiting, its failure causes a new load.
-                            let _gone = reply.send(update);
-                            self.proposed = Some(id);
-                            DeadLetterState::Committing(id)
-                        }
-                        None => DeadLetterState::Writing,
-                    }
-                }
-                other => other,
-            };
+    }
+
+    /// Tells the acknowledgments that wait for the image that their outcome is unknown.
+    pub(super) fn fail_answers(&mut self, shared: &mut SharedState) {
+        for (_, id) in self.answers.drain(..) {
+            shared.answer(id, Answer::Failed);
+        }
     }
 
     pub(super) fn has_update_to_propose(&self) -> bool {
@@ -231,7 +248,7 @@ pub(super) fn source(
     Source {
         partition,
         leader_epoch,
-        includes_aborted: config.group_settings.isolation == Isolation::Uncommitted,
+        isolation: config.group_settings.isolation,
     }
 }
 

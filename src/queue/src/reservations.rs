@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use quorate_types::{MemberId, NodeId};
+use quorate_metadata::MetadataImage;
+use quorate_types::{Bug, GroupId, MemberId, NodeId, is_injected};
 
-use crate::queue::attempts::Company;
+use crate::share::attempts::Company;
 
 /// The maximum number of workers of one queue that a node reserves at a time.
-pub const MAX_RESERVATIONS: usize = 32;
+pub(crate) const MAX_RESERVATIONS: usize = 32;
 
 /// How long a node honors the reservations of another one after its last round.
 const LEASE: Duration = Duration::from_secs(2);
@@ -43,7 +44,7 @@ struct Round {
 
 /// The reservations of one queue's workers, as one node knows them. All times are of the monotonic clock.
 #[derive(Debug)]
-pub struct Reservations {
+pub(crate) struct Reservations {
     me: NodeId,
     own: BTreeMap<MemberId, Reservation>,
     /// The workers that each other node has reserved, and the end of its lease.
@@ -58,7 +59,7 @@ pub struct Reservations {
 
 impl Reservations {
     /// No worker is reserved.
-    pub fn new(me: NodeId) -> Self {
+    pub(crate) fn new(me: NodeId) -> Self {
         Self {
             me,
             own: BTreeMap::new(),
@@ -72,35 +73,35 @@ impl Reservations {
     }
 
     /// Whether this state can be dropped.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.round.is_none() && self.next_deadline().is_none() && !self.has_freed_workers
     }
 
     /// Whether the worker may get records that are not suspects.
-    pub fn is_free(&self, worker: &MemberId) -> bool {
+    pub(crate) fn is_free(&self, worker: &MemberId) -> bool {
         !self.is_reserved(worker) && !self.paused.contains(worker)
     }
 
     /// Whether this or another node has reserved the worker.
-    pub fn is_reserved(&self, worker: &MemberId) -> bool {
+    pub(crate) fn is_reserved(&self, worker: &MemberId) -> bool {
         let mut foreign = self.foreign.values();
         self.own.contains_key(worker) || foreign.any(|(workers, _)| workers.contains(worker))
     }
 
     /// The workers that this node has reserved.
-    pub fn own(&self) -> impl Iterator<Item = &MemberId> {
+    pub(crate) fn own(&self) -> impl Iterator<Item = &MemberId> {
         self.own.keys()
     }
 
     /// Whether a worker that this node has reserved is likely to take a suspect soon.
-    pub fn is_promising(&self, worker: &MemberId, now: Duration) -> bool {
+    pub(crate) fn is_promising(&self, worker: &MemberId, now: Duration) -> bool {
         let reservation = self.own.get(worker);
         reservation.is_some_and(|reservation| now < reservation.used_at + SLOW_WORKER)
     }
 
     /// Makes a worker that has just connected wait briefly. Otherwise workers that close after their first job, or that
     /// fail on a suspect and are restarted, might never get the suspects of other leaders.
-    pub fn pause_new_worker(&mut self, worker: &MemberId, now: Duration) {
+    pub(crate) fn pause_new_worker(&mut self, worker: &MemberId, now: Duration) {
         if self.paused.insert(worker.clone()) {
             self.pause_ends
                 .push_back((now + NEW_WORKER_PAUSE, worker.clone()));
@@ -108,7 +109,7 @@ impl Reservations {
     }
 
     /// Reserves a worker. Returns `false` if it is reserved already, or if this node has [`MAX_RESERVATIONS`].
-    pub fn reserve(&mut self, worker: &MemberId, now: Duration) -> bool {
+    pub(crate) fn reserve(&mut self, worker: &MemberId, now: Duration) -> bool {
         if self.own.len() >= MAX_RESERVATIONS || self.is_reserved(worker) {
             return false;
         }
@@ -123,7 +124,7 @@ impl Reservations {
     }
 
     /// Ends this node's reservation of a worker.
-    pub fn release(&mut self, worker: &MemberId, now: Duration) {
+    pub(crate) fn release(&mut self, worker: &MemberId, now: Duration) {
         if self.own.remove(worker).is_some() {
             self.next_round_at = Some(now);
             self.has_freed_workers = true;
@@ -131,20 +132,25 @@ impl Reservations {
     }
 
     /// Notes that a reserved worker has a suspect.
-    pub fn on_used(&mut self, worker: &MemberId, now: Duration) {
+    pub(crate) fn on_used(&mut self, worker: &MemberId, now: Duration) {
         if let Some(reservation) = self.own.get_mut(worker) {
             reservation.used_at = now;
         }
     }
 
     /// Whether this node has reserved the worker, and no other leader has a record locked for it.
-    pub fn is_confirmed(&self, worker: &MemberId, now: Duration) -> bool {
+    pub(crate) fn is_confirmed(&self, worker: &MemberId, now: Duration) -> bool {
         let reservation = self.own.get(worker);
         reservation.is_some_and(|reservation| now < reservation.confirmed_until)
     }
 
     /// How a reserved worker can get a suspect now, if at all. `has_locks` says whether it has records from this node.
-    pub fn company(&self, worker: &MemberId, has_locks: bool, now: Duration) -> Option<Company> {
+    pub(crate) fn company(
+        &self,
+        worker: &MemberId,
+        has_locks: bool,
+        now: Duration,
+    ) -> Option<Company> {
         if self.is_confirmed(worker, now) && !has_locks {
             Some(Company::Alone)
         } else if now >= self.own.get(worker)?.since + MAX_WAIT {
@@ -156,7 +162,7 @@ impl Reservations {
 
     /// Takes the reservations from another node's round, and returns those of its workers that are not available to it
     /// yet. `has_locks` says whether a worker has records from this node.
-    pub fn on_foreign_round(
+    pub(crate) fn on_foreign_round(
         &mut self,
         node: NodeId,
         workers: BTreeSet<MemberId>,
@@ -164,6 +170,10 @@ impl Reservations {
         mut has_locks: impl FnMut(&MemberId) -> bool,
     ) -> BTreeSet<MemberId> {
         let mut busy = BTreeSet::new();
+        if is_injected(Bug::AloneOnOneNode) {
+            return busy;
+        }
+
         for worker in &workers {
             // If two nodes have reserved a worker at the same time, the one with the lower ID keeps it.
             if has_locks(worker) || (self.me < node && self.own.contains_key(worker)) {
@@ -184,7 +194,7 @@ impl Reservations {
 
     /// Starts a round if one is due. The caller must send its workers to the queue's other leaders, and then call
     /// [`Self::on_round_ended`].
-    pub fn begin_round(&mut self, now: Duration) -> Option<BTreeSet<MemberId>> {
+    pub(crate) fn begin_round(&mut self, now: Duration) -> Option<BTreeSet<MemberId>> {
         if self.round.is_some() {
             return None;
         }
@@ -199,7 +209,7 @@ impl Reservations {
     }
 
     /// Takes the workers that any leader has reported as busy, or `None` if a leader has not responded.
-    pub fn on_round_ended(&mut self, busy: Option<&BTreeSet<MemberId>>, now: Duration) {
+    pub(crate) fn on_round_ended(&mut self, busy: Option<&BTreeSet<MemberId>>, now: Duration) {
         let Some(round) = self.round.take() else {
             return;
         };
@@ -227,7 +237,7 @@ impl Reservations {
     }
 
     /// Ends the leases and pauses that are over, and the reservations of workers that have stopped fetching.
-    pub fn tick(&mut self, now: Duration) {
+    pub(crate) fn tick(&mut self, now: Duration) {
         let count = self.foreign.len() + self.paused.len();
         self.foreign.retain(|_, (_, ends_at)| now < *ends_at);
         while let Some((ends_at, worker)) = self.pause_ends.front()
@@ -250,12 +260,12 @@ impl Reservations {
     }
 
     /// Whether a worker may have become [free](Self::is_free) since the last call.
-    pub fn take_freed(&mut self) -> bool {
+    pub(crate) fn take_freed(&mut self) -> bool {
         std::mem::take(&mut self.has_freed_workers)
     }
 
     /// When [`Self::tick`] or [`Self::begin_round`] next has something to do.
-    pub fn next_deadline(&self) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let lease_ends = self.foreign.values().map(|(_, ends_at)| *ends_at);
         let pause_end = self.pause_ends.front().map(|(ends_at, _)| *ends_at);
         let round_start = match self.round {
@@ -264,6 +274,13 @@ impl Reservations {
         };
         lease_ends.chain(pause_end).chain(round_start).min()
     }
+}
+
+/// The nodes other than `me` that lead a partition in which a queue has a position.
+pub fn other_leaders(image: &MetadataImage, group: &GroupId, me: NodeId) -> BTreeSet<NodeId> {
+    let offsets = image.offsets(group);
+    let leaders = offsets.keys().filter_map(|id| image.partition(id)?.leader);
+    leaders.filter(|node| *node != me).collect()
 }
 
 #[cfg(test)]

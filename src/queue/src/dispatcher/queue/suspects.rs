@@ -2,11 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_group::{Company, MAX_RESERVATIONS, WorkerSession};
 use quorate_types::{MemberId, NodeId, Offset, TopicPartition};
 
-use crate::groups::queues::queue::Queue;
-use crate::groups::queues::shared::SharedState;
+use crate::dispatcher::queue::Queue;
+use crate::dispatcher::shared::SharedState;
+use crate::jobs::{Job, Notice};
+use crate::reservations::MAX_RESERVATIONS;
+use crate::share::attempts::Company;
+use crate::share::partition::WorkerSession;
 
 impl Queue {
     /// Notes a worker's new session.
@@ -32,15 +35,8 @@ impl Queue {
         }
     }
 
-    /// Notes that a worker has acknowledged something, and so does not hang.
-    pub(in crate::groups::queues) fn on_worker_responded(&mut self, session: WorkerSession) {
-        if let Some(state) = self.sessions.get_mut(&session) {
-            state.overdue.clear();
-        }
-    }
-
     /// Acts on the reservations after any change of the queue, and sets their timer.
-    pub(in crate::groups::queues) fn update_reservations(&mut self, shared: &mut SharedState) {
+    pub(crate) fn update_reservations(&mut self, shared: &mut SharedState) {
         self.serve_suspects(shared);
         if self.reservations.take_freed() {
             self.refresh_active(shared);
@@ -48,7 +44,7 @@ impl Queue {
 
         let group = &self.config.id;
         if let Some(workers) = self.reservations.begin_round(shared.now) {
-            shared.reservation_rounds.push((group.clone(), workers));
+            shared.jobs.push(Job::Reserve(group.clone(), workers));
         }
         let deadline = self.reservations.next_deadline();
         if deadline != self.reservation_timer {
@@ -130,9 +126,10 @@ impl Queue {
         partition.refresh(shared, &self.config);
         let suspect = partition.acquire_suspect(shared, &self.config, session, company);
         let is_granted = suspect.is_some();
-        if let Some((source, acquisition)) = suspect {
-            state.suspect = Some((id, acquisition.records[0].0));
-            state.add_grant(source, acquisition);
+        if let Some(grant) = suspect {
+            state.suspect = Some((id, grant.records[0].0));
+            state.add_grant(shared, grant);
+            shared.notices.push(Notice::Wake(session));
             self.waiting.remove(position);
         }
         self.schedule(shared, id);
@@ -185,7 +182,7 @@ impl Queue {
     }
 
     /// Takes the workers that another node has reserved, and returns those that are not available to it yet.
-    pub(in crate::groups::queues) fn on_foreign_round(
+    pub(crate) fn on_foreign_round(
         &mut self,
         shared: &SharedState,
         node: NodeId,
@@ -198,7 +195,7 @@ impl Queue {
             .on_foreign_round(node, workers, shared.now, has_locks)
     }
 
-    pub(in crate::groups::queues) fn on_round_ended(
+    pub(crate) fn on_round_ended(
         &mut self,
         shared: &SharedState,
         busy: Option<&BTreeSet<MemberId>>,

@@ -1,32 +1,28 @@
-//! Reads and decodes the records of queues, and caches the most recent ones (Q4).
+//! Decodes the records of queues, and caches the most recent ones (Q4).
 //!
 //! Workers get a few records at a time, often from one large compressed batch. The cache lets them share one decoding.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use quorate_auth::Tenant;
-use quorate_broker::{Broker, FetchError, FetchLimits, FetchPosition, Holder};
-use quorate_group::{QueueRead, QueueRecord};
 use quorate_metadata::KeyHash;
-use quorate_net::WorkQueue;
-use quorate_record::{AbortedBatches, Batch, BatchError, Compression, Record};
+use quorate_record::{AbortedBatches, AbortedTransaction, Batch, BatchError, Compression, Record};
+use quorate_replication::FetchPosition;
 use quorate_types::{
     DELIVER_AT_HEADER, Isolation, LeaderEpoch, Offset, Timestamp, TimestampType, TopicPartition,
 };
-use tokio::time::timeout;
+
+use crate::share::reads::{QueueRead, QueueRecord};
 
 /// The size of a node's cache.
 const CACHE_BYTES: usize = 64 << 20;
 /// The most chunks in a node's cache. Workers that keep up read a few records at a time, and such chunks would otherwise
 /// pile up for hours after their records are finished.
 const MAX_CACHED_CHUNKS: usize = 16_384;
-/// The bounds for the bytes that are read from a log at a time. A larger batch is read whole.
-const MIN_READ_BYTES: usize = 16 << 10;
+/// The fewest bytes that are read from a log at a time.
+pub const MIN_READ_BYTES: usize = 16 << 10;
 const MAX_READ_BYTES: usize = 256 << 10;
 /// A chunk ends after the record with which it reaches this size, even inside a batch.
 const MAX_CHUNK_BYTES: usize = CACHE_BYTES / 2;
@@ -34,48 +30,52 @@ const MAX_CHUNK_BYTES: usize = CACHE_BYTES / 2;
 const CHUNK_OVERHEAD: usize = 256;
 const BATCH_OVERHEAD: usize = 128;
 const RECORD_OVERHEAD: usize = size_of::<QueueRecord>() + size_of::<StoredRecord>();
-/// Uncompressed reads up to this size are decoded on the reading task.
-const INLINE_DECODE_BYTES: usize = 32 << 10;
-const MAX_CONCURRENT_DECODES: usize = 2;
-
 /// A leader's log as a queue reads it. Within a leader epoch, an offset always refers to the same record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Source {
-    pub(super) partition: TopicPartition,
-    pub(super) leader_epoch: LeaderEpoch,
-    pub(super) includes_aborted: bool,
+pub struct Source {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The epoch in which this node leads it.
+    pub leader_epoch: LeaderEpoch,
+    /// Whether the records of aborted and open transactions are included.
+    pub isolation: Isolation,
 }
 
 impl Source {
-    pub(super) fn isolation(self) -> Isolation {
-        if self.includes_aborted {
-            Isolation::Uncommitted
-        } else {
-            Isolation::Committed
+    /// The position for a read of this log. It skips the check for lost records, which a queue makes when it loads (Q3).
+    pub fn position(self, offset: Offset, max_bytes: usize) -> FetchPosition {
+        FetchPosition {
+            offset,
+            max_bytes,
+            current_epoch: Some(self.leader_epoch),
+            skip_data_loss_check: true,
+            isolation: self.isolation,
+            ..FetchPosition::default()
         }
     }
 }
 
 /// A record with the fields of its batch that a worker can see.
 #[derive(Debug, Clone)]
-pub(super) struct StoredRecord {
-    pub(super) record: Record,
-    pub(super) leader_epoch: LeaderEpoch,
-    pub(super) timestamp_type: TimestampType,
+pub(crate) struct StoredRecord {
+    pub(crate) record: Record,
+    pub(crate) leader_epoch: LeaderEpoch,
+    pub(crate) timestamp_type: TimestampType,
 }
 
 /// All deliverable records in a range of offsets.
 #[derive(Debug)]
-pub(super) struct Chunk {
-    pub(super) source: Source,
-    pub(super) range: Range<Offset>,
+pub struct Chunk {
+    pub(crate) source: Source,
+    pub(crate) range: Range<Offset>,
     summaries: Vec<QueueRecord>,
     records: Vec<StoredRecord>,
     bytes: usize,
 }
 
 impl Chunk {
-    fn without_records(source: Source, range: Range<Offset>) -> Self {
+    /// A chunk for offsets that have no record, unless [batches are added](Self::add_batches).
+    pub fn without_records(source: Source, range: Range<Offset>) -> Self {
         Self {
             source,
             range,
@@ -85,14 +85,19 @@ impl Chunk {
         }
     }
 
-    pub(super) fn as_read(&self) -> QueueRead<'_> {
+    pub(crate) fn as_read(&self) -> QueueRead<'_> {
         QueueRead {
             range: self.range.clone(),
             records: &self.summaries,
         }
     }
 
-    pub(super) fn record(&self, offset: Offset) -> Option<&StoredRecord> {
+    /// The record at an offset, if there is one.
+    pub fn record(&self, offset: Offset) -> Option<&Record> {
+        Some(&self.stored_record(offset)?.record)
+    }
+
+    pub(crate) fn stored_record(&self, offset: Offset) -> Option<&StoredRecord> {
         let index = self
             .summaries
             .binary_search_by_key(&offset, |record| record.offset);
@@ -100,7 +105,7 @@ impl Chunk {
     }
 
     /// The range without records that starts at an offset for which the chunk has none.
-    pub(super) fn gap_at(&self, offset: Offset) -> Self {
+    pub(crate) fn gap_at(&self, offset: Offset) -> Self {
         let later = self
             .summaries
             .partition_point(|record| record.offset < offset);
@@ -153,7 +158,11 @@ impl Chunk {
         Ok(is_complete)
     }
 
-    fn add_batches(mut self, batches: Vec<Batch>) -> Result<Self, BatchError> {
+    /// Decodes the [deliverable batches](deliverable_batches) of the chunk's range, which shrinks if they are too large.
+    ///
+    /// # Errors
+    /// If a batch is malformed.
+    pub fn add_batches(mut self, batches: Vec<Batch>) -> Result<Self, BatchError> {
         for batch in batches {
             // The bytes of a read may be part of a much larger buffer.
             let batch = match batch.header().compression {
@@ -170,6 +179,20 @@ impl Chunk {
     }
 }
 
+/// Splits the result of a read into batches, without markers and aborted transactions.
+///
+/// # Errors
+/// If a batch is malformed.
+pub fn deliverable_batches(
+    bytes: Bytes,
+    aborted: &[AbortedTransaction],
+) -> Result<Vec<Batch>, BatchError> {
+    let aborted = AbortedBatches::new(aborted);
+    let mut batches = Batch::split(bytes)?;
+    batches.retain(|batch| !batch.header().is_control && !aborted.contains(batch.header()));
+    Ok(batches)
+}
+
 /// The time in a record's header, unless that is missing or not a number (Q9).
 fn deliver_at(record: &Record) -> Option<Timestamp> {
     let value = record.headers.last_value(DELIVER_AT_HEADER)?;
@@ -179,7 +202,7 @@ fn deliver_at(record: &Record) -> Option<Timestamp> {
 
 /// The cached chunks. The least recently used one is evicted first.
 #[derive(Default)]
-struct ChunkCache {
+pub struct ChunkCache {
     /// Each chunk by its first offset, with the time of its last use.
     chunks: BTreeMap<(Source, Offset), (Arc<Chunk>, u64)>,
     by_use: BTreeMap<u64, (Source, Offset)>,
@@ -188,7 +211,8 @@ struct ChunkCache {
 }
 
 impl ChunkCache {
-    fn get(&mut self, source: Source, offset: Offset) -> Option<Arc<Chunk>> {
+    /// A chunk that covers `offset`.
+    pub fn get(&mut self, source: Source, offset: Offset) -> Option<Arc<Chunk>> {
         let mut earlier = self
             .chunks
             .range_mut((source, Offset::ZERO)..=(source, offset));
@@ -204,7 +228,8 @@ impl ChunkCache {
         Some(Arc::clone(chunk))
     }
 
-    fn insert(&mut self, chunk: Arc<Chunk>) {
+    /// Adds a chunk, in place of those that start within its range.
+    pub fn insert(&mut self, chunk: Arc<Chunk>) {
         // A lookup considers only the last chunk that starts at or below its offset.
         let key = (chunk.source, chunk.range.start);
         let end = (chunk.source, chunk.range.end);
@@ -231,125 +256,18 @@ impl ChunkCache {
     }
 }
 
-/// Reads chunks from the logs that this node leads.
-pub(crate) struct ChunkReader {
-    broker: Broker,
-    cache: Mutex<ChunkCache>,
-    pub(super) decodes: WorkQueue,
-}
-
 /// The parameters with which a partition reads further records for a worker.
-pub(super) struct Reading {
-    pub(super) max_bytes: usize,
+pub(crate) struct Reading {
+    pub(crate) max_bytes: usize,
     /// A chunk that has just been read, which the cache may already have evicted.
-    pub(super) fresh: Option<Arc<Chunk>>,
+    pub(crate) fresh: Option<Arc<Chunk>>,
 }
 
-impl ChunkReader {
-    pub(crate) fn new(broker: Broker) -> Self {
-        Self {
-            broker,
-            cache: Mutex::default(),
-            decodes: WorkQueue::new(MAX_CONCURRENT_DECODES),
-        }
-    }
-
-    /// How many bytes to read at a time, so that one chunk of each of these partitions fits into the cache.
-    pub(super) fn read_bytes(partitions: usize) -> usize {
-        (CACHE_BYTES / 8 / partitions.max(1)).clamp(MIN_READ_BYTES, MAX_READ_BYTES)
-    }
-
-    pub(super) fn cached(&self, source: Source, offset: Offset) -> Option<Arc<Chunk>> {
-        self.cache.lock().get(source, offset)
-    }
-
-    pub(super) fn add_to_cache(&self, chunk: &Arc<Chunk>) {
-        self.cache.lock().insert(Arc::clone(chunk));
-    }
-
-    pub(super) fn clear_cache(&self) {
-        *self.cache.lock() = ChunkCache::default();
-    }
-
-    /// Returns a chunk that covers `offset`, from the cache if possible.
-    pub(super) async fn get(
-        &self,
-        source: Source,
-        offset: Offset,
-        tenant: Tenant,
-        max_wait: Option<Duration>,
-    ) -> Result<Arc<Chunk>, FetchError> {
-        if let Some(chunk) = self.cached(source, offset) {
-            return Ok(chunk);
-        }
-        let chunk = self
-            .read(source, offset, MIN_READ_BYTES, tenant, max_wait)
-            .await?;
-        self.add_to_cache(&chunk);
-        Ok(chunk)
-    }
-
-    /// Reads a chunk that starts at `offset`, and covers at least that. `max_wait` limits the wait for the batches, but not
-    /// their decoding.
-    ///
-    /// # Errors
-    /// [`FetchError::OffsetNotAvailable`] if the offset cannot be read yet (R10), or is still being loaded from the object
-    /// store (TS-12); those of [`Broker::fetch`].
-    pub(super) async fn read(
-        &self,
-        source: Source,
-        offset: Offset,
-        max_bytes: usize,
-        tenant: Tenant,
-        max_wait: Option<Duration>,
-    ) -> Result<Arc<Chunk>, FetchError> {
-        let position = FetchPosition {
-            offset,
-            max_bytes,
-            current_epoch: Some(source.leader_epoch),
-            skip_data_loss_check: true,
-            isolation: source.isolation(),
-            ..FetchPosition::default()
-        };
-        let limits = FetchLimits {
-            min_bytes: 0,
-            max_bytes,
-            max_wait: Duration::ZERO,
-        };
-        let fetch = self
-            .broker
-            .fetch(source.partition, position, limits, Holder::Response, tenant);
-        let result = match max_wait {
-            Some(wait) => timeout(wait, fetch)
-                .await
-                .unwrap_or(Err(FetchError::OffsetNotAvailable)),
-            None => fetch.await,
-        };
-        let (fetched, _memory) = match result {
-            Err(FetchError::OutOfRange { log_start, .. }) if offset < log_start => {
-                return Ok(Arc::new(Chunk::without_records(source, offset..log_start)));
-            }
-            result => result?,
-        };
-        if fetched.next <= offset {
-            return Err(FetchError::OffsetNotAvailable);
-        }
-
-        let undecodable = |error: BatchError| FetchError::Storage(error.to_string());
-        let is_small = fetched.bytes.len() <= INLINE_DECODE_BYTES;
-        let aborted = AbortedBatches::new(fetched.aborted.as_deref().unwrap_or_default());
-        let mut batches = Batch::split(fetched.bytes).map_err(undecodable)?;
-        batches.retain(|batch| !batch.header().is_control && !aborted.contains(batch.header()));
-
-        let chunk = Chunk::without_records(source, offset..fetched.next);
-        let is_compressed = |batch: &Batch| batch.header().compression != Compression::None;
-        let result = if is_small && !batches.iter().any(is_compressed) {
-            chunk.add_batches(batches)
-        } else {
-            let decoding = self.decodes.run(move || chunk.add_batches(batches)).await;
-            decoding.map_err(|error| FetchError::Storage(error.to_string()))?
-        };
-        result.map(Arc::new).map_err(undecodable)
+impl Reading {
+    /// Reads so little at a time that one chunk of each of these partitions fits into the cache.
+    pub(crate) fn new(partitions: usize, fresh: Option<Arc<Chunk>>) -> Self {
+        let max_bytes = (CACHE_BYTES / 8 / partitions.max(1)).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
+        Self { max_bytes, fresh }
     }
 }
 
@@ -364,7 +282,7 @@ mod tests {
     const SOURCE: Source = Source {
         partition: TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO),
         leader_epoch: LeaderEpoch::ZERO,
-        includes_aborted: false,
+        isolation: Isolation::Committed,
     };
 
     fn chunk(start: u64, end: u64) -> Chunk {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_group::WorkerSession;
 use quorate_types::MemberId;
+
+use crate::share::partition::WorkerSession;
 
 /// The sessions of each worker. There are several while an earlier one has not ended yet.
 #[derive(Default)]

@@ -4,18 +4,18 @@ use bytes::{Bytes, BytesMut};
 use quorate_record::{BatchBuilder, Compression};
 use quorate_types::{Offset, TimestampType};
 
-use crate::groups::queues::chunks::StoredRecord;
+use crate::chunks::StoredRecord;
 
 /// Encodes records with ascending offsets as uncompressed batches.
 #[derive(Default)]
-pub(super) struct BatchWriter {
+pub(crate) struct BatchWriter {
     bytes: BytesMut,
     /// The open batch, its first record, and the offset after its last one.
     current: Option<(BatchBuilder, StoredRecord, Offset)>,
 }
 
 impl BatchWriter {
-    pub(super) fn push(&mut self, stored: &StoredRecord) {
+    pub(crate) fn push(&mut self, stored: &StoredRecord) {
         let record = &stored.record;
         let continues = self.current.as_ref().is_some_and(|(_, first, _)| {
             let has_batch_time = stored.timestamp_type == TimestampType::LogAppendTime;
@@ -54,7 +54,7 @@ impl BatchWriter {
         self.bytes.extend_from_slice(batch.bytes());
     }
 
-    pub(super) fn finish(mut self) -> Bytes {
+    pub(crate) fn finish(mut self) -> Bytes {
         self.close_batch();
         self.bytes.freeze()
     }

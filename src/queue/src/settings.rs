@@ -23,7 +23,7 @@ pub enum ReleaseBackoff {
 
 impl ReleaseBackoff {
     /// The wait after this many failures, counted from 1.
-    pub(super) fn after(self, failures: u16) -> Duration {
+    pub(crate) fn after(self, failures: u16) -> Duration {
         match self {
             Self::Off => Duration::ZERO,
             Self::Fixed(wait) => wait,

@@ -1,20 +1,24 @@
-//! The state that all queues of a node share: the current facts, and the work that they leave for the driver.
+//! The state that all queues of a node share: the current facts, and the outputs that they leave for the caller.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_auth::AclIdentity;
-use quorate_broker::LogChanges;
+use parking_lot::Mutex;
+use quorate_auth::{AclIdentity, SharedLimit};
 use quorate_config::GroupSettings;
-use quorate_group::{DiscardCause, QueueSettings};
 use quorate_metadata::{DeadCause, MetadataImage, Offsets};
-use quorate_net::SharedLimit;
-use quorate_types::{ClusterTime, GroupId, MemberId, NodeId, Offset, Timestamp, TopicPartition};
+use quorate_types::{ClusterTime, GroupId, NodeId, Offset, Timestamp, TopicPartition};
 use tracing::warn;
 
-use crate::groups::queues::chunks::ChunkReader;
-use crate::groups::queues::jobs::{Job, ReadKind};
+use crate::chunks::ChunkCache;
+use crate::dead_letters::dead_reason;
+use crate::jobs::{Answer, AnswerId, Job, Notice, ReadKind};
+use crate::logs::LogWatcher;
+use crate::settings::QueueSettings;
+use crate::share::partition::DiscardCause;
+use crate::share::reads::BacklogLimits;
 
 /// The maximum number of open and held-back records in a node's memory (Q11).
 const MAX_UNFINISHED_RECORDS: usize = 8_000_000;
@@ -33,13 +37,13 @@ const MAX_READ_FAILURES: usize = 1_000;
 /// The minimum interval between two warnings about the queues of a node.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) type QueueKey = (GroupId, TopicPartition);
+pub(crate) type QueueKey = (GroupId, TopicPartition);
 
 /// The records that a queue has recently dropped in one partition.
-pub(super) struct DroppedRecords {
-    pub(super) count: u64,
-    pub(super) last: (Offset, DeadCause),
-    pub(super) at: Duration,
+pub(crate) struct DroppedRecords {
+    pub(crate) count: u64,
+    pub(crate) last: (Offset, DeadCause),
+    pub(crate) at: Duration,
 }
 
 /// Reads of one kind that have failed without a success in between.
@@ -51,18 +55,18 @@ struct ReadFailure {
 }
 
 /// A queue's part of the image.
-pub(super) struct QueueConfig {
-    pub(super) id: GroupId,
+pub(crate) struct QueueConfig {
+    pub(crate) id: GroupId,
     /// Whether the group exists and is a queue. Otherwise its sessions get no records (Q1).
-    pub(super) is_queue: bool,
-    pub(super) group_settings: GroupSettings,
-    pub(super) dead_letter_user: Option<AclIdentity>,
-    pub(super) settings: QueueSettings,
-    pub(super) offsets: Offsets,
+    pub(crate) is_queue: bool,
+    pub(crate) group_settings: GroupSettings,
+    pub(crate) dead_letter_user: Option<AclIdentity>,
+    pub(crate) settings: QueueSettings,
+    pub(crate) offsets: Offsets,
 }
 
 impl QueueConfig {
-    pub(super) fn new(image: &MetadataImage, id: &GroupId) -> Self {
+    pub(crate) fn new(image: &MetadataImage, id: &GroupId) -> Self {
         let group_settings = image.group_settings(id);
         Self {
             id: id.clone(),
@@ -75,27 +79,28 @@ impl QueueConfig {
     }
 }
 
-pub(super) struct SharedState {
-    pub(super) me: NodeId,
-    pub(super) image: Arc<MetadataImage>,
+pub(crate) struct SharedState {
+    pub(crate) me: NodeId,
+    pub(crate) image: Arc<MetadataImage>,
     /// The monotonic time.
-    pub(super) now: Duration,
-    pub(super) cluster_time: ClusterTime,
-    pub(super) wall: Timestamp,
-    pub(super) has_lease: bool,
-    pub(super) chunks: Arc<ChunkReader>,
-    pub(super) log_changes: LogChanges,
+    pub(crate) now: Duration,
+    pub(crate) cluster_time: ClusterTime,
+    pub(crate) wall: Timestamp,
+    pub(crate) has_lease: bool,
+    pub(crate) logs: Box<dyn LogWatcher>,
+    pub(crate) chunks: Arc<Mutex<ChunkCache>>,
+    /// The limits of a partition while the shared ones have room.
+    pub(crate) backlog_limits: BacklogLimits,
     /// The queues that have state for each partition.
-    pub(super) queues_of: BTreeMap<TopicPartition, BTreeSet<GroupId>>,
-    pub(super) session_memory: SharedLimit,
-    pub(super) unfinished_records: SharedLimit,
-    pub(super) timers: BTreeSet<(Duration, QueueKey)>,
+    pub(crate) queues_of: BTreeMap<TopicPartition, BTreeSet<GroupId>>,
+    pub(crate) session_memory: SharedLimit,
+    pub(crate) unfinished_records: SharedLimit,
+    pub(crate) timers: BTreeSet<(Duration, QueueKey)>,
     /// The partitions that have an update to propose, in the order in which they got it.
-    pub(super) updates: VecDeque<QueueKey>,
-    pub(super) jobs: Vec<Job>,
-    pub(super) reservation_timers: BTreeSet<(Duration, GroupId)>,
-    /// The queues whose reserved workers must be sent to their other leaders (Q14).
-    pub(super) reservation_rounds: Vec<(GroupId, BTreeSet<MemberId>)>,
+    pub(crate) updates: VecDeque<QueueKey>,
+    pub(crate) jobs: Vec<Job>,
+    pub(crate) notices: Vec<Notice>,
+    pub(crate) reservation_timers: BTreeSet<(Duration, GroupId)>,
     dropped: BTreeMap<QueueKey, DroppedRecords>,
     read_failures: BTreeMap<(QueueKey, ReadKind), ReadFailure>,
     last_number: u64,
@@ -103,7 +108,12 @@ pub(super) struct SharedState {
 }
 
 impl SharedState {
-    pub(super) fn new(me: NodeId, chunks: Arc<ChunkReader>, log_changes: LogChanges) -> Self {
+    pub(crate) fn new(
+        me: NodeId,
+        logs: Box<dyn LogWatcher>,
+        chunks: Arc<Mutex<ChunkCache>>,
+        backlog_limits: BacklogLimits,
+    ) -> Self {
         Self {
             me,
             image: Arc::new(MetadataImage::new()),
@@ -111,16 +121,18 @@ impl SharedState {
             cluster_time: ClusterTime::Unknown,
             wall: Timestamp::default(),
             has_lease: false,
+            logs,
             chunks,
-            log_changes,
+            backlog_limits,
             queues_of: BTreeMap::new(),
             session_memory: SharedLimit::new(SESSION_MEMORY_BYTES),
             unfinished_records: SharedLimit::new(MAX_UNFINISHED_RECORDS),
             timers: BTreeSet::new(),
             updates: VecDeque::new(),
             jobs: Vec::new(),
+            notices: Vec::new(),
             reservation_timers: BTreeSet::new(),
-            reservation_rounds: Vec::new(),
+
             dropped: BTreeMap::new(),
             read_failures: BTreeMap::new(),
             last_number: 0,
@@ -128,14 +140,18 @@ impl SharedState {
         }
     }
 
-    /// A number that this process has not used for any session, load or update.
-    pub(super) fn next_number(&mut self) -> u64 {
+    /// A number that this process has not used for any session, load, update or answer.
+    pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
+    pub(crate) fn answer(&mut self, id: AnswerId, answer: Answer) {
+        self.notices.push(Notice::Answer(id, answer));
+    }
+
     /// Logs a warning, unless another one has just been logged. The metrics and findings cover those that are left out.
-    pub(super) fn warn(
+    pub(crate) fn warn(
         &mut self,
         group: &GroupId,
         id: TopicPartition,
@@ -155,8 +171,8 @@ impl SharedState {
         warn!(%group, topic, partition = %id.partition, "{}", message());
     }
 
-    /// Counts and logs a record that will not be delivered again although no worker has accepted it.
-    pub(super) fn on_discarded(
+    /// Reports and logs a record that will not be delivered again although no worker has accepted it.
+    pub(crate) fn on_discarded(
         &mut self,
         config: &QueueConfig,
         id: TopicPartition,
@@ -164,14 +180,11 @@ impl SharedState {
         cause: DiscardCause,
     ) {
         let cause = match cause {
-            DiscardCause::Deleted => return self.on_deleted(config, id, offset, 1),
+            DiscardCause::Deleted => return self.on_deleted(config, id, offset..offset.next()),
             DiscardCause::GivenUp(cause) => cause,
         };
-        let label = match cause {
-            DeadCause::Rejected => "rejected",
-            DeadCause::DeliveryLimit => "delivery_limit",
-        };
-        metrics::counter!("quorate_queue_discarded_records_total", "cause" => label).increment(1);
+        let notice = Notice::Discarded(id, offset..offset.next(), DiscardCause::GivenUp(cause));
+        self.notices.push(notice);
         if config.settings.has_dead_letters {
             return;
         }
@@ -198,26 +211,26 @@ impl SharedState {
         }
     }
 
-    /// Counts and logs unfinished records that retention or compaction has removed.
-    pub(super) fn on_deleted(
+    /// Reports and logs unfinished records that retention or compaction has removed.
+    pub(crate) fn on_deleted(
         &mut self,
         config: &QueueConfig,
         id: TopicPartition,
-        first: Offset,
-        count: u64,
+        offsets: Range<Offset>,
     ) {
-        metrics::counter!("quorate_queue_discarded_records_total", "cause" => "deleted")
-            .increment(count);
+        let first = offsets.start;
+        self.notices
+            .push(Notice::Discarded(id, offsets, DiscardCause::Deleted));
         self.warn(&config.id, id, || {
             format!("records from offset {first} on were deleted before a worker had accepted them")
         });
     }
 
-    /// Notes the result of a read. The error is a clause for people to read.
-    pub(super) fn on_read(&mut self, key: QueueKey, kind: ReadKind, result: Result<(), String>) {
+    /// Notes the result of a read. A failure is a clause for people to read.
+    pub(crate) fn on_read(&mut self, key: QueueKey, kind: ReadKind, failure: Option<String>) {
         let key = (key, kind);
         let earlier = self.read_failures.remove(&key);
-        let Err(detail) = result else {
+        let Some(detail) = failure else {
             return;
         };
 
@@ -257,7 +270,7 @@ impl SharedState {
     }
 
     /// The partitions in which reads keep failing, each with its last failure.
-    pub(super) fn lasting_read_failures(&mut self) -> impl Iterator<Item = (&QueueKey, &str)> {
+    pub(crate) fn lasting_read_failures(&mut self) -> impl Iterator<Item = (&QueueKey, &str)> {
         self.forget_old_read_failures();
         let failures = self.read_failures.iter();
         failures
@@ -266,19 +279,11 @@ impl SharedState {
     }
 
     /// The partitions in which records have recently been dropped.
-    pub(super) fn recently_dropped(&mut self) -> &BTreeMap<QueueKey, DroppedRecords> {
+    pub(crate) fn recently_dropped(&mut self) -> &BTreeMap<QueueKey, DroppedRecords> {
         self.dropped.retain(|(group, id), dropped| {
             let exists = self.image.group(group).is_some() && self.image.partition(id).is_some();
             exists && self.now < dropped.at + GIVEN_UP_MEMORY
         });
         &self.dropped
-    }
-}
-
-/// Says why a record was given up, as a phrase that follows "the record".
-pub(super) fn dead_reason(cause: DeadCause) -> &'static str {
-    match cause {
-        DeadCause::Rejected => "was rejected by a worker",
-        DeadCause::DeliveryLimit => "reached the delivery limit",
     }
 }

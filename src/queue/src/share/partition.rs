@@ -13,16 +13,16 @@ use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
 };
 
-use crate::queue::attempts::{
+use crate::settings::QueueSettings;
+use crate::share::attempts::{
     Company, DeliveryEnd, SessionEnd, Verdict, count_delivery, max_group_size,
 };
-use crate::queue::backlog::Backlog;
-use crate::queue::locks::Locks;
-use crate::queue::reads::{BacklogLimits, QueueRead};
-use crate::queue::settings::QueueSettings;
-use crate::queue::status::{QueueStatus, UNREAD, waiting_reason};
+use crate::share::backlog::Backlog;
+use crate::share::locks::Locks;
+use crate::share::reads::{BacklogLimits, QueueRead};
+use crate::status::{QueueStatus, UNREAD, waiting_reason};
 
-pub use crate::queue::locks::WorkerSession;
+pub use crate::share::locks::WorkerSession;
 
 /// A leader hands out nothing while an update has been undecided for this long (Q5).
 const MAX_UNDECIDED: Duration = Duration::from_secs(5);
@@ -316,7 +316,7 @@ impl SharePartition {
         }
     }
 
-    /// Locks the first suspect for a worker that has been [reserved](crate::Reservations) (Q14).
+    /// Locks the first suspect for a worker that has been reserved (Q14).
     pub fn acquire_suspect(
         &mut self,
         cx: &QueueContext<'_>,

@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use quorate_metadata::{KeyHash, MAX_OPEN_RECORDS, OpenRecord};
 use quorate_types::{Bug, Offset, Timestamp, is_injected};
 
-use crate::queue::reads::{BacklogLimits, QueueRead, QueueRecord};
+use crate::share::reads::{BacklogLimits, QueueRead, QueueRecord};
 
 /// Identifies a [`KeyBacklog`] by its key and the offset at which it ends. A key has several only if key order was turned
 /// off and on again while it was unfinished (Q7).

@@ -8,7 +8,7 @@ use quorate_types::words::{counted, duration};
 use quorate_types::{GroupId, Offset, Timestamp, TopicPartition};
 
 /// The reason for a record that only needs a worker.
-pub(super) const UNREAD: &str = "waits for a worker";
+pub(crate) const UNREAD: &str = "waits for a worker";
 
 /// The records of a queue in one partition, by their state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -68,7 +68,7 @@ impl QueueStatus {
 }
 
 /// Says why an open record that no worker has is not finished.
-pub(super) fn waiting_reason(record: &OpenRecord, now: Timestamp) -> String {
+pub(crate) fn waiting_reason(record: &OpenRecord, now: Timestamp) -> String {
     if record.dead.is_some() {
         return "was given up and waits to be written to the dead-letter topic".to_owned();
     }

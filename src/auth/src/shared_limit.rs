@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::sync::Arc;
 
+use futures::channel::oneshot;
 use parking_lot::Mutex;
-use quorate_auth::Tenant;
-use tokio::sync::oneshot;
+
+use crate::tenant::Tenant;
 
 /// A number of units that tenants share. Clones refer to the same units.
 #[derive(Clone)]
@@ -298,60 +299,61 @@ impl Drop for SharedPermit {
 
 #[cfg(test)]
 mod tests {
-    use futures::{FutureExt, poll};
-    use quorate_auth::Principal;
+    use futures::FutureExt;
+    use futures::executor::block_on;
 
     use super::*;
+    use crate::principal::Principal;
 
     fn tenant(name: &str) -> Tenant {
         Tenant::Principal(Principal::new(name).unwrap())
     }
 
-    #[tokio::test]
-    async fn a_tenant_does_not_wait_behind_another() {
+    #[test]
+    fn a_tenant_does_not_wait_behind_another() {
         let limit = SharedLimit::new(160);
         let eve = tenant("eve");
-        let held = limit.acquire(&eve, 1_000).await;
+        let held = block_on(limit.acquire(&eve, 1_000));
         assert_eq!(held.units(), 113);
 
         let mut waiting = limit.acquire(&eve, 1).boxed();
-        assert!(poll!(&mut waiting).is_pending());
+        assert!((&mut waiting).now_or_never().is_none());
         assert!(limit.try_acquire(&tenant("bob"), 28).is_some());
         assert!(limit.try_acquire(&Tenant::Privileged, 47).is_some());
 
         drop(held);
-        assert_eq!(waiting.await.units(), 1);
+        assert_eq!(block_on(waiting).units(), 1);
         assert_eq!(limit.used(), 0);
     }
 
-    #[tokio::test]
-    async fn released_units_go_to_the_tenant_that_holds_the_least() {
+    #[test]
+    fn released_units_go_to_the_tenant_that_holds_the_least() {
         let limit = SharedLimit::new(10);
         let eve = tenant("eve");
         let bob = tenant("bob");
-        let _eves = limit.acquire(&eve, 2).await;
-        let mut rest = limit.acquire(&Tenant::Privileged, 8).await;
+        let _eves = block_on(limit.acquire(&eve, 2));
+        let mut rest = block_on(limit.acquire(&Tenant::Privileged, 8));
         let mut first = limit.acquire(&eve, 1).boxed();
         let mut second = limit.acquire(&bob, 1).boxed();
-        assert!(poll!(&mut first).is_pending());
-        assert!(poll!(&mut second).is_pending());
+        assert!((&mut first).now_or_never().is_none());
+        assert!((&mut second).now_or_never().is_none());
 
         rest.shrink_to(7);
 
-        assert!(poll!(&mut first).is_pending());
-        assert!(poll!(&mut second).is_ready());
+        assert!((&mut first).now_or_never().is_none());
+        assert!(second.now_or_never().is_some());
     }
 
-    #[tokio::test]
-    async fn a_cancelled_wait_holds_nothing_and_blocks_nobody() {
+    #[test]
+    fn a_cancelled_wait_holds_nothing_and_blocks_nobody() {
         let limit = SharedLimit::new(10);
         let admin = Tenant::Privileged;
-        let held = limit.acquire(&admin, 8).await;
+        let held = block_on(limit.acquire(&admin, 8));
         let mut large = limit.acquire(&admin, 5).boxed();
         let mut small = limit.acquire(&admin, 1).boxed();
-        assert!(poll!(&mut large).is_pending());
+        assert!((&mut large).now_or_never().is_none());
         assert!(
-            poll!(&mut small).is_pending(),
+            (&mut small).now_or_never().is_none(),
             "waiters are served in order"
         );
 

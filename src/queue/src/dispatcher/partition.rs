@@ -8,25 +8,29 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_broker::{FetchError, WatchedLog};
+use quorate_auth::SharedPermit;
 use quorate_config::QueueStart;
-use quorate_group::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, BacklogLimits, Company,
-    Demand, LeaderLog, MAX_RESERVATIONS, QueueStatus, SessionEnd, SharePartition, WorkerSession,
-};
 use quorate_metadata::{CommittedOffset, CommittedPosition, QueueUpdate, QueueUpdateId};
-use quorate_net::SharedPermit;
-use quorate_replication::ReadView;
-use quorate_types::{LeaderEpoch, Offset, Timestamp, TopicPartition};
-use tokio::sync::oneshot;
+use quorate_replication::{FetchError, ReadView};
+use quorate_types::{Bug, ErrorCode, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected};
 
-use crate::groups::queues::chunks::{Chunk, Reading, Source};
-use crate::groups::queues::jobs::{DeadLetterJob, Job, LoadId, ReadJob, ReadKind, StartJob};
-use crate::groups::queues::partition::loaded::{
+use crate::assembly::Grant;
+use crate::chunks::{Chunk, Reading};
+use crate::dead_letters::{DeadLetterError, DeadLetterJob};
+use crate::dispatcher::partition::loaded::{
     DeadLetterState, LoadedQueue, ReadState, no_records, source,
 };
-use crate::groups::queues::positions::{known_position, time_before};
-use crate::groups::queues::shared::{QueueConfig, SharedState};
+use crate::dispatcher::shared::{QueueConfig, SharedState};
+use crate::jobs::{Answer, AnswerId, Job, ReadJob, ReadKind, StartJob};
+use crate::logs::{LoadId, LogWatch};
+use crate::reservations::MAX_RESERVATIONS;
+use crate::share::attempts::{Company, SessionEnd};
+use crate::share::partition::{
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, LeaderLog, SharePartition,
+    WorkerSession,
+};
+use crate::starts::{known_position, time_before};
+use crate::status::QueueStatus;
 
 /// The pause before a failed read or load is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -38,29 +42,29 @@ const MAX_DEAD_LETTERS: usize = 100;
 const STALL_TIME: Duration = Duration::from_secs(60);
 const RESCAN_BYTES: usize = 1 << 20;
 
-pub(super) struct QueuePartition {
+pub(crate) struct QueuePartition {
     id: TopicPartition,
     /// The number of sessions that fetch from the partition.
-    pub(super) sessions: usize,
+    pub(crate) sessions: usize,
     /// The result of a [`StartJob`], until the queue is loaded with it.
     found_start: Option<Offset>,
     is_finding_start: bool,
     /// This state's memory. Its tenant is also charged for the records that the leader reads.
     memory: SharedPermit,
-    log: Option<WatchedLog>,
+    log: Option<Box<dyn LogWatch>>,
     loaded: Option<Box<LoadedQueue>>,
     /// Set while the next load has to wait.
     load_retry_at: Option<Duration>,
     /// When to check again whether the replica leads.
     load_check_at: Option<Duration>,
     /// Why the last dead-letter transaction failed, and when to try again.
-    dead_letter_failure: Option<(String, Duration)>,
+    dead_letter_failure: Option<(DeadLetterError, Duration)>,
     /// The partition's entry in [`SharedState::timers`].
     timer: Option<Duration>,
 }
 
 impl QueuePartition {
-    pub(super) fn new(id: TopicPartition, memory: SharedPermit) -> Self {
+    pub(crate) fn new(id: TopicPartition, memory: SharedPermit) -> Self {
         Self {
             id,
             sessions: 0,
@@ -83,7 +87,7 @@ impl QueuePartition {
 
     /// Catches up with the image, the log and the clock. Call this before anything else that changes the partition, and
     /// [`Self::schedule`] afterward.
-    pub(super) fn refresh(&mut self, shared: &mut SharedState, config: &QueueConfig) {
+    pub(crate) fn refresh(&mut self, shared: &mut SharedState, config: &QueueConfig) {
         self.load_retry_at.take_if(|at| *at <= shared.now);
         self.load_check_at = None;
         let registration = shared.image.partition(&self.id);
@@ -92,7 +96,7 @@ impl QueuePartition {
                 registration.leader_epoch
             }
             _ => {
-                self.loaded = None;
+                self.unload(shared);
                 self.log = None;
                 self.dead_letter_failure = None;
                 return;
@@ -105,7 +109,7 @@ impl QueuePartition {
                 && loaded.view.check_leading(Some(leader_epoch)).is_ok()
                 && loaded.share.on_image(config.offsets.get(&self.id));
             if !is_valid {
-                self.loaded = None;
+                self.unload(shared);
             }
         }
         if self.loaded.is_none() && self.sessions > 0 && self.load_retry_at.is_none() {
@@ -115,15 +119,11 @@ impl QueuePartition {
             return;
         };
 
-        while loaded
-            .answers
-            .front()
-            .is_some_and(|(ticket, _)| loaded.share.is_stored(*ticket))
+        while let Some(&(ticket, id)) = loaded.answers.front()
+            && loaded.share.is_stored(ticket)
         {
-            let _gone = loaded
-                .answers
-                .pop_front()
-                .map(|(_, answer)| answer.send(()));
+            loaded.answers.pop_front();
+            shared.answer(id, Answer::Stored);
         }
         for state in &mut loaded.reads {
             if matches!(state, ReadState::Paused(until) if *until <= shared.now) {
@@ -136,10 +136,18 @@ impl QueuePartition {
             .on_read(&no_records(Offset::ZERO..loaded.view.log_start));
     }
 
+    /// Drops the state in memory, which ends all locks.
+    pub(crate) fn unload(&mut self, shared: &mut SharedState) {
+        if let Some(mut loaded) = self.loaded.take() {
+            loaded.fail_answers(shared);
+            loaded.set_dead_letter_state(shared, DeadLetterState::Idle);
+        }
+    }
+
     /// Loads the queue if the replica is ready for that (Q3).
     fn load(&mut self, shared: &mut SharedState, config: &QueueConfig, leader_epoch: LeaderEpoch) {
-        self.log = shared.log_changes.watch(&self.id);
-        let view = self.log.as_ref().map(WatchedLog::view);
+        self.log = shared.logs.watch(&self.id);
+        let view = self.log.as_ref().map(|log| log.view());
         let Some(view) = view.filter(|view| view.check_leading(Some(leader_epoch)).is_ok()) else {
             // The replica loop has not seen the image yet. A change of the log ends this wait early, but there is none
             // if the replica is created or opened again.
@@ -225,7 +233,8 @@ impl QueuePartition {
     ) -> Option<CommittedPosition> {
         // A worker joins only with a position in each partition (Q15), so this partition is newer than the worker.
         let topic = shared.image.topic(self.id.topic_id)?;
-        if shared.image.group(&config.id)?.has_subscriber(&topic.name) {
+        let has_subscriber = shared.image.group(&config.id)?.has_subscriber(&topic.name);
+        if has_subscriber && !is_injected(Bug::StartAtFirstFetch) {
             return Some(CommittedPosition::Earliest);
         }
 
@@ -263,7 +272,7 @@ impl QueuePartition {
         self.found_start.take()
     }
 
-    pub(super) fn on_start_found(
+    pub(crate) fn on_start_found(
         &mut self,
         shared: &mut SharedState,
         job: &StartJob,
@@ -275,14 +284,14 @@ impl QueuePartition {
             Err(_) => self.load_retry_at = Some(shared.now + RETRY_DELAY),
         }
 
-        let result = result
-            .map(drop)
-            .map_err(|error| format!("the queue cannot look up its start: {error}"));
-        shared.on_read((job.group.clone(), self.id), ReadKind::New, result);
+        let failure = result
+            .err()
+            .map(|error| format!("the queue cannot look up its start: {error}"));
+        shared.on_read((job.group.clone(), self.id), ReadKind::New, failure);
     }
 
     /// Whether a worker might get a record now, or cause a read that finds one.
-    pub(super) fn has_work(&self, shared: &SharedState, config: &QueueConfig) -> bool {
+    pub(crate) fn has_work(&self, shared: &SharedState, config: &QueueConfig) -> bool {
         let Some(loaded) = &self.loaded else {
             return false;
         };
@@ -300,13 +309,13 @@ impl QueuePartition {
     }
 
     /// Reads as many records as the waiting workers need, and locks records for one of them (Q4, Q5).
-    pub(super) fn acquire(
+    pub(crate) fn acquire(
         &mut self,
         shared: &mut SharedState,
         config: &QueueConfig,
         demand: Demand,
         reading: &Reading,
-    ) -> Option<(Source, Acquisition)> {
+    ) -> Option<Grant> {
         let loaded = self.loaded.as_mut()?;
         let free_locks = loaded.share.free_locks(&config.settings);
         let wanted = demand
@@ -315,28 +324,29 @@ impl QueuePartition {
             .min(free_locks);
         loaded.read_new_records(shared, config, wanted, reading);
 
-        let acquisition = loaded
-            .share
-            .acquire(&loaded.context(shared, config), demand);
-        (!acquisition.records.is_empty()).then(|| (loaded.source(config), acquisition))
+        let cx = loaded.context(shared, config);
+        let records = loaded.share.acquire(&cx, demand).records;
+        let source = loaded.source(config);
+        (!records.is_empty()).then_some(Grant { source, records })
     }
 
     /// Locks a suspect for a reserved worker (Q14).
-    pub(super) fn acquire_suspect(
+    pub(crate) fn acquire_suspect(
         &mut self,
         shared: &SharedState,
         config: &QueueConfig,
         session: WorkerSession,
         company: Company,
-    ) -> Option<(Source, Acquisition)> {
+    ) -> Option<Grant> {
         let loaded = self.loaded.as_mut()?;
         let cx = loaded.context(shared, config);
-        let acquisition = loaded.share.acquire_suspect(&cx, session, company)?;
-        Some((loaded.source(config), acquisition))
+        let records = loaded.share.acquire_suspect(&cx, session, company)?.records;
+        let source = loaded.source(config);
+        Some(Grant { source, records })
     }
 
     /// The number of suspects that can be delivered now, up to [`MAX_RESERVATIONS`].
-    pub(super) fn deliverable_suspects(&self, shared: &SharedState, config: &QueueConfig) -> usize {
+    pub(crate) fn deliverable_suspects(&self, shared: &SharedState, config: &QueueConfig) -> usize {
         self.loaded.as_ref().map_or(0, |loaded| {
             let cx = loaded.context(shared, config);
             let suspects = loaded.share.deliverable_suspects(&cx);
@@ -345,12 +355,12 @@ impl QueuePartition {
     }
 
     /// The records and their locks, if the queue is loaded.
-    pub(super) fn share(&self) -> Option<&SharePartition> {
+    pub(crate) fn share(&self) -> Option<&SharePartition> {
         self.loaded.as_ref().map(|loaded| &loaded.share)
     }
 
     /// The suspect that would be delivered now.
-    pub(super) fn next_suspect(
+    pub(crate) fn next_suspect(
         &self,
         shared: &SharedState,
         config: &QueueConfig,
@@ -360,18 +370,18 @@ impl QueuePartition {
         loaded.share.deliverable_suspects(&cx).next()
     }
 
-    pub(super) fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
+    pub(crate) fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
         let loaded = self.loaded.as_mut();
         loaded.map_or_else(Vec::new, |loaded| loaded.share.take_expired_locks())
     }
 
-    pub(super) fn end_isolation(&mut self, offset: Offset) {
+    pub(crate) fn end_isolation(&mut self, offset: Offset) {
         if let Some(loaded) = &mut self.loaded {
             loaded.share.end_isolation(offset);
         }
     }
 
-    pub(super) fn return_unsent(&mut self, session: WorkerSession, offsets: &[Offset]) {
+    pub(crate) fn return_unsent(&mut self, session: WorkerSession, offsets: &[Offset]) {
         if let Some(loaded) = &mut self.loaded {
             for &offset in offsets {
                 loaded.share.return_unsent(session, offset);
@@ -380,7 +390,7 @@ impl QueuePartition {
     }
 
     /// Sets the ready records in a range aside, because a worker's read has failed at `offset` (Q4).
-    pub(super) fn set_aside(&mut self, range: Range<Offset>, offset: Offset) {
+    pub(crate) fn set_aside(&mut self, range: Range<Offset>, offset: Offset) {
         if let Some(loaded) = &mut self.loaded {
             loaded.share.set_aside(range);
             loaded.set_aside_cursor = offset;
@@ -388,7 +398,7 @@ impl QueuePartition {
     }
 
     /// Finishes the open records that a chunk shows to be gone, and continues the rescan (Q4, Q8).
-    pub(super) fn on_chunk(&mut self, config: &QueueConfig, chunk: &Chunk) {
+    pub(crate) fn on_chunk(&mut self, config: &QueueConfig, chunk: &Chunk) {
         if let Some(loaded) = &mut self.loaded
             && loaded.source(config) == chunk.source
         {
@@ -396,7 +406,7 @@ impl QueuePartition {
         }
     }
 
-    pub(super) fn on_read_ended(
+    pub(crate) fn on_read_ended(
         &mut self,
         shared: &mut SharedState,
         config: &QueueConfig,
@@ -414,13 +424,13 @@ impl QueuePartition {
             loaded.set_aside_cursor = job.offset.next();
         }
 
-        let result = match result {
+        let failure = match result {
             Ok(chunk) => {
                 match job.kind {
-                    ReadKind::New => shared.chunks.add_to_cache(chunk),
+                    ReadKind::New => shared.chunks.lock().insert(Arc::clone(chunk)),
                     ReadKind::Rescan | ReadKind::SetAside => self.on_chunk(config, chunk),
                 }
-                Ok(())
+                None
             }
             Err(error) => {
                 let consequence = match job.kind {
@@ -428,17 +438,17 @@ impl QueuePartition {
                     ReadKind::Rescan => "the keys that have held-back records wait",
                     ReadKind::SetAside => "that record is set aside",
                 };
-                Err(format!(
+                Some(format!(
                     "offset {} cannot be read, so {consequence}: {error}",
                     job.offset
                 ))
             }
         };
-        shared.on_read((config.id.clone(), self.id), job.kind, result);
+        shared.on_read((config.id.clone(), self.id), job.kind, failure);
     }
 
     /// Applies acknowledgments. Returns `None` if the queue is not loaded, in which case no session has a lock.
-    pub(super) fn acknowledge(
+    pub(crate) fn acknowledge(
         &mut self,
         shared: &SharedState,
         config: &QueueConfig,
@@ -450,21 +460,22 @@ impl QueuePartition {
         Some(loaded.share.acknowledge(&cx, session, ranges))
     }
 
-    /// Returns a channel that receives a message when the image shows the outcomes with this ticket (Q2).
-    pub(super) fn answer_when_stored(
+    /// Returns the ID of the answer that is given when the image shows the outcomes with this ticket (Q2).
+    pub(crate) fn answer_when_stored(
         &mut self,
+        shared: &mut SharedState,
         ticket: AcknowledgeTicket,
-    ) -> oneshot::Receiver<()> {
-        let (answer, receiver) = oneshot::channel();
+    ) -> AnswerId {
+        let id = AnswerId(shared.next_number());
         match &mut self.loaded {
-            Some(loaded) if loaded.share.is_stored(ticket) => drop(answer.send(())),
-            Some(loaded) => loaded.answers.push_back((ticket, answer)),
-            None => {}
+            Some(loaded) if loaded.share.is_stored(ticket) => shared.answer(id, Answer::Stored),
+            Some(loaded) => loaded.answers.push_back((ticket, id)),
+            None => shared.answer(id, Answer::Failed),
         }
-        receiver
+        id
     }
 
-    pub(super) fn end_session(
+    pub(crate) fn end_session(
         &mut self,
         shared: &SharedState,
         config: &QueueConfig,
@@ -479,7 +490,7 @@ impl QueuePartition {
     }
 
     /// Returns the update to propose for a partition that was listed in [`SharedState::updates`].
-    pub(super) fn take_update(
+    pub(crate) fn take_update(
         &mut self,
         shared: &mut SharedState,
     ) -> Option<(LoadId, QueueUpdate)> {
@@ -497,12 +508,12 @@ impl QueuePartition {
 
     /// Handles a proposal that has not succeeded. If it was refused, the image must be at least as new as the refusal,
     /// because an earlier attempt of the same update may have caused it.
-    pub(super) fn on_update_failed(
+    pub(crate) fn on_update_failed(
         &mut self,
-        now: Duration,
+        shared: &mut SharedState,
         load: &LoadId,
         id: QueueUpdateId,
-        is_refused: bool,
+        refusal: Option<ErrorCode>,
     ) {
         let Some(loaded) = self.loaded_as(load) else {
             return;
@@ -512,42 +523,50 @@ impl QueuePartition {
         }
 
         loaded.proposed = None;
-        if is_refused {
-            self.loaded = None;
-            self.load_retry_at = Some(now + LONG_RETRY_DELAY);
+        if refusal == Some(ErrorCode::GroupMaxSizeReached) {
+            shared.warn(&load.group, load.partition, || {
+                "the queue's progress cannot be stored, because its user's groups fill their share of the cluster's \
+                 metadata; delete groups that are no longer needed"
+                    .to_owned()
+            });
+        }
+        if refusal.is_some() {
+            self.unload(shared);
+            self.load_retry_at = Some(shared.now + LONG_RETRY_DELAY);
         }
     }
 
-    /// Notes that a transaction has written its dead letters. `reply` gets the update with which it must commit.
-    pub(super) fn on_dead_letters_written(
-        &mut self,
-        load: &LoadId,
-        offsets: Vec<Offset>,
-        reply: oneshot::Sender<QueueUpdate>,
-    ) {
-        if let Some(loaded) = self.loaded_as(load) {
-            loaded.dead_letters = DeadLetterState::Written(offsets, reply);
-        }
-    }
-
-    pub(super) fn on_dead_letters_ended(
+    /// Notes that a transaction has written its dead letters, and returns the ID of the answer with its update.
+    pub(crate) fn on_dead_letters_written(
         &mut self,
         shared: &mut SharedState,
         load: &LoadId,
-        result: Result<(), String>,
+        offsets: Vec<Offset>,
+    ) -> Option<AnswerId> {
+        let loaded = self.loaded_as(load)?;
+        let id = AnswerId(shared.next_number());
+        loaded.dead_letters = DeadLetterState::Written(offsets, id);
+        Some(id)
+    }
+
+    pub(crate) fn on_dead_letters_ended(
+        &mut self,
+        shared: &mut SharedState,
+        load: &LoadId,
+        result: Result<(), DeadLetterError>,
     ) {
         let Some(loaded) = self.loaded_as(load) else {
             return;
         };
-        let state = std::mem::replace(&mut loaded.dead_letters, DeadLetterState::Idle);
+        let is_undecided = matches!(loaded.dead_letters, DeadLetterState::Committing(id) if loaded.share.pending_update() == Some(id));
+        loaded.set_dead_letter_state(shared, DeadLetterState::Idle);
         let Err(error) = result else {
             self.dead_letter_failure = None;
             return;
         };
 
-        if matches!(state, DeadLetterState::Committing(id) if loaded.share.pending_update() == Some(id))
-        {
-            self.loaded = None;
+        if is_undecided {
+            self.unload(shared);
         }
         if self
             .dead_letter_failure
@@ -562,7 +581,7 @@ impl QueuePartition {
     }
 
     /// Starts the work that the latest changes call for, and sets the partition's timer.
-    pub(super) fn schedule(&mut self, shared: &mut SharedState, config: &QueueConfig) {
+    pub(crate) fn schedule(&mut self, shared: &mut SharedState, config: &QueueConfig) {
         let mut deadline = self.load_retry_at.or(self.load_check_at);
         let dead_letter_retry_at = self.schedule_dead_letters(shared, config);
 
@@ -592,9 +611,7 @@ impl QueuePartition {
             }
 
             // Nothing tells a partition when others have made room in the shared limits.
-            let waits_for_room = loaded
-                .unread_offset(&cx, BacklogLimits::default())
-                .is_some()
+            let waits_for_room = loaded.unread_offset(&cx, shared.backlog_limits).is_some()
                 && loaded
                     .unread_offset(&cx, loaded.limits(shared, config))
                     .is_none();
@@ -659,7 +676,7 @@ impl QueuePartition {
         None
     }
 
-    pub(super) fn set_timer(
+    pub(crate) fn set_timer(
         &mut self,
         shared: &mut SharedState,
         config: &QueueConfig,
@@ -678,7 +695,7 @@ impl QueuePartition {
     }
 
     /// Whether the state can be dropped without losing a lock or an outcome.
-    pub(super) fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.sessions == 0
             && self.loaded.as_ref().is_none_or(|loaded| {
                 let share = &loaded.share;
@@ -688,7 +705,7 @@ impl QueuePartition {
     }
 
     /// The state of the records, if the queue is loaded.
-    pub(super) fn status(
+    pub(crate) fn status(
         &self,
         shared: &SharedState,
         config: &QueueConfig,
@@ -704,7 +721,7 @@ impl QueuePartition {
     }
 
     /// Whether new records wait behind a full backlog in which nothing has been finished for a minute (Q11).
-    pub(super) fn is_stalled(&self, shared: &SharedState, config: &QueueConfig) -> bool {
+    pub(crate) fn is_stalled(&self, shared: &SharedState, config: &QueueConfig) -> bool {
         self.loaded.as_ref().is_some_and(|loaded| {
             shared.now >= loaded.progress.1 + STALL_TIME
                 && loaded.share.has_started()
@@ -715,9 +732,7 @@ impl QueuePartition {
         })
     }
 
-    pub(super) fn dead_letter_error(&self) -> Option<&str> {
-        self.dead_letter_failure
-            .as_ref()
-            .map(|(error, _)| error.as_str())
+    pub(crate) fn dead_letter_error(&self) -> Option<&DeadLetterError> {
+        self.dead_letter_failure.as_ref().map(|(error, _)| error)
     }
 }

@@ -1,0 +1,163 @@
+//! Decides where a queue starts in a partition in which it has no state yet (Q15).
+//!
+//! The start must never lie above a record that is written after the first worker has joined. Where the exact offset is
+//! unknown, the queue starts earlier.
+
+use std::time::Duration;
+
+use quorate_config::QueueStart;
+use quorate_metadata::{
+    CommittedOffset, CommittedPosition, DeferredStart, MetadataImage, PartitionStart, Topic,
+};
+use quorate_replication::{OffsetPosition, ReadView};
+use quorate_types::{
+    Bug, ClusterTime, GroupId, LeaderEpoch, Offset, PartitionId, Timestamp, TopicPartition,
+    is_injected,
+};
+
+/// If a leader does not respond, timestamps have to show which of its records are new. A producer's clock may be this far behind.
+const CLOCK_MARGIN: Duration = Duration::from_secs(60);
+
+/// Why the lookup of an offset has no result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LookupFailure {
+    /// The partition has no leader in this epoch.
+    NoLeader(LeaderEpoch),
+    /// The high watermark has not reached the start of this leader epoch yet (R10).
+    NotAvailable(LeaderEpoch),
+    /// The leader of this epoch does not respond, but may still accept records.
+    Unanswered(LeaderEpoch),
+}
+
+impl LookupFailure {
+    /// The last leader epoch that may have committed records.
+    fn last_epoch(self) -> LeaderEpoch {
+        match self {
+            Self::NoLeader(epoch) | Self::Unanswered(epoch) => epoch,
+            Self::NotAvailable(epoch) => LeaderEpoch::new(epoch.get().saturating_sub(1)),
+        }
+    }
+}
+
+/// The next step toward the start in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartStep {
+    /// Ask the partition's leader for this offset.
+    LookUp(OffsetPosition),
+    /// Propose this start.
+    Done(PartitionStart),
+}
+
+/// How the starts of a queue are looked up before a worker joins.
+#[derive(Debug, Clone, Copy)]
+pub struct StartPlan {
+    start: QueueStart,
+    /// The oldest timestamp that a queue with `by_duration` wants.
+    since: Option<Timestamp>,
+}
+
+impl StartPlan {
+    /// Returns `None` if `start` needs the time and the clocks disagree. One that is ahead would skip records for good.
+    pub fn new(start: QueueStart, cluster_time: ClusterTime) -> Option<Self> {
+        let since = match start {
+            QueueStart::ByDuration(age) => Some(time_before(cluster_time.agreed()?, age)),
+            QueueStart::Earliest | QueueStart::Latest => None,
+        };
+        Some(Self { start, since })
+    }
+
+    /// The step that follows the lookups with these `results`. `now` is the node's best estimate of the time.
+    pub fn next_step(
+        &self,
+        image: &MetadataImage,
+        id: TopicPartition,
+        now: Timestamp,
+        results: &[Result<Option<Offset>, LookupFailure>],
+    ) -> StartStep {
+        let deferred = |failure: LookupFailure, since| {
+            let remote_log = image.remote_log(&id);
+            Some(DeferredStart {
+                last_epoch: failure.last_epoch(),
+                uploaded_end: remote_log.map_or(Offset::ZERO, |log| log.max_local_start()),
+                since,
+            })
+        };
+
+        let (position, deferred) = match (self.start, results, self.since) {
+            (QueueStart::Earliest, [], _) => return StartStep::LookUp(OffsetPosition::Earliest),
+            (QueueStart::Earliest, [Ok(Some(log_start))], _) => ((*log_start).into(), None),
+            (QueueStart::Earliest, ..) => (CommittedPosition::Earliest, None),
+            // The end is read first, so that no record can arrive between the two lookups and be skipped.
+            (_, [], _) => return StartStep::LookUp(OffsetPosition::Latest),
+            (_, [Err(failure @ LookupFailure::Unanswered(_)), ..], since) => {
+                let recently = time_before(now, CLOCK_MARGIN);
+                let since = since.map_or(recently, |since| since.min(recently));
+                (CommittedPosition::Latest, deferred(*failure, Some(since)))
+            }
+            (_, [Err(failure), ..], since) => {
+                (CommittedPosition::Latest, deferred(*failure, since))
+            }
+            (_, [Ok(end)], None) => (end.unwrap_or_default().into(), None),
+            (_, [Ok(_)], Some(since)) => {
+                return StartStep::LookUp(OffsetPosition::Timestamp(since));
+            }
+            (_, [Ok(end), Ok(first_recent), ..], _) => {
+                let end = end.unwrap_or_default();
+                (
+                    first_recent.map_or(end, |first| first.min(end)).into(),
+                    None,
+                )
+            }
+            (_, [Ok(end), Err(failure), ..], since) => {
+                (end.unwrap_or_default().into(), deferred(*failure, since))
+            }
+        };
+        StartStep::Done(PartitionStart {
+            partition: id.partition,
+            position,
+            deferred,
+        })
+    }
+}
+
+/// The partitions of a topic in which a queue has no position.
+pub fn partitions_to_start(
+    image: &MetadataImage,
+    group: &GroupId,
+    topic: &Topic,
+) -> Vec<TopicPartition> {
+    let offsets = image.offsets(group);
+    let ids =
+        (0..topic.partitions).map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
+    ids.filter(|id| !offsets.contains_key(id) && !is_injected(Bug::StartAtFirstFetch))
+        .collect()
+}
+
+/// The position of a queue that has no state yet, as far as it is known without a search by time. `common_end` is
+/// [`ReadView::common_end`].
+pub fn known_position(
+    committed: &CommittedOffset,
+    view: &ReadView,
+    common_end: impl Fn(LeaderEpoch) -> Offset,
+) -> CommittedPosition {
+    let limit = match (&committed.deferred, committed.leader_epoch) {
+        (Some(deferred), _) => match common_end(deferred.last_epoch) {
+            // The local log cannot tell where the epoch ends.
+            end if end <= view.local_start => end.min(deferred.uploaded_end).max(view.log_start),
+            end => end,
+        },
+        (None, Some(epoch)) => common_end(epoch),
+        (None, None) => return committed.offset,
+    };
+    committed
+        .offset
+        .next_in(&(view.log_start..limit))
+        .min(limit)
+        .into()
+}
+
+/// The time that lies `age` before `now`.
+pub(crate) fn time_before(now: Timestamp, age: Duration) -> Timestamp {
+    let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+    Timestamp::from_millis(now.millis().saturating_sub(age).max(0))
+}
