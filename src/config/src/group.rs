@@ -186,9 +186,9 @@ impl GroupSettings {
         }
 
         for (key, value) in config {
-            let invalid = |reason| InvalidSetting::new(key, value, reason);
+            let invalid = |reason: InvalidValue| InvalidSetting::new(key, value, reason);
             let setting =
-                GroupSetting::find(key).ok_or_else(|| invalid(unknown_setting_reason()))?;
+                GroupSetting::find(key).ok_or_else(|| invalid(unknown_setting_reason().into()))?;
             setting.kind.check(value).map_err(invalid)?;
             check_text(key, value).map_err(invalid)?;
             values.insert(setting.name, value.as_str());
@@ -244,7 +244,7 @@ impl GroupSettings {
         config: &BTreeMap<String, String>,
         set: &BTreeMap<String, String>,
         unset: &[String],
-    ) -> Result<BTreeMap<String, InvalidValue>, InvalidSetting> {
+    ) -> Result<BTreeMap<String, String>, InvalidSetting> {
         let mut config = config.clone();
         for key in unset {
             if GroupSetting::find(key).is_none() {

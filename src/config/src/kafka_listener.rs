@@ -158,7 +158,7 @@ mod tests {
             ("0.0.0.0:9092,0.0.0.0:9093", "two listeners"),
             ("a b=0.0.0.0:9092", "not a valid listener name"),
         ] {
-            let why = check(text).unwrap_err();
+            let why = check(text).unwrap_err().to_string();
             assert!(why.contains(says), "{text}: {why}");
         }
         assert_eq!(check("a:1").as_deref(), Ok("kafka=a:1"));

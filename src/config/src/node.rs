@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate_types::{Endpoint, NodeId, parse_duration};
+use quorate_types::{Endpoint, NodeId, format_duration, parse_duration};
 
 use crate::fields::{HOST_NAME, RawValues};
 use crate::kafka_listener::NO_LISTENER;
@@ -258,7 +258,7 @@ impl NodeSettings {
             ("num-partitions", self.num_partitions.to_string()),
             (
                 "offsets-retention",
-                crate::format_duration(self.offsets_retention),
+                format_duration(self.offsets_retention),
             ),
         ];
         settings

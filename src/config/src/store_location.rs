@@ -83,7 +83,7 @@ mod tests {
             ("s3://logs/a//b", "the prefix"),
             ("s3://logs/a\nb", "line break"),
         ] {
-            let why = check(value).unwrap_err();
+            let why = check(value).unwrap_err().to_string();
             assert!(why.contains(expected), "{value}: {why}");
         }
     }

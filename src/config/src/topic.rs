@@ -317,7 +317,7 @@ impl TopicSettings {
     /// the change is applied.
     pub fn normalize(
         mut config: BTreeMap<String, String>,
-    ) -> Result<BTreeMap<String, InvalidValue>, InvalidSetting> {
+    ) -> Result<BTreeMap<String, String>, InvalidSetting> {
         for (key, value) in &mut config {
             let Some(setting) = TopicSetting::find(key) else {
                 continue;

@@ -198,7 +198,6 @@ impl<'de> Deserialize<'de> for InputHeader {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
-    use bytes::Bytes;
     use quorate_types::Offset;
 
     use super::*;
