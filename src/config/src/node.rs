@@ -256,10 +256,7 @@ impl NodeSettings {
                 self.default_replication_factor.to_string(),
             ),
             ("num-partitions", self.num_partitions.to_string()),
-            (
-                "offsets-retention",
-                format_duration(self.offsets_retention),
-            ),
+            ("offsets-retention", format_duration(self.offsets_retention)),
         ];
         settings
             .map(|(name, value)| (name.to_owned(), value))

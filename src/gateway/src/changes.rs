@@ -94,7 +94,7 @@ impl Caller {
         let names_requester =
             self.login().method != LoginMethod::None || self.gateway.security_mode() == Mode::On;
         let requester = names_requester.then(|| Command::RequestedBy {
-            who: self.login().to_string(),
+            client: self.login().to_string(),
         });
         self.gateway
             .propose(requester.into_iter().chain([command]).collect(), timeout)

@@ -359,7 +359,10 @@ impl<'a> Transactions<'a> {
         }
 
         let coordinator = self.gateway.me();
-        let begin = TransactionChange::Begin { named, coordinator };
+        let begin = TransactionChange::Begin {
+            client_key: named,
+            coordinator,
+        };
         let key = self.next_key(begin).await?;
         connection.on_announced(key, &self.gateway.image());
         Ok(())

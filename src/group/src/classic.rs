@@ -74,7 +74,7 @@ struct JoinPhase {
 /// A static member that takes over the place of its `former` member ID without a rebalance (KIP-345).
 #[derive(Debug)]
 struct Replacement {
-    former: MemberId,
+    previous_member: MemberId,
     member: MemberId,
     request: RequestId,
     join: Box<Join>,
@@ -556,7 +556,7 @@ impl ClassicState {
         out: &mut Vec<Action>,
     ) -> Option<ClassicChange> {
         let Replacement {
-            former,
+            previous_member: former,
             member,
             request,
             join,
@@ -571,12 +571,12 @@ impl ClassicState {
                     profile.metadata = Arc::clone(metadata);
                 }
                 let change = ClassicChange::Replacement {
-                    former: former.clone(),
+                    previous_member: former.clone(),
                     member: member.clone(),
                     profile: Box::new(profile),
                 };
                 self.replacement = Some(Replacement {
-                    former,
+                    previous_member: former,
                     member,
                     request,
                     join,

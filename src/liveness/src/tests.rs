@@ -466,8 +466,8 @@ fn gets_a_leader_again(durability: &str) {
         partition,
         node: NODE,
         broker_epoch,
-        found: "a sync failed".to_owned(),
-        had: None,
+        description: "a sync failed".to_owned(),
+        previous_end: None,
     };
     apply(&mut controller.image, report);
     assert_eq!(controller.image.partition(&partition).unwrap().leader, None);
@@ -514,8 +514,8 @@ fn a_broker_that_keeps_losing_a_leadership_gets_it_back_less_and_less_often() {
                 partition,
                 node: NODE,
                 broker_epoch,
-                found: "a sync failed".to_owned(),
-                had: None,
+                description: "a sync failed".to_owned(),
+                previous_end: None,
             };
             apply(&mut controller.image, report);
             let image = Arc::new(controller.image.clone());

@@ -404,8 +404,8 @@ impl Hosting {
                 partition: id,
                 node: self.me,
                 broker_epoch: view.my_epoch,
-                found: self.offline.reason(&id).to_owned(),
-                had: None,
+                description: self.offline.reason(&id).to_owned(),
+                previous_end: None,
             }),
             id: self.offline.begin_report(&id),
         });

@@ -74,7 +74,7 @@ impl Settlement {
         });
         all_committed.then_some(Command::ReportSettledIndex {
             node: self.me,
-            settled: self.applied,
+            settled_index: self.applied,
         })
     }
 }

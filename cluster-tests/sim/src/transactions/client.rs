@@ -41,7 +41,10 @@ impl World {
         if client.kind == ClientKind::KeepsEpoch {
             // The node that receives the request replaces this with its own ID.
             let coordinator = NodeId::new(1);
-            let begin = TransactionChange::Begin { named, coordinator };
+            let begin = TransactionChange::Begin {
+                client_key: named,
+                coordinator,
+            };
             client.calls.push(TransactionCall::Change(begin));
         }
 

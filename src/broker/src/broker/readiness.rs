@@ -300,7 +300,7 @@ mod tests {
                 node: ME,
                 epoch: self.epoch(ME),
                 report: DiskReport::State(state),
-                why: "test".to_owned(),
+                details: "test".to_owned(),
             })
         }
 

@@ -35,7 +35,7 @@ pub(crate) async fn report_disk(
         node,
         epoch: broker.epoch,
         report,
-        why,
+        details: why,
     };
     if let Err(error) = quorum.propose(vec![command], TIMEOUT).await {
         debug!(%error, "a report about the disk was not decided");

@@ -176,7 +176,11 @@ impl Lifecycle {
             sleep(NOTE_SEEN_INTERVAL).await;
             let seen = self.quorum.image().applied().index;
             self.note_seen(seen).await;
-            let command = Command::ReportSeenIndex { node, epoch, seen };
+            let command = Command::ReportSeenIndex {
+                node,
+                epoch,
+                seen_index: seen,
+            };
             if let Err(error) = self.quorum.propose(vec![command], PROPOSE_TIMEOUT).await {
                 debug!(%error, "could not report how far this directory has seen the metadata log: later");
             }

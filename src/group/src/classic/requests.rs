@@ -145,7 +145,7 @@ impl ClassicState {
         session.has_synced = true;
         self.sessions.insert(member.clone(), session);
         self.replacement = Some(Replacement {
-            former,
+            previous_member: former,
             member,
             request,
             join,

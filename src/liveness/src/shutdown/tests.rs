@@ -201,8 +201,8 @@ fn the_last_in_sync_replica_waits_even_while_it_does_not_lead() {
         partition,
         node: NodeId::new(1),
         broker_epoch: controller.epoch(1),
-        found: "test".to_owned(),
-        had: None,
+        description: "test".to_owned(),
+        previous_end: None,
     });
     assert_eq!(controller.image.partition(&partition).unwrap().leader, None);
 
@@ -220,7 +220,7 @@ fn a_shutdown_does_not_wait_for_a_broker_that_is_down_or_has_a_full_disk() {
         node: NODE_3,
         epoch: controller.epoch(3),
         report: DiskReport::State(DiskState::Full),
-        why: "test".to_owned(),
+        details: "test".to_owned(),
     });
     assert_eq!(controller.stop(1), Ok(true));
 }

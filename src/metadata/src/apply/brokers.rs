@@ -146,7 +146,7 @@ impl PendingImage<'_> {
             cause = Reason::Restart {
                 node,
                 clean: register.clean_epoch == Some(previous.epoch),
-                booted: register.boot != previous.boot,
+                rebooted: register.boot != previous.boot,
                 other_directory: register.directory != previous.directory,
             }
             .into();
@@ -292,7 +292,7 @@ impl PendingImage<'_> {
 
             let cause = match description.map(truncated) {
                 _ if other_directory => restart.clone(),
-                Some(found) => Reason::Damaged { node, found }.into(),
+                Some(description) => Reason::Damaged { node, description }.into(),
                 None => Reason::PageCacheLost { node }.into(),
             };
             if new != *old {
@@ -353,8 +353,8 @@ impl PendingImage<'_> {
         self.set_state(node, BrokerState::Fenced);
         self.emit(node, EventKind::BrokerFenced, cause);
 
-        let why = truncated(cause);
-        let cause = Reason::Fenced { node, why }.into();
+        let reason = truncated(cause);
+        let cause = Reason::Fenced { node, reason }.into();
         self.remove_roles(node, &cause, Unclean::IfTopicAllows);
         self.release_transactions_of(node);
         Outcome::Done

@@ -158,7 +158,7 @@ impl PendingImage<'_> {
 
         let cause = Cause::from(Reason::Damaged {
             node,
-            found: truncated(description),
+            description: truncated(description),
         });
         self.emit(
             self.subject(id),

@@ -84,8 +84,8 @@ fn damage_events_say_what_was_found() {
         partition: P0,
         node: node(1),
         broker_epoch,
-        found: "a checksum does not fit".to_owned(),
-        had: None,
+        description: "a checksum does not fit".to_owned(),
+        previous_end: None,
     });
     let history = history(&cluster.image);
     assert_eq!(

@@ -128,7 +128,9 @@ async fn a_sole_controller_on_a_restored_disk_decides_nothing() {
         .await;
 
         let timeout = Duration::from_millis(300);
-        let change = MetadataCommand::RequestedBy { who: "test".into() };
+        let change = MetadataCommand::RequestedBy {
+            client: "test".into(),
+        };
         assert!(node.quorum.propose(vec![change], timeout).await.is_err());
         assert!(node.quorum.read_index_within(timeout).await.is_err());
     }

@@ -110,8 +110,8 @@ impl<D: Dir> Replica<D> {
             partition: self.id,
             node: self.me,
             broker_epoch: BrokerEpoch::ZERO,
-            found: why.to_owned(),
-            had: None,
+            description: why.to_owned(),
+            previous_end: None,
         };
         self.set_report(now, command);
     }

@@ -51,7 +51,7 @@ fn an_older_copy_from_the_same_registration_is_refused() {
     let noted = cluster.run(Command::ReportSeenIndex {
         node: node(2),
         epoch,
-        seen,
+        seen_index: seen,
     });
     assert_eq!(noted, Outcome::Done);
     let refused = start(&mut cluster, 2, Some(epoch.get()));

@@ -83,8 +83,8 @@ fn a_damaged_replica_leaves_the_elr() {
         partition: P0,
         node: node(2),
         broker_epoch,
-        found: String::new(),
-        had: None,
+        description: String::new(),
+        previous_end: None,
     });
     assert_eq!(cluster.isr_and_elr(), (nodes(&[1]), nodes(&[3])));
     // A damaged leader leaves both, and its successor comes from the ELR.
@@ -93,8 +93,8 @@ fn a_damaged_replica_leaves_the_elr() {
         partition: P0,
         node: node(1),
         broker_epoch,
-        found: String::new(),
-        had: None,
+        description: String::new(),
+        previous_end: None,
     });
     assert_eq!(cluster.isr_and_elr(), (nodes(&[3]), vec![]));
     assert_eq!(cluster.p0().leader, Some(node(3)));
@@ -112,8 +112,8 @@ fn damage_to_a_follower_starts_a_new_leader_epoch() {
             partition: P0,
             node: node(2),
             broker_epoch,
-            found: String::new(),
-            had: None,
+            description: String::new(),
+            previous_end: None,
         });
         assert_eq!(cluster.isr_and_elr(), (nodes(&[1, 3]), vec![]));
         assert_eq!(cluster.p0().leader, Some(node(1)));
@@ -189,8 +189,8 @@ fn a_loss_reaches_to_the_end_of_a_log_that_was_truncated_after_damage() {
         partition: P0,
         node: node(3),
         broker_epoch,
-        found: String::new(),
-        had: Some(Offset::new(44)),
+        description: String::new(),
+        previous_end: Some(Offset::new(44)),
     });
     cluster.fence(2);
     cluster.fence(1);
@@ -451,8 +451,8 @@ fn the_last_known_leader_is_elected_once_isr_and_elr_are_empty() {
         partition: P0,
         node: node(2),
         broker_epoch,
-        found: String::new(),
-        had: None,
+        description: String::new(),
+        previous_end: None,
     });
     let now = cluster.p0();
     assert_eq!(now.leader, Some(node(1)));
@@ -468,7 +468,7 @@ fn brokers_with_full_disks_lead_only_if_nobody_else_can() {
             node,
             epoch,
             report: DiskReport::State(state),
-            why: "5 MiB free".to_owned(),
+            details: "5 MiB free".to_owned(),
         });
         events.len()
     };

@@ -215,7 +215,7 @@ fn a_classic_generation_is_never_reused_and_assigned_once() {
     assert_eq!(again, Some(ErrorCode::InvalidRequest));
     // A static member that comes back keeps its place in the generation.
     let back = ClassicChange::Replacement {
-        former: member("a"),
+        previous_member: member("a"),
         member: member("a2"),
         profile: Box::new((*cluster.classic().members[&member("a")]).clone()),
     };

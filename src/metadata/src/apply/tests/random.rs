@@ -46,8 +46,8 @@ fn command(cluster: &Cluster, (what, id, life, pick): (u8, u32, u64, u8)) -> Com
             partition: P0,
             node: node(id),
             broker_epoch: epoch,
-            found: String::new(),
-            had: None,
+            description: String::new(),
+            previous_end: None,
         },
         11 => {
             let known = cluster.image.partition(&P0);

@@ -97,7 +97,7 @@ impl Cluster {
         let settled = self.image.applied().index;
         self.run(Command::ReportSettledIndex {
             node: node(id),
-            settled,
+            settled_index: settled,
         });
     }
 }
@@ -446,7 +446,7 @@ fn an_end_repeats_the_last_one_until_the_next_transaction_begins() {
     let mut cluster = cluster();
     let named = cluster.begin(init("a"));
     let begin = Begin {
-        named,
+        client_key: named,
         coordinator: node(1),
     };
     let end = |cluster: &mut Cluster, commits| {
@@ -476,7 +476,7 @@ fn a_fenced_node_neither_begins_a_transaction_nor_remains_its_coordinator() {
     let mut cluster = cluster();
     let named = cluster.begin(init("a"));
     let begin_at = |id| Begin {
-        named,
+        client_key: named,
         coordinator: node(id),
     };
     let coordinator = |cluster: &Cluster| cluster.image.transaction_coordinator(&name("a"));
@@ -505,7 +505,7 @@ fn a_program_with_many_ids_pushes_out_only_its_own() {
     let idle = cluster.begin(init("billing"));
     let ongoing = cluster.begin(init("job-0"));
     cluster.change(Begin {
-        named: ongoing,
+        client_key: ongoing,
         coordinator: node(1),
     });
     let used_again = cluster.begin(init("job-1"));

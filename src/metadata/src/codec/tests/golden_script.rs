@@ -279,8 +279,8 @@ fn partitions(life: &mut Life) {
             partition: P1,
             node: leader,
             broker_epoch,
-            found: "a sync failed".to_owned(),
-            had: None,
+            description: "a sync failed".to_owned(),
+            previous_end: None,
         });
     }
 }
@@ -497,7 +497,11 @@ fn copies(life: &mut Life) {
     let seen = RaftIndex::new(life.index);
     for epoch in [life.epoch(1), BrokerEpoch::new(1)] {
         let node = node(1);
-        life.run(Command::ReportSeenIndex { node, epoch, seen });
+        life.run(Command::ReportSeenIndex {
+            node,
+            epoch,
+            seen_index: seen,
+        });
     }
     for seen in [RaftIndex::new(2), seen] {
         life.start(RegisterBroker {
@@ -571,7 +575,7 @@ fn retention_and_disks(life: &mut Life) {
         node: node(1),
         epoch: BrokerEpoch::new(1),
         report: DiskReport::Repaired,
-        why: "from an earlier process".to_owned(),
+        details: "from an earlier process".to_owned(),
     });
     let states = [DiskState::Low, DiskState::Full, DiskState::HasSpace];
     for report in states
@@ -584,7 +588,7 @@ fn retention_and_disks(life: &mut Life) {
             node: leader,
             epoch: life.epoch(leader.get()),
             report,
-            why: "5 MiB free".to_owned(),
+            details: "5 MiB free".to_owned(),
         });
     }
 }
@@ -597,8 +601,8 @@ fn log_ends(life: &mut Life) {
         partition: P0,
         node: leader,
         broker_epoch: life.epoch(leader.get()),
-        found: "a sync failed".to_owned(),
-        had: Some(Offset::new(12)),
+        description: "a sync failed".to_owned(),
+        previous_end: Some(Offset::new(12)),
     });
     for offset in [CommittedPosition::Earliest, CommittedPosition::Latest] {
         let mut commit = commit(&life.image, None, P0, 0);

@@ -80,7 +80,7 @@ fn a_copy_keeps_the_limit_and_waits_for_space_while_producers_go_on() {
             node: node(3),
             epoch,
             report,
-            why,
+            details: why,
         });
         cluster.pass(SECOND);
     };

@@ -79,7 +79,7 @@ pub(super) fn security(life: &mut Life) {
         tenant: crate::Tenant::Privileged,
     });
     life.all(vec![
-        Command::RequestedBy { who },
+        Command::RequestedBy { client: who },
         Command::AlterSecurity { changes: changes() },
         alter,
     ]);

@@ -40,7 +40,7 @@ pub(super) fn transactions(life: &mut Life) {
         End(EndTransaction::commit(a)),
         End(EndTransaction::abort(a)),
         Begin {
-            named: a.next(),
+            client_key: a.next(),
             coordinator: node(1),
         },
         End(EndTransaction {
@@ -55,13 +55,13 @@ pub(super) fn transactions(life: &mut Life) {
         let settled = life.image.applied().index;
         life.run(Command::ReportSettledIndex {
             node: node(id),
-            settled,
+            settled_index: settled,
         });
     }
     life.fence(2);
     life.run(Command::ReportSettledIndex {
         node: node(1),
-        settled: RaftIndex::new(1),
+        settled_index: RaftIndex::new(1),
     });
     let timed_out = open(life, "a");
     let again = InitTransactions {
