@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use quorate_types::{NodeId, PartitionId, SubscriptionId, TopicId, TopicPartition};
 
-use crate::{Beats, Peer, StreamId};
+use crate::beats::Beats;
+use crate::{Peer, StreamId};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const STREAM: StreamId = StreamId(7);

@@ -199,7 +199,8 @@ impl Session<'_> {
     #[must_use]
     pub fn complete_fetch(&mut self, assemblies: &[Assembly]) -> bool {
         // A worker must not get a record whose lock has ended, because another one may have finished it (I41).
-        if self.shared.now >= self.state().granted_at + SLOW_RESPONSE {
+        let granted_at = self.state().granted_at;
+        if self.shared.now >= granted_at + SLOW_RESPONSE {
             let sent = assemblies
                 .iter()
                 .filter(|assembly| !assembly.sent.is_empty());

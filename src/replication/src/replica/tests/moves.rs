@@ -10,8 +10,9 @@ use quorate_types::{Acks, Offset, PartitionId, Timestamp, TopicPartition};
 
 use crate::cleanup::tests::compaction::{compacted, end, write};
 use crate::hosting::tests::logs;
+use crate::hosting::{Hosting, HostingAction, OpenFailure};
 use crate::test_cluster::{Cluster, ID, node};
-use crate::{Event, Hosting, HostingAction, OpenFailure, Timing};
+use crate::{Event, Timing};
 
 const SECOND: Duration = Duration::from_secs(1);
 
