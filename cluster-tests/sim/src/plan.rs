@@ -306,7 +306,7 @@ impl Plan {
             ..Timing::default()
         };
 
-        let has_idle_partitions = !small && rng.random_bool(0.3);
+        let has_idle_partitions = !is_small && rng.random_bool(0.3);
         if has_idle_partitions {
             // On a server, many beats fit into this time.
             timing.replica_lag_time_max = timing

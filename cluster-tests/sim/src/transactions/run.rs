@@ -10,7 +10,7 @@ use rand::Rng;
 
 use super::oracle::pipeline_group;
 use super::{TransactionEvent, Transactions, init_change};
-use crate::environment::clock::{ms, us};
+use crate::environment::clock::ms;
 use crate::events::SimEvent;
 use crate::world::World;
 

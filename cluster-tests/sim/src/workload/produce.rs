@@ -334,9 +334,9 @@ impl World {
             return;
         };
 
-        self.record_reported_end(node, to, id, result);
+        self.record_reported_end(node, partition, id, result);
         if let Ok(produced) = result {
-            self.on_acknowledged(node, to, &request, produced);
+            self.on_acknowledged(node, partition, &request, produced);
         }
     }
 

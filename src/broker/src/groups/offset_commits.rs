@@ -58,7 +58,7 @@ pub(crate) struct AcceptedPart {
     /// The tenant that is charged for the group.
     pub(crate) claim: Option<GroupClaim>,
     /// The order of arrival at the coordinator. Set only if the client gave the commit no sequence number.
-    pub(crate) arrival: Option<u64>,
+    pub(crate) arrival_order: Option<u64>,
 }
 
 /// The outcome of a proposal of commits.

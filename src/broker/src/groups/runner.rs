@@ -282,12 +282,12 @@ impl RunnerState {
                             .as_ref()
                             .is_some_and(|committer| committer.sequence.is_some());
                         self.last_arrival += 1;
-                        let arrival = (!has_client_seq).then_some(self.last_arrival);
+                        let arrival_order = (!has_client_seq).then_some(self.last_arrival);
                         let accepted = AcceptedPart {
                             part,
                             epoch,
                             claim,
-                            arrival,
+                            arrival_order,
                         };
                         let tenant = accepted.part.memory.tenant().clone();
                         self.commits.push_for(tenant, accepted, size);

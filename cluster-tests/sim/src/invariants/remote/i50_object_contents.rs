@@ -115,7 +115,9 @@ pub(crate) fn check_object(
     let mut batches = Vec::new();
     for block in &index.blocks {
         let bytes = content.slice(block.bytes.start as usize..block.bytes.end as usize);
-        block.check(&bytes).map_err(in_object)?;
+        block
+            .check(&bytes)
+            .map_err(|defect| in_object(defect.to_string()))?;
         batches.extend(Batch::split(bytes).map_err(|error| in_object(error.to_string()))?);
     }
     compare_batches(committed, range.clone(), &batches).map_err(in_object)?;
