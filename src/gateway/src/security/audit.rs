@@ -373,10 +373,10 @@ impl Audit {
         let state = self.state(security);
         let now = Timestamp::now();
         let lacks_tls = |login| security.admit(Mode::On, login, || now) == Err(Denial::Unencrypted);
-        let refusal = |entry: &AuditEntry, why: String| SeenRefusal {
+        let refusal = |entry: &AuditEntry, reason: String| SeenRefusal {
             principal: entry.login.principal.to_string(),
             host: entry.login.host.to_string(),
-            why,
+            reason,
             is_trial: false,
             count: entry.count,
             last_seen_at: entry.last,
