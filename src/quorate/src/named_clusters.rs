@@ -97,9 +97,14 @@ mod tests {
             nodes.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["a:7070", "b:7070"]
         );
-        assert!(find(file, "test").unwrap_err().starts_with("test: "));
+        assert!(
+            find(file, "test")
+                .unwrap_err()
+                .to_string()
+                .starts_with("test: ")
+        );
         assert_eq!(
-            find(file, "x").unwrap_err(),
+            find(file, "x").unwrap_err().to_string(),
             "there is no cluster named x; the file defines prod, test"
         );
     }

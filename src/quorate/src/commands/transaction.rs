@@ -209,7 +209,7 @@ async fn send_input(
             let mut input = record_input::decode(args, line).map_err(|error| {
                 let reason = match error {
                     InputError::TooLarge => too_large().to_string(),
-                    InputError::Malformed(reason) => reason,
+                    InputError::Malformed(reason) => reason.to_string(),
                 };
                 Failure::new(what, format!("{}: {reason}", record_name(args, count)))
             })?;

@@ -94,7 +94,7 @@ async fn read_input(args: &ProduceArgs, what: &str) -> Result<Vec<InputRecord>, 
             let mut record = record_input::decode(args, line).map_err(|error| {
                 let reason = match error {
                     InputError::TooLarge => too_large().to_string(),
-                    InputError::Malformed(reason) => reason,
+                    InputError::Malformed(reason) => reason.to_string(),
                 };
                 let name = record_name(args, records.len() as u64 + 1);
                 Failure::new(what, format!("{name}: {reason}"))

@@ -209,7 +209,9 @@ mod tests {
         assert_eq!(decoded(&keyed, "a=NULL"), Ok((some("a"), None)));
         assert_eq!(decoded(&keyed, "NULL=NULL!"), Ok((None, some("NULL!"))));
         let why = decoded(&keyed, "abc").unwrap_err();
-        assert!(matches!(why, InputError::Malformed(text) if text.contains("is missing")));
+        assert!(
+            matches!(why, InputError::Malformed(text) if text.to_string().contains("is missing"))
+        );
         let json = ["--input-format", "json"];
         let line = r#"{"key": "a", "value": null}"#;
         assert_eq!(decoded(&json, line), Ok((some("a"), None)));

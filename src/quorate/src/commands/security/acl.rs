@@ -64,7 +64,8 @@ fn acls(args: &AclArgs, permission: Permission) -> Result<Vec<Acl>, InvalidValue
                 "none of these operations applies to a {}; its operations are {}",
                 resource.kind,
                 output::list(resource.kind.operations())
-            ));
+            )
+            .into());
         }
 
         let is_prefix = args.prefix && resource != Resource::CLUSTER;
