@@ -82,6 +82,7 @@ struct GatewayState {
     config: GatewayConfig,
     polls: PollLimits,
     previews: WorkQueue,
+    record_work: WorkQueue,
     /// Counts the produce requests that specify neither a partition nor a key.
     round_robin: AtomicU32,
     /// The remainder of the last block of producer IDs that the quorum allocated to this node.
@@ -146,6 +147,11 @@ const MAX_HASHES_PER_USER: usize = 2;
 const MAX_WAITING_PER_USER: usize = 64;
 /// The maximum number of topic changes that are validated concurrently.
 const MAX_PREVIEWS: usize = 4;
+/// The maximum number of jobs that run concurrently on [`Gateway::record_work`].
+const MAX_DECOMPRESSIONS: usize = 4;
+/// The maximum size of a batch's decompressed records. To read larger batches, a client must fetch them whole and
+/// decompress them itself.
+pub(crate) const MAX_DECOMPRESSED: usize = 64 << 20;
 
 /// The outcomes of recent password logins.
 #[derive(Default)]
@@ -196,6 +202,7 @@ impl Gateway {
                 },
                 config,
                 previews: WorkQueue::new(MAX_PREVIEWS),
+                record_work: WorkQueue::new(MAX_DECOMPRESSIONS),
                 round_robin: AtomicU32::new(me.get()),
                 unused_producer_ids: Mutex::new(0..0),
             }),
@@ -205,6 +212,11 @@ impl Gateway {
     /// The queue that validates changes without making them.
     pub(crate) fn previews(&self) -> &WorkQueue {
         &self.state.previews
+    }
+
+    /// The queue on which records are decompressed or parsed for clients. A job may use 64 MiB.
+    pub fn record_work(&self) -> &WorkQueue {
+        &self.state.record_work
     }
 
     /// The ID of this node.

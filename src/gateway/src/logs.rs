@@ -1,7 +1,9 @@
 //! The read path: fetches records and looks up offsets at a partition's leader, on this node or another one. It also
 //! deletes records on request.
 
+pub(crate) mod partition_set;
 pub(crate) mod racks;
+pub(crate) mod skipping;
 
 use std::ops::Range;
 use std::path::Path;
@@ -11,7 +13,7 @@ use bytes::BytesMut;
 use futures::future::{join, join_all};
 use quorate_auth::{Operation, QuotaKind, Resource};
 use quorate_broker::{
-    FetchBudget, FetchError, FetchLimits, FetchPosition, FetchSet, Fetched, Holder, ListedOffset,
+    FetchBudget, FetchError, FetchLimits, FetchPosition, Fetched, Holder, ListedOffset,
     LogDescription, OffsetPosition, Space,
 };
 use quorate_config::Retention;
@@ -155,11 +157,6 @@ impl<'a> Logs<'a> {
         self.gateway.broker().log_directory()
     }
 
-    /// Creates an empty set of partitions that a client fetches in consecutive requests.
-    pub fn fetch_set(self) -> FetchSet {
-        self.gateway.broker().fetch_set(Holder::Response)
-    }
-
     /// The caller's share of the memory for fetch responses.
     pub fn fetch_memory(self) -> FetchBudget {
         self.gateway.broker().fetch_memory(self.caller.tenant())
@@ -259,11 +256,10 @@ impl<'a> Logs<'a> {
     }
 
     /// Charges `bytes` of records to the caller's fetch quota, and waits until the quota allows them (SEC-30).
-    /// [`Self::fetch`] does this itself.
     ///
     /// # Errors
     /// `THROTTLING_QUOTA_EXCEEDED` if that would take more than 10 s. The records must then be dropped.
-    pub async fn pay_for_read(self, bytes: usize) -> Result<(), RequestError> {
+    async fn pay_for_read(self, bytes: usize) -> Result<(), RequestError> {
         if bytes == 0 {
             return Ok(());
         }
@@ -278,7 +274,7 @@ impl<'a> Logs<'a> {
     ///
     /// # Errors
     /// As for [`Self::fetch`].
-    pub async fn check_fetched(
+    async fn check_fetched(
         self,
         partition: &PartitionMetadata,
         result: Result<Fetched, FetchError>,

@@ -30,15 +30,6 @@ impl Conversions {
         converted.await.unwrap_or(stopped)
     }
 
-    /// Returns whether these batches contain a message at or after offset `from`. Also returns `true` if they cannot be
-    /// converted, so that the client receives the error.
-    pub(crate) async fn has_messages(&self, batches: Bytes, from: Offset) -> bool {
-        let converted = self
-            .0
-            .run(move || to_message_set(batches, from, 0, MAX_BYTES));
-        !matches!(converted.await, Ok(Ok(set)) if set.is_empty())
-    }
-
     /// Replaces the batches of a fetch response with message sets that start at the requested offsets. Returns the
     /// memory that is reserved for the message sets.
     pub(crate) async fn message_sets(

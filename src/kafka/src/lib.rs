@@ -18,7 +18,6 @@ mod redirects;
 mod refresh;
 mod response;
 mod session;
-mod skipping;
 mod versions;
 mod writer;
 

@@ -26,7 +26,6 @@ use crate::session::layout::LayoutTracker;
 use crate::session::members::MEMBER_MEMORY_BYTES;
 use crate::session::software::ClientSoftware;
 use crate::session::{BrokerSetting, CLIENT_PORT, SaslState, Session, Shared};
-use crate::skipping::SkippingReader;
 
 /// The port's name in metrics and logs.
 const PORT: &str = "kafka";
@@ -232,7 +231,7 @@ impl Connections {
         let caller = self.gateway.caller(logins.by_connection());
         let mut session = Session {
             fetches: FetchState::default(),
-            fetch_set: caller.logs().fetch_set(),
+            fetch_set: caller.logs().partition_set(),
             redirects: RedirectHistory::default(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
@@ -247,7 +246,6 @@ impl Connections {
             has_served_request: false,
             refresh: None,
             batch_order: Arc::default(),
-            reader: SkippingReader::default(),
             software: ClientSoftware::Other,
             last_request_at: Instant::now(),
             open: accepted.open,

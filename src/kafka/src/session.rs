@@ -12,9 +12,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
-use quorate_broker::FetchSet;
 use quorate_gateway::{
-    Caller, ChangeMode, Gateway, Logins, PartitionMetadata, ScramLogin, TopicKey,
+    Caller, ChangeMode, Gateway, Logins, PartitionMetadata, PartitionSet, ScramLogin, TopicKey,
 };
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
@@ -31,7 +30,6 @@ use crate::session::layout::LayoutTracker;
 use crate::session::members::Members;
 use crate::session::shares::ShareSessions;
 use crate::session::software::ClientSoftware;
-use crate::skipping::SkippingReader;
 
 /// A setting of this node as `DescribeConfigs` reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -104,15 +102,13 @@ pub(crate) struct Session {
     pub(crate) refresh: Option<RefreshPrompt>,
     /// The batches of idempotent producers that are not acknowledged yet.
     pub(crate) batch_order: Arc<BatchOrder>,
-    /// Reads `fetch_set`, skipping the batches in which the client would find no record.
-    pub(crate) reader: SkippingReader,
     /// Tells which of a transactional client's connections is the newest, so that a delayed request on an older
     /// connection is kept out of the next transaction (TX-13).
     pub(crate) connection: ClientConnection,
     /// The partitions that the client is fetching, and its fetch session.
     pub(crate) fetches: FetchState,
     /// The partitions of `fetches` that are read on this node.
-    pub(crate) fetch_set: FetchSet,
+    pub(crate) fetch_set: PartitionSet,
     /// The partitions that a client with a rack was recently told to read from another node.
     pub(crate) redirects: RedirectHistory,
     pub(crate) software: ClientSoftware,

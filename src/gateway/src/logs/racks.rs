@@ -38,7 +38,7 @@ impl<'a> Logs<'a> {
 
 impl RackView<'_> {
     /// Whether this node is in the consumer's rack.
-    pub fn is_local(&self) -> bool {
+    pub(super) fn is_local(&self) -> bool {
         let broker = self.image.broker(self.gateway.me());
         broker.is_some_and(|broker| self.contains(broker))
     }

@@ -9,10 +9,8 @@ mod response;
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_auth::Operation;
-use quorate_broker::{FetchError, FetchLimits, Fetched, FetchedSet};
-use quorate_gateway::{PartitionMetadata, TopicKey};
+use quorate_gateway::{FetchResults, PartitionMetadata, RecordFormat, TopicKey};
 use quorate_net::SharedPermit;
 use quorate_types::{ErrorCode, Isolation, RequestError};
 
@@ -24,7 +22,6 @@ use crate::response::Body;
 use crate::session::Session;
 use crate::session::fetches::{FetchConditions, PartitionKey, TopicRef, Watermarks};
 use crate::session::layout::Layout;
-use crate::skipping::RecordFormat;
 
 /// The first version whose clients understand record batches.
 const BATCHES_FROM: i16 = 4;
@@ -67,12 +64,19 @@ pub(crate) async fn handle(
         limits.max_wait = Duration::ZERO;
     }
 
-    let mut fetched = read(session, version, limits).await;
+    let format = match version {
+        BATCHES_FROM.. => RecordFormat::Batches,
+        _ => RecordFormat::MessageSets,
+    };
+    let mut results = caller
+        .logs()
+        .fetch_all(&mut session.fetch_set, limits, format)
+        .await;
     let lookups = due.into_iter().zip(lookups);
-    let mut visits = collect_visits(session, &mut routes, &layout, lookups, &mut fetched).await;
+    let mut visits = collect_visits(session, &mut routes, &layout, lookups, &mut results).await;
 
-    let mut memory = fetched.memory;
-    if version < BATCHES_FROM {
+    let mut memory = results.into_memory();
+    if format == RecordFormat::MessageSets {
         drop(memory);
         memory = convert(session, version, &mut visits).await;
     }
@@ -134,48 +138,18 @@ fn place(
     reads_all
 }
 
-/// Reads the fetch set, and charges the records to the caller's quota.
-async fn read(session: &mut Session, version: i16, limits: FetchLimits) -> FetchedSet {
-    let format = match version {
-        BATCHES_FROM.. => RecordFormat::Batches,
-        _ => RecordFormat::MessageSets,
-    };
-    let conversions = &session.shared.conversions;
-    session.fetch_set.charge_to(session.caller.tenant());
-    // The reader skips batches in which the client would find no record, such as those that compaction has emptied.
-    let mut fetched = session
-        .reader
-        .read(&mut session.fetch_set, limits, format, conversions)
-        .await;
-
-    let reads = fetched.partitions.values().flatten();
-    let bytes = reads.map(|read| read.bytes.len()).sum();
-    if session.caller.logs().pay_for_read(bytes).await.is_err() {
-        // As in Kafka, a throttled response has no records. Their partitions remain due.
-        for read in fetched.partitions.values_mut().flatten() {
-            read.bytes = Bytes::new();
-            read.aborted = None;
-        }
-        fetched.memory = None;
-    }
-    fetched
-}
-
 /// The results of the partitions that were looked up, and of those that changed while the fetch waited.
 async fn collect_visits(
     session: &mut Session,
     routes: &mut Routes<'_>,
     layout: &Layout,
     lookups: impl ExactSizeIterator<Item = (PartitionKey, PartitionLookup)>,
-    fetched: &mut FetchedSet,
+    results: &mut FetchResults,
 ) -> Vec<Visit> {
     let mut visits = Vec::with_capacity(lookups.len());
     for (key, lookup) in lookups {
         visits.push(match lookup {
-            Ok(partition) => {
-                let result = fetched.partitions.remove(&partition.id);
-                check_result(session, routes, key, &partition, result).await
-            }
+            Ok(partition) => visit(session, routes, key, &partition, results).await,
             Err(error) => Visit {
                 has_news: session.fetches.on_result(&session.fetch_set, &key, None),
                 key,
@@ -187,31 +161,28 @@ async fn collect_visits(
 
     // These partitions were not due, so they were last looked up in this layout. A newer one would not do, because the
     // leader epoch that confirms a final error must be from before the read (R18).
-    for (id, result) in std::mem::take(&mut fetched.partitions) {
+    for id in results.partitions() {
         if let Some(key) = session.fetches.key(&id).cloned()
             && let Some(partition) = layout.partition(id)
         {
-            visits.push(check_result(session, routes, key, &partition, Some(result)).await);
+            visits.push(visit(session, routes, key, &partition, results).await);
         }
     }
     visits
 }
 
-/// Authorizes the result of a read, decides whether a redirect replaces it, and records what the client will be told.
-async fn check_result(
+/// Takes the result of a partition, decides whether a redirect replaces it, and records what the client will be told.
+async fn visit(
     session: &mut Session,
     routes: &mut Routes<'_>,
     key: PartitionKey,
     partition: &PartitionMetadata,
-    result: Option<Result<Fetched, FetchError>>,
+    results: &mut FetchResults,
 ) -> Visit {
-    let result = match result {
-        // The partition is read from another node, which makes this an error. Or the node is short of memory, and the
-        // client gets the records with a later fetch.
-        None | Some(Err(FetchError::Throttled)) => session.fetch_set.without_records(&partition.id),
-        Some(result) => result,
-    };
-    let result = session.caller.logs().check_fetched(partition, result).await;
+    let logs = session.caller.logs();
+    let result = logs
+        .take_result(&session.fetch_set, results, partition)
+        .await;
     let redirect = routes.on_result(session, partition, &result);
     if routes.is_temporary(&partition.id) {
         session.fetches.mark_due(key.clone());

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use kafka_protocol::ResponseError;
 use quorate_auth::Login;
-use quorate_broker::{FetchPosition, FetchSet, Fetched};
+use quorate_broker::{FetchPosition, Fetched};
+use quorate_gateway::PartitionSet;
 use quorate_types::{Isolation, NodeId, Offset, TopicId, TopicPartition};
 
 /// The session ID that means "no session".
@@ -136,7 +137,7 @@ struct TrackedPartition {
     position: Option<FetchPosition>,
     /// The number of the last request that listed the partition.
     listed_in: u64,
-    /// The partition's ID, while it is in the connection's [`FetchSet`].
+    /// The partition's ID, while it is in the connection's [`PartitionSet`].
     id: Option<TopicPartition>,
     /// The watermarks that the client has; `None` at first, and after an error or a redirect.
     watermarks: Option<Watermarks>,
@@ -145,7 +146,7 @@ struct TrackedPartition {
 /// The partitions of a connection's last fetch, including those that its session implied.
 ///
 /// A request calls [`Self::begin`] and [`Self::take_due`], then [`Self::place`] for each due partition and
-/// [`Self::on_result`] for each result, and finally [`Self::finish`]. All calls must pass the same [`FetchSet`].
+/// [`Self::on_result`] for each result, and finally [`Self::finish`]. All calls must pass the same [`PartitionSet`].
 #[derive(Default)]
 pub(crate) struct FetchState {
     /// The header that the next incremental fetch must have; `None` if there is no session.
@@ -168,7 +169,7 @@ impl FetchState {
     /// If an incremental fetch does not continue this connection's session. Nothing is changed in that case.
     pub(crate) fn begin(
         &mut self,
-        set: &mut FetchSet,
+        set: &mut PartitionSet,
         header: SessionHeader,
         topics: &[FetchTopic],
         forgotten: &[ForgottenTopic],
@@ -245,7 +246,7 @@ impl FetchState {
         true
     }
 
-    fn forget(&mut self, set: &mut FetchSet, key: &PartitionKey) {
+    fn forget(&mut self, set: &mut PartitionSet, key: &PartitionKey) {
         self.due.remove(key);
         let partition = self.partitions.remove(key);
         if let Some(id) = partition.and_then(|partition| partition.id) {
@@ -261,7 +262,7 @@ impl FetchState {
     /// Returns the partitions that this request must look up. Those are all of them if the conditions have changed.
     pub(crate) fn take_due(
         &mut self,
-        set: &mut FetchSet,
+        set: &mut PartitionSet,
         conditions: FetchConditions,
     ) -> Vec<PartitionKey> {
         let mut due = std::mem::take(&mut self.due);
@@ -298,7 +299,7 @@ impl FetchState {
     /// Puts a partition into the fetch set under the ID that its lookup has found, or takes it out if `id` is `None`.
     pub(crate) fn place(
         &mut self,
-        set: &mut FetchSet,
+        set: &mut PartitionSet,
         key: &PartitionKey,
         id: Option<TopicPartition>,
     ) {
@@ -338,7 +339,7 @@ impl FetchState {
     /// client, which an error or a redirect always is.
     pub(crate) fn on_result(
         &mut self,
-        set: &FetchSet,
+        set: &PartitionSet,
         key: &PartitionKey,
         watermarks: Option<Watermarks>,
     ) -> bool {

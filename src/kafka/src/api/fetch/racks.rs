@@ -40,8 +40,7 @@ impl<'a> Routes<'a> {
             session.redirects.forget_old(Instant::now());
         }
 
-        let is_local = view.as_ref().is_some_and(RackView::is_local);
-        session.fetch_set.allow_followers(is_local);
+        session.fetch_set.set_rack(view.as_ref());
         Self {
             view,
             pending: BTreeMap::new(),

@@ -11,20 +11,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_broker::{FetchLimits, FetchSet, Fetched, FetchedSet};
-use quorate_record::BatchHeader;
+use quorate_net::WorkQueue;
+use quorate_record::{BatchHeader, to_message_set};
 use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
 use tokio::time::Instant;
 
-use crate::conversion::Conversions;
+use crate::gateway::MAX_DECOMPRESSED;
 
 /// The time for which a request may search even if its maximum wait time is shorter.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
 
 /// The form in which a client receives records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RecordFormat {
-    /// The message formats 0 and 1, up to version 3 of Fetch.
+pub enum RecordFormat {
+    /// The message formats 0 and 1, up to version 3 of Kafka's Fetch.
     MessageSets,
+    /// Record batches, as they are stored.
     Batches,
 }
 
@@ -38,7 +40,7 @@ impl RecordFormat {
 
 /// Reads a connection's partitions. It remembers, for each partition of the last fetch, the offsets that it skipped.
 #[derive(Default)]
-pub(crate) struct SkippingReader(BTreeMap<TopicPartition, Skip>);
+pub(super) struct SkippingReader(BTreeMap<TopicPartition, Skip>);
 
 struct Skip {
     /// The offset that the client requests.
@@ -52,12 +54,12 @@ struct Skip {
 
 impl SkippingReader {
     /// Like [`FetchSet::read`], but reads again after skipping batches in which the client would find no record.
-    pub(crate) async fn read(
+    pub(super) async fn read(
         &mut self,
         set: &mut FetchSet,
         mut limits: FetchLimits,
         format: RecordFormat,
-        conversions: &Conversions,
+        work_queue: &WorkQueue,
     ) -> FetchedSet {
         let wait_deadline = Instant::now() + limits.max_wait;
         let search_deadline = wait_deadline.max(Instant::now() + SEARCH_TIME);
@@ -71,7 +73,7 @@ impl SkippingReader {
                     && !fetched.bytes.is_empty()
                     && Instant::now() < search_deadline
                 {
-                    has_skipped |= self.skip(set, id, fetched, format, conversions).await;
+                    has_skipped |= self.skip(set, id, fetched, format, work_queue).await;
                 }
             }
 
@@ -108,7 +110,7 @@ impl SkippingReader {
         id: &TopicPartition,
         fetched: &Fetched,
         format: RecordFormat,
-        conversions: &Conversions,
+        work_queue: &WorkQueue,
     ) -> bool {
         // Do not skip if the client sent a last fetched epoch, because that epoch is valid only for the requested
         // offset. Such clients advance past batches without records by themselves.
@@ -117,7 +119,7 @@ impl SkippingReader {
         else {
             return false;
         };
-        if has_record(fetched, position.offset, format, conversions).await {
+        if has_record(fetched, position.offset, format, work_queue).await {
             return false;
         }
 
@@ -154,7 +156,7 @@ async fn has_record(
     fetched: &Fetched,
     from: Offset,
     format: RecordFormat,
-    conversions: &Conversions,
+    work_queue: &WorkQueue,
 ) -> bool {
     let mut is_uncertain = false;
     for header in BatchHeader::read_all(&fetched.bytes).filter(|header| format.shows_record(header))
@@ -165,5 +167,12 @@ async fn has_record(
         // Compaction may have removed all records of this batch that the client has not read yet.
         is_uncertain = true;
     }
-    is_uncertain && conversions.has_messages(fetched.bytes.clone(), from).await
+    if !is_uncertain {
+        return false;
+    }
+
+    // Batches that cannot be converted are not skipped, so that the client receives the error.
+    let batches = fetched.bytes.clone();
+    let conversion = work_queue.run(move || to_message_set(batches, from, 0, MAX_DECOMPRESSED));
+    !matches!(conversion.await, Ok(Ok(set)) if set.is_empty())
 }
