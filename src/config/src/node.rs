@@ -196,7 +196,7 @@ impl NodeSettings {
     ///
     /// `CONNECTION_MEMORY` covers a connection's buffers and the state of its idle streams; it was measured and rounded
     /// up (`cluster-tests/tests/timing/overload.rs`). `STREAM_MEMORY` covers a stream's state and four responses of 64 KiB
-    /// that a slow reader has not taken (`src/rpc/src/consumer/consume.rs`). `produce_bytes` is included twice: once
+    /// that a slow reader has not taken (`src/gateway/src/logs/reader.rs`). `produce_bytes` is included twice: once
     /// for records that wait for their acknowledgment, and once for requests that wait for that budget.
     pub fn buffer_bound(&self) -> u64 {
         let bytes =

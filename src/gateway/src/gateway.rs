@@ -19,6 +19,7 @@ use quorate_types::{ErrorCode, NodeId, PartitionId, RequestError, Timestamp};
 
 use crate::forward::Forward;
 use crate::groups::queues::state::Queues;
+use crate::logs::reader::shared_waits::SharedWaits;
 use crate::security::audit::Audit;
 use crate::security::issuer_keys::IssuerKeys;
 use crate::security::login_queue::LoginQueue;
@@ -80,7 +81,7 @@ struct GatewayState {
     quorum: QuorumHandle,
     forward: Arc<dyn Forward>,
     config: GatewayConfig,
-    polls: PollLimits,
+    polls: Polls,
     previews: WorkQueue,
     record_work: WorkQueue,
     /// Counts the produce requests that specify neither a partition nor a key.
@@ -91,11 +92,12 @@ struct GatewayState {
     queues: Queues,
 }
 
-/// Limits on the fetches that streams have waiting at other nodes.
-pub(crate) struct PollLimits {
+/// The fetches that streams have waiting, and the limits on those at other nodes.
+pub(crate) struct Polls {
     pub(crate) long: SharedLimit,
     /// Used when no permit for a long poll is available.
     pub(crate) short: SharedLimit,
+    pub(crate) shared: SharedWaits,
 }
 
 /// One attempt to confirm with the quorum that this node's image is current.
@@ -177,9 +179,10 @@ impl Gateway {
                 broker,
                 quorum,
                 forward,
-                polls: PollLimits {
+                polls: Polls {
                     long: SharedLimit::new(config.forwarded_polls),
                     short: SharedLimit::new(config.forwarded_polls),
+                    shared: SharedWaits::default(),
                 },
                 access: AccessState {
                     last_confirmation: tokio::sync::Mutex::default(),
@@ -251,7 +254,7 @@ impl Gateway {
         &self.state.queues
     }
 
-    pub(crate) fn polls(&self) -> &PollLimits {
+    pub(crate) fn polls(&self) -> &Polls {
         &self.state.polls
     }
 

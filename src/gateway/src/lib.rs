@@ -41,6 +41,11 @@ pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
 pub use logs::partition_set::{FetchResults, PartitionSet};
 pub use logs::racks::RackView;
+pub use logs::reader::decoding::decode_records;
+pub use logs::reader::responses::{ReadResponse, ResponseFormat};
+pub use logs::reader::{
+    FetchPermits, PartitionReader, READ_PERMITS, ReadOptions, Start, StreamReaders, Waiting,
+};
 pub use logs::skipping::RecordFormat;
 pub use name_pattern::{Alphabet, NamePattern};
 pub use quorate_queue::{Acknowledgments, Delivery};

@@ -3,6 +3,7 @@
 
 pub(crate) mod partition_set;
 pub(crate) mod racks;
+pub(crate) mod reader;
 pub(crate) mod skipping;
 
 use std::ops::Range;

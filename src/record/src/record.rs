@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_types::{Offset, Timestamp};
 
 use crate::fields::{take_field, write_field};
@@ -39,6 +39,22 @@ impl Record {
             key: self.key.as_deref().map(Bytes::copy_from_slice),
             value: self.value.as_deref().map(Bytes::copy_from_slice),
             headers: Headers::from_checked(headers, self.headers.count),
+        }
+    }
+
+    /// Like [`Self::detached`], but copies all records into one allocation.
+    pub fn detach_all(records: &mut [Self]) {
+        let mut memory = BytesMut::with_capacity(records.iter().map(Self::content_len).sum());
+        for record in records {
+            let fields = record.key.iter_mut().chain(&mut record.value);
+            for field in fields.chain([&mut record.headers.encoded]) {
+                if field.is_empty() {
+                    *field = Bytes::new();
+                } else {
+                    memory.extend_from_slice(field);
+                    *field = memory.split().freeze();
+                }
+            }
         }
     }
 }

@@ -1,8 +1,7 @@
 //! The `Consumer` service: fetches records and looks up offsets, on this node or at the partition's leader.
 
-pub(crate) mod consume;
+mod consume;
 mod fetch_stream;
-pub(crate) mod shared_waits;
 pub(crate) mod starts;
 
 use std::time::Duration;

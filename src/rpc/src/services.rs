@@ -16,16 +16,12 @@ use quorate_controller::LastPlan;
 use quorate_gateway::Gateway;
 use quorate_insight::Insight;
 use quorate_macros::boxed;
-use quorate_net::{SharedLimit, WorkQueue};
+use quorate_net::SharedLimit;
 use quorate_types::{InvalidValue, NodeId};
 
-use crate::consumer::shared_waits::SharedWaits;
 use crate::forwarding::peers::Peers;
 use crate::producer::forwarding::{LeaderStreams, ProduceForwarder};
 use crate::subscribe::shutdown::Subscriptions;
-
-/// Maximum number of batches that are decompressed concurrently for `Consume` and `Subscribe`. Each may use 64 MiB.
-const MAX_DECOMPRESSIONS: usize = 4;
 
 /// Maximum number of fetches in progress on all `FetchStream` calls. Each takes 2 to 3 KiB.
 const MAX_STREAMED_FETCHES: usize = 32_768;
@@ -40,10 +36,6 @@ pub struct GrpcConfig {
     pub waiting_members: usize,
     /// Reads and changes the log level, if the process allows it.
     pub log_level: Option<LogControl>,
-    /// `http-allowed-origins`: the origins, in lowercase, whose pages may use the HTTP API.
-    pub allowed_origins: Vec<String>,
-    /// `console-hosts`: additional host names by which the node may be addressed.
-    pub host_names: Vec<String>,
 }
 
 /// Sets the process's log level if a value is passed. Returns the level that is now in effect.
@@ -55,8 +47,6 @@ impl Default for GrpcConfig {
             client_read_timeout: Duration::from_secs(30),
             waiting_members: 8_192,
             log_level: None,
-            allowed_origins: Vec::new(),
-            host_names: Vec::new(),
         }
     }
 }
@@ -76,8 +66,6 @@ struct SharedState {
     waiting_heartbeats: SharedLimit,
     streamed_fetches: SharedLimit,
     subscriptions: Subscriptions,
-    shared_waits: SharedWaits,
-    decompressions: WorkQueue,
     transaction_writes: ProduceForwarder,
     last_plan: LastPlan,
     /// Held while a backup is encoded and sent, because each needs as much memory as the encoded image.
@@ -95,9 +83,7 @@ impl GrpcServices {
                 peers,
                 waiting_heartbeats: SharedLimit::new(config.waiting_members),
                 streamed_fetches: SharedLimit::new(MAX_STREAMED_FETCHES),
-                decompressions: WorkQueue::new(MAX_DECOMPRESSIONS),
                 subscriptions: Subscriptions::default(),
-                shared_waits: SharedWaits::default(),
                 last_plan: LastPlan::default(),
                 backup_turn: tokio::sync::Mutex::default(),
                 config,
@@ -141,10 +127,6 @@ impl GrpcServices {
         &self.state.backup_turn
     }
 
-    pub(crate) fn shared_waits(&self) -> &SharedWaits {
-        &self.state.shared_waits
-    }
-
     pub(crate) fn subscriptions(&self) -> &Subscriptions {
         &self.state.subscriptions
     }
@@ -154,11 +136,6 @@ impl GrpcServices {
     #[boxed]
     pub async fn end_subscriptions(&self) {
         self.state.subscriptions.end().await;
-    }
-
-    /// The work queue on which batches are decompressed.
-    pub(crate) fn decompressions(&self) -> &WorkQueue {
-        &self.state.decompressions
     }
 
     /// Forwards the writes of the transactions that this node runs on behalf of clients.

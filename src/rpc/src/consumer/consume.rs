@@ -1,24 +1,20 @@
 //! `Consumer.Consume`: a single stream of records that any node can serve, regardless of where the partitions' leaders
 //! are.
 
-mod reader;
-mod responses;
-
 use std::sync::Arc;
 
 use futures::stream::{self, Stream, StreamExt};
 use quorate_auth::Operation;
-use quorate_gateway::{Caller, TopicKey};
+use quorate_gateway::{
+    Caller, FetchPermits, PartitionReader, READ_PERMITS, ReadOptions, ResponseFormat,
+    StreamReaders, TopicKey, Waiting,
+};
 use quorate_proto::v1;
-use quorate_types::TopicPartition;
 use quorate_wire::ErrorInfo;
 use tonic::Status;
 
-pub(crate) use self::reader::{
-    FetchPermits, PartitionReader, READ_PERMITS, ReadyResponse, max_fetch_bytes, read_permits,
-};
-pub(crate) use self::responses::response_limit;
 use crate::consumer::starts::partition_starts;
+use crate::convert::records::{response_limit, response_to_proto};
 use crate::convert::status::{invalid_request, to_status};
 use crate::messages::Messages;
 use crate::services::GrpcServices;
@@ -42,34 +38,30 @@ impl GrpcServices {
             .find(key)
             .await?;
 
-        // The stream fetches from other nodes for the partitions that they lead.
-        let forwarding_caller = caller.forwarding();
         let starts = partition_starts(request, topic.partitions)?;
         let isolation =
             quorate_wire::isolation_from_proto(request.isolation).map_err(invalid_request)?;
-        let max_bytes = max_fetch_bytes(request.max_bytes);
-        let has_permit_per_partition = starts.len() <= READ_PERMITS;
-        let read_permits = read_permits();
+        let options = ReadOptions {
+            isolation,
+            format: if request.batches {
+                ResponseFormat::Batches
+            } else {
+                ResponseFormat::Records
+            },
+            waiting: if starts.len() <= READ_PERMITS {
+                Waiting::PollingWithPermit
+            } else {
+                Waiting::Polling
+            },
+            until_end: request.until_end,
+            max_fetch_bytes: request.max_bytes,
+            response_limit: response_limit(request.receive_limit_bytes),
+        };
 
+        let readers = StreamReaders::new(caller, options);
         let readers = starts.into_iter().map(|(partition, start)| {
-            let id = TopicPartition::new(topic.id, partition);
-            let mut reader = PartitionReader::new(
-                self,
-                &forwarding_caller,
-                &topic.name,
-                id,
-                start,
-                max_bytes,
-                &read_permits,
-            );
-            reader.isolation = isolation;
-            reader.until_end = request.until_end;
-            reader.as_batches = request.batches;
-            reader.response_limit = response_limit(request.receive_limit_bytes);
-            reader.has_permit_per_partition = has_permit_per_partition;
-            read_partition(reader).boxed()
+            read_partition(readers.reader(&topic, partition, start)).boxed()
         });
-
         let responses = stream::select_all(readers);
         // The stream ends after its first error.
         let responses = responses.scan(false, |has_failed, item| {
@@ -90,7 +82,10 @@ fn read_partition(
         let (mut reader, permits) = state?;
         drop(permits);
         match reader.next_response().await {
-            Ok(Some(ready)) => Some((Ok(ready.response), Some((reader, ready.permits)))),
+            Ok(Some(response)) => {
+                let permits = Arc::clone(&response.permits);
+                Some((Ok(response_to_proto(response)), Some((reader, permits))))
+            }
             Ok(None) => None,
             Err(error) => Some((Err(to_status(&error)), None)),
         }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_gateway::Start;
 use quorate_proto::v1;
-use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, Timestamp};
 use quorate_wire::ErrorInfo;
 
 use crate::convert::status::invalid_request;
@@ -11,12 +12,11 @@ use crate::convert::status::invalid_request;
 /// Maximum number of partitions per stream.
 pub(crate) const MAX_PARTITIONS: usize = 1_024;
 
-/// The position at which to start reading a partition.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Start {
-    Offset(Offset, Option<LeaderEpoch>),
-    Position(v1::Position),
-    Timestamp(i64),
+pub(crate) fn start_from_proto(position: v1::Position) -> Start {
+    match position {
+        v1::Position::Earliest => Start::Earliest,
+        v1::Position::Latest => Start::Latest,
+    }
 }
 
 /// Returns the requested partitions with their start positions. `count` is the topic's number of partitions.
@@ -28,13 +28,13 @@ pub(crate) fn partition_starts(
     use v1::partition_start::Start as PartitionStart;
 
     let position = |number: i32| {
-        let position = v1::Position::try_from(number);
+        let position = v1::Position::try_from(number).map(start_from_proto);
         position.map_err(|_| invalid_request(format!("{number} is not a valid position")))
     };
     let default_start = match request.start {
-        Some(RequestStart::Position(number)) => Start::Position(position(number)?),
-        Some(RequestStart::TimestampMs(millis)) => Start::Timestamp(millis),
-        None => Start::Position(v1::Position::Latest),
+        Some(RequestStart::Position(number)) => position(number)?,
+        Some(RequestStart::TimestampMs(millis)) => Start::Timestamp(Timestamp::from_millis(millis)),
+        None => Start::Latest,
     };
 
     if request.partitions.is_empty() {
@@ -78,8 +78,10 @@ pub(crate) fn partition_starts(
                 let epoch = epoch.transpose().map_err(invalid_request)?;
                 Start::Offset(offset, epoch)
             }
-            Some(PartitionStart::Position(number)) => Start::Position(position(number)?),
-            Some(PartitionStart::TimestampMs(millis)) => Start::Timestamp(millis),
+            Some(PartitionStart::Position(number)) => position(number)?,
+            Some(PartitionStart::TimestampMs(millis)) => {
+                Start::Timestamp(Timestamp::from_millis(millis))
+            }
             None => default_start,
         };
         starts.push((partition, start));

@@ -15,9 +15,8 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::HeaderName;
 use quorate_broker::Holder;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, Start};
 use quorate_net::LoginWatch;
-use quorate_proto::v1;
 use quorate_types::ErrorCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -108,7 +107,7 @@ pub(super) async fn follow(
     positions: PositionEvents,
     login: LoginWatch,
 ) -> Result<Response, Problem> {
-    let mut reader = TopicReader::open(services, caller, &request, v1::Position::Latest).await?;
+    let mut reader = TopicReader::open(caller, &request, Start::Latest).await?;
     // Only an error status keeps a browser from reconnecting forever.
     reader.check_positions().await?;
 

@@ -5,9 +5,8 @@ use std::io::Write;
 use axum::response::{IntoResponse, Response};
 use http::header::{CONTENT_TYPE, ETAG};
 use quorate_broker::Holder;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, Start};
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
 use quorate_types::Offset;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
@@ -70,7 +69,7 @@ pub(super) async fn read(
     caller: &Caller,
     request: ReadRequest,
 ) -> Result<Response, Problem> {
-    let mut reader = TopicReader::open(services, caller, &request, v1::Position::Earliest).await?;
+    let mut reader = TopicReader::open(caller, &request, Start::Earliest).await?;
     let limit = request.limit.unwrap_or(DEFAULT_LIMIT);
     let waits_until = Instant::now() + request.wait;
     let mut deadline = waits_until.max(Instant::now() + LEADER_TIMEOUT);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, MAX_BACKOFF, TopicKey};
-use quorate_proto::v1;
+use quorate_gateway::{Caller, FetchPermits, MAX_BACKOFF, PartitionReader, TopicKey};
+use quorate_record::Record;
 use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::time::sleep;
@@ -17,7 +17,6 @@ use super::cursor::{Cursor, Position};
 use super::gaps::{Gap, GapCause, LogHistory};
 use super::problem::Problem;
 use super::reads::unavailable;
-use crate::consumer::consume::{FetchPermits, PartitionReader};
 
 /// Why a partition cannot be read any further.
 pub(super) struct ReadFailure {
@@ -41,10 +40,10 @@ impl ReadFailure {
 
 /// The result of one fetch.
 pub(super) struct FetchedRecords {
-    pub(super) records: VecDeque<v1::ConsumedRecord>,
+    pub(super) records: VecDeque<Record>,
     /// The offset after the records, and after any transaction markers and aborted records that follow them (R22).
     pub(super) end: Offset,
-    pub(super) high_watermark: Option<Offset>,
+    pub(super) high_watermark: Offset,
     pub(super) history: LogHistory,
     _permits: Arc<FetchPermits>,
 }
@@ -148,9 +147,7 @@ impl FeedSource {
         let log_start = error.log().map(|log| log.start);
         let log_start = log_start.filter(|start| *start > position.offset);
         let resume = log_start.map(|start| Position::new(start, position.epoch));
-        error
-            .metadata
-            .insert("offset".to_owned(), position.offset.to_string());
+        error.set("offset", position.offset);
         self.failure(error.into(), resume)
     }
 
@@ -208,21 +205,20 @@ impl PartitionFeed {
         }
         source.gap_ahead(position).await?;
 
-        let ready = match self.reader.next_fetch().await {
-            Ok(Some(ready)) => ready,
+        let response = match self.reader.next_fetch().await {
+            Ok(Some(response)) => response,
             Ok(None) => return Err(source.failure(unavailable(), None)),
             // Boxed, because it is rare and would enlarge the future of every idle partition.
             Err(error) => return Err(Box::pin(source.explain(error, position)).await),
         };
-        let response = ready.response;
         let mut records = VecDeque::from(response.records);
-        let mut end = Offset::from_signed(response.next_offset).unwrap_or_default();
+        let mut end = response.next;
 
         // The leader may know of an unclean election or a given-up object that this node's image lacks.
         let image = source.caller.metadata();
-        let is_newer_leader = image.partition(&source.id).is_some_and(|registration| {
-            registration.leader_epoch.to_signed() < response.leader_epoch
-        });
+        let is_newer_leader = image
+            .partition(&source.id)
+            .is_some_and(|registration| registration.leader_epoch < response.leader_epoch);
         let is_uploaded = image
             .remote_log(&source.id)
             .is_some_and(|log| position.offset < log.end());
@@ -234,16 +230,16 @@ impl PartitionFeed {
 
         let (history, gap) = source.gap_ahead(position).await?;
         if let Some(gap) = gap.filter(|gap| gap.from < end) {
-            records.retain(|record| record.offset < gap.from.to_signed());
+            records.retain(|record| record.offset < gap.from);
             end = gap.from;
             self.gap = Some(gap);
         }
         Ok(FetchedRecords {
             records,
             end,
-            high_watermark: Offset::from_signed(response.high_watermark).ok(),
+            high_watermark: response.high_watermark,
             history,
-            _permits: ready.permits,
+            _permits: response.permits,
         })
     }
 }

@@ -5,18 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::request::Parts;
 use quorate_auth::Operation;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, Start};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
-use quorate_types::{ErrorCode, Isolation, Offset, PartitionId, TopicPartition};
+use quorate_types::{ErrorCode, Isolation, Offset, PartitionId, Timestamp, TopicPartition};
 
 use super::cursor::{Cursor, MAX_PARTITIONS, topic_tag};
 use super::gaps::LogHistory;
 use super::parameters::Parameters;
 use super::problem::Problem;
 use super::topics::find_topic;
-use crate::consumer::starts::Start;
 
 const MAX_LIMIT: usize = 10_000;
 const MAX_WAIT_MS: u64 = 30_000;
@@ -155,18 +153,15 @@ fn belongs_to(cursor: &Cursor, topic: &Topic, caller: &Caller) -> bool {
 }
 
 fn parse_start(parameters: &mut Parameters) -> Result<Option<Start>, Problem> {
-    let positions = [
-        ("earliest", v1::Position::Earliest),
-        ("latest", v1::Position::Latest),
-    ];
+    let positions = [("earliest", Start::Earliest), ("latest", Start::Latest)];
     let starts = [
-        parameters.choice("from", positions)?.map(Start::Position),
+        parameters.choice("from", positions)?,
         parameters
             .number("offset", 0..=i64::MAX as u64)?
             .map(|offset| Start::Offset(Offset::new(offset), None)),
         parameters
             .number("timestamp_ms", 0..=i64::MAX)?
-            .map(Start::Timestamp),
+            .map(|millis| Start::Timestamp(Timestamp::from_millis(millis))),
     ];
     let mut starts = starts.into_iter().flatten();
     match (starts.next(), starts.next()) {

@@ -3,29 +3,25 @@
 //! The partitions take turns, one record at a time. At most [`READ_PERMITS`] of them have fetched records at once, and the
 //! permits pass on in order. The cursor holds the turn, so the next request continues the round.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use quorate_broker::Holder;
-use quorate_gateway::{Caller, fetch_error};
+use quorate_gateway::{
+    Caller, READ_PERMITS, ReadOptions, Start, StreamReaders, Waiting, fetch_error,
+};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
-use quorate_record::{Record, RecordHeader, record_as_json};
-use quorate_types::{Isolation, Offset, Timestamp, TopicPartition};
-use tokio::sync::Semaphore;
+use quorate_record::record_as_json;
+use quorate_types::{Isolation, Offset, TopicPartition};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::cursor::{Cursor, MAX_PARTITIONS, Position, topic_tag};
 use super::partition_feed::{FeedSource, FetchedRecords, PartitionFeed, ReadFailure};
 use super::problem::Problem;
 use super::reads::{LEADER_TIMEOUT, ReadRequest, unavailable};
-use crate::consumer::consume::{PartitionReader, READ_PERMITS, max_fetch_bytes, read_permits};
-use crate::consumer::starts::Start;
-use crate::services::GrpcServices;
 
 /// How long the records of some partitions wait for those of the others.
 pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
@@ -42,12 +38,11 @@ struct ReadyFetch {
 }
 
 pub(super) struct TopicReader {
-    services: GrpcServices,
     caller: Caller,
     topic: Topic,
     isolation: Isolation,
     reads_all_partitions: bool,
-    read_permits: Arc<Semaphore>,
+    readers: StreamReaders,
     pending: FuturesUnordered<BoxFuture<'static, Result<ReadyFetch, ReadFailure>>>,
     ready: Vec<ReadyFetch>,
     /// For each partition whose next fetch may have records, how long the others wait for it. Without that wait, the
@@ -67,10 +62,9 @@ pub(super) struct TopicReader {
 impl TopicReader {
     /// Finds the start offsets. Without `start` or a cursor, the request starts at `default`.
     pub(super) async fn open(
-        services: &GrpcServices,
         caller: &Caller,
         request: &ReadRequest,
-        default: v1::Position,
+        default: Start,
     ) -> Result<Self, Problem> {
         let (first_partition, count) = request.partitions()?;
         let cursor = request.cursor.clone().unwrap_or(Cursor {
@@ -79,13 +73,17 @@ impl TopicReader {
             positions: Vec::new(),
             turn: 0,
         });
+        let options = ReadOptions {
+            isolation: request.isolation,
+            waiting: Waiting::Shared,
+            ..ReadOptions::default()
+        };
         let mut reader = Self {
-            services: services.clone(),
             caller: caller.clone(),
             topic: request.topic.clone(),
             isolation: request.isolation,
             reads_all_partitions: request.partition.is_none(),
-            read_permits: read_permits(),
+            readers: StreamReaders::new(caller, options),
             pending: FuturesUnordered::new(),
             ready: Vec::new(),
             awaited_until: Vec::new(),
@@ -96,7 +94,7 @@ impl TopicReader {
         };
 
         if request.cursor.is_none() {
-            let start = request.start.unwrap_or(Start::Position(default));
+            let start = request.start.unwrap_or(default);
             let lookups: Vec<_> = (0..count)
                 .map(|index| reader.find_start(index, start))
                 .collect();
@@ -115,29 +113,13 @@ impl TopicReader {
         }
     }
 
-    fn partition_reader(&self, id: TopicPartition, start: Start) -> PartitionReader {
-        let mut reader = PartitionReader::new(
-            &self.services,
-            &self.caller,
-            &self.topic.name,
-            id,
-            start,
-            max_fetch_bytes(0),
-            &self.read_permits,
-        );
-        reader.isolation = self.isolation;
-        reader.response_limit = usize::MAX;
-        reader.shares_waits = true;
-        reader
-    }
-
     fn find_start(
         &self,
         index: usize,
         start: Start,
     ) -> BoxFuture<'static, Result<Position, Problem>> {
         let source = self.source(index);
-        let mut reader = self.partition_reader(source.id, start);
+        let mut reader = self.readers.reader(&self.topic, source.id.partition, start);
         Box::pin(async move {
             // An offset must not get the epoch of an election that followed its lookup, so the history comes first.
             let history = source.history();
@@ -150,7 +132,7 @@ impl TopicReader {
             Ok(match start {
                 // The client may have got the offset from an earlier read, so no given-up range is known to it.
                 Start::Offset(..) => Position::new(offset, history.epoch()),
-                Start::Position(_) | Start::Timestamp(_) => history.start_at(offset),
+                Start::Earliest | Start::Latest | Start::Timestamp(_) => history.start_at(offset),
             })
         })
     }
@@ -178,7 +160,7 @@ impl TopicReader {
                 self.awaited_until[index] = Some(Instant::now() + STRAGGLER_WAIT);
             }
             let start = Start::Offset(self.cursor.positions[index].offset, None);
-            let reader = self.partition_reader(source.id, start);
+            let reader = self.readers.reader(&self.topic, source.id.partition, start);
             self.fetch_next(PartitionFeed::new(source, reader));
         }
     }
@@ -277,7 +259,7 @@ impl TopicReader {
 
     fn receive(&mut self, fetch: ReadyFetch) {
         let index = fetch.feed.source.index;
-        self.high_watermarks[index] = fetch.fetched.high_watermark;
+        self.high_watermarks[index] = Some(fetch.fetched.high_watermark);
         if fetch.fetched.records.is_empty() {
             self.has_skipped |= fetch.fetched.end > self.cursor.positions[index].offset;
             self.finish(fetch);
@@ -316,9 +298,12 @@ impl TopicReader {
         let record = self.ready[self.next_fetch()?].fetched.records.front()?;
         let headers = record.headers.iter();
         let headers = headers.map(|header| {
-            HEADER_JSON_BYTES
-                + json_size(Some(header.key.as_bytes()))
-                + json_size(header.value.as_deref())
+            let mut name_size = HEADER_JSON_BYTES + json_size(Some(header.key.as_bytes()));
+            // A name that is not UTF-8 is also written in base64.
+            if header.key.contains(char::REPLACEMENT_CHARACTER) {
+                name_size *= 2;
+            }
+            name_size + json_size(header.value.as_deref())
         });
         let content = json_size(record.key.as_deref())
             + json_size(record.value.as_deref())
@@ -338,17 +323,6 @@ impl TopicReader {
             .pop_front()
             .expect("a fetch without records is not ready");
 
-        let headers = record.headers.into_iter().map(|header| RecordHeader {
-            key: header.key,
-            value: header.value,
-        });
-        let record = Record {
-            offset: Offset::from_signed(record.offset).unwrap_or_default(),
-            timestamp: Timestamp::from_millis(record.timestamp_ms),
-            key: record.key,
-            value: record.value,
-            headers: headers.collect(),
-        };
         let partition = self.cursor.partition(index).get();
         let json = record_as_json(self.topic.name.as_str(), partition, &record);
         serde_json::to_writer(out, &json).expect("writing to memory cannot fail");

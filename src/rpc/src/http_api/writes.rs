@@ -22,7 +22,7 @@ use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_record::{InputRecord, RecordHeader};
 use quorate_replication::Produced;
-use quorate_types::{ErrorCode, Offset, PartitionId, RequestError, Timestamp};
+use quorate_types::{ErrorCode, InvalidValue, Offset, PartitionId, RequestError, Timestamp};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -265,12 +265,12 @@ struct RecordList {
 }
 
 impl RecordList {
-    fn push(&mut self, record: InputRecord) -> Result<(), String> {
+    fn push(&mut self, record: InputRecord) -> Result<(), InvalidValue> {
         self.header_count += record.headers.len();
         if self.records.len() == MAX_RECORDS || self.header_count > MAX_HEADERS {
             return Err(format!(
                 "a request can have at most {MAX_RECORDS} records with {MAX_HEADERS} headers in total"
-            ));
+            ).into());
         }
         self.records.push(record);
         Ok(())
@@ -367,7 +367,7 @@ pub(super) async fn write(
     let mut records = if is_small {
         parse()?
     } else {
-        let parsing = services.decompressions().run(parse).await;
+        let parsing = caller.gateway().record_work().run(parse).await;
         parsing.map_err(|_| {
             Problem::new(ErrorCode::BrokerNotAvailable, "the node is shutting down")
         })??

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use prost::Message;
 use quorate_auth::{Operation, Resource};
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, decode_records};
 use quorate_net::Peer;
 use quorate_proto::internal::QueuedRecord;
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request, Type};
@@ -29,8 +29,7 @@ use tracing::warn;
 use super::in_flight::{InFlightRecords, MAX_IDS, Outbox, Outgoing};
 use super::membership::Membership;
 use super::sessions::{LeaderSessions, SessionId};
-use crate::consumer::consume::response_limit;
-use crate::convert::records::decode_batch;
+use crate::convert::records::{record_to_proto, response_limit};
 use crate::convert::status::{invalid_request, stream_error, to_status};
 use crate::groups::heartbeat::missing_topics;
 use crate::messages::Messages;
@@ -192,21 +191,7 @@ fn decode(batches: Bytes) -> Vec<v1::ConsumedRecord> {
     let mut records = Vec::new();
     for batch in Batch::split(batches).unwrap_or_default() {
         let expected = records.len() + batch.header().record_count as usize;
-        let copy_records = false;
-        let chunks = decode_batch(
-            &batch,
-            Offset::ZERO,
-            None,
-            usize::MAX,
-            usize::MAX,
-            copy_records,
-        );
-        records.extend(
-            chunks
-                .unwrap_or_default()
-                .into_iter()
-                .flat_map(|chunk| chunk.records),
-        );
+        records.extend(decode_records(&batch).into_iter().map(record_to_proto));
         if records.len() < expected {
             break;
         }

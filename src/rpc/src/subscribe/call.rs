@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, FetchPermits};
 use quorate_group::Member;
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_request::Message as ClientMessage;
@@ -27,7 +27,6 @@ use super::credit::Credit;
 use super::heartbeats::{Heartbeats, new_member_id};
 use super::options::SubscribeOptions;
 use super::readers::PartitionReaders;
-use crate::consumer::consume::FetchPermits;
 use crate::convert::status::invalid_request;
 use crate::services::GrpcServices;
 
@@ -90,7 +89,7 @@ impl Call {
             started: Instant::now(),
             member: Member::new(new_member_id(), options.auto_commit, Duration::ZERO),
             heartbeats: Heartbeats::new(&options, &caller),
-            readers: PartitionReaders::new(&services, &caller),
+            readers: PartitionReaders::new(&caller, &options),
             release_unused_at: None,
             topic_names: BTreeMap::new(),
             topic_ids: BTreeMap::new(),

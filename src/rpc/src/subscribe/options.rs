@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, ReadOptions, Start};
 use quorate_proto::v1;
-use quorate_types::Isolation;
 use quorate_wire::ErrorInfo;
 
 use super::credit::Credit;
-use crate::consumer::consume::{max_fetch_bytes, response_limit};
-use crate::consumer::starts::Start;
+use crate::consumer::starts::start_from_proto;
+use crate::convert::records::response_limit;
 use crate::convert::status::invalid_request;
 use crate::groups::heartbeat::check_profile;
 
@@ -19,14 +18,10 @@ pub(super) struct SubscribeOptions {
     pub(super) profile: v1::MemberProfile,
     /// The start position for partitions without a committed offset.
     pub(super) start: Start,
-    pub(super) isolation: Isolation,
     pub(super) auto_commit: bool,
     /// The call ends if the client takes longer than this to return credit or release partitions.
     pub(super) rebalance_timeout: Duration,
-    /// Maximum size of one fetch in bytes.
-    pub(super) max_fetch_bytes: u32,
-    /// Maximum bytes of records in one response.
-    pub(super) response_limit: usize,
+    pub(super) reads: ReadOptions,
 }
 
 impl SubscribeOptions {
@@ -58,13 +53,16 @@ impl SubscribeOptions {
         let options = Self {
             group: join.group,
             profile: requested_profile,
-            start: Start::Position(start),
-            isolation: quorate_wire::isolation_from_proto(join.isolation)
-                .map_err(invalid_request)?,
+            start: start_from_proto(start),
             auto_commit: join.auto_commit,
             rebalance_timeout: Duration::from_millis(profile.rebalance_timeout_ms.into()),
-            max_fetch_bytes: max_fetch_bytes(join.max_bytes),
-            response_limit: response_limit(join.receive_limit_bytes),
+            reads: ReadOptions {
+                isolation: quorate_wire::isolation_from_proto(join.isolation)
+                    .map_err(invalid_request)?,
+                max_fetch_bytes: join.max_bytes,
+                response_limit: response_limit(join.receive_limit_bytes),
+                ..ReadOptions::default()
+            },
         };
         Ok((options, credit))
     }

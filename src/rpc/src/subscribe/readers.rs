@@ -1,24 +1,18 @@
 //! Reads the assigned partitions: looks up where each one starts, then runs its reader.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
-use quorate_gateway::{Caller, with_retries};
+use quorate_gateway::{Caller, PartitionReader, ReadResponse, Start, StreamReaders, with_retries};
 use quorate_group::AssignmentId;
 use quorate_metadata::CommittedPosition;
-use quorate_proto::v1;
 use quorate_types::{ErrorCode, Offset, TopicPartition};
 use quorate_wire::ErrorInfo;
-use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::options::SubscribeOptions;
-use crate::consumer::consume::{PartitionReader, ReadyResponse, read_permits};
-use crate::consumer::starts::Start;
 use crate::groups::offsets::image_with_commits;
-use crate::services::GrpcServices;
 
 /// A partition and the ID of its assignment. The ID tells apart separate assignments of that partition to the member.
 pub(super) type AssignmentKey = (TopicPartition, AssignmentId);
@@ -29,7 +23,7 @@ pub(super) enum ReadEvent {
     Started(Box<PartitionReader>, StartOffset),
     /// Reading continues at another offset because of this error.
     Moved(Box<PartitionReader>, Offset, ErrorInfo),
-    Records(ReadyResponse),
+    Records(ReadResponse),
     Failed(ErrorInfo),
     /// This node's image does not contain the partition.
     Unknown,
@@ -47,9 +41,8 @@ type StartPositions = Vec<(AssignmentKey, Start, bool)>;
 
 /// The readers of one member.
 pub(super) struct PartitionReaders {
-    services: GrpcServices,
     caller: Caller,
-    read_permits: Arc<Semaphore>,
+    stream: StreamReaders,
     lookups: FuturesUnordered<BoxFuture<'static, Result<StartPositions, ErrorInfo>>>,
     starting: FuturesUnordered<BoxFuture<'static, (AssignmentKey, ReadEvent)>>,
     readers: SelectAll<BoxStream<'static, (AssignmentKey, ReadEvent)>>,
@@ -58,11 +51,10 @@ pub(super) struct PartitionReaders {
 }
 
 impl PartitionReaders {
-    pub(super) fn new(services: &GrpcServices, caller: &Caller) -> Self {
+    pub(super) fn new(caller: &Caller, options: &SubscribeOptions) -> Self {
         Self {
-            services: services.clone(),
             caller: caller.clone(),
-            read_permits: read_permits(),
+            stream: StreamReaders::new(caller, options.reads),
             lookups: FuturesUnordered::new(),
             starting: FuturesUnordered::new(),
             readers: SelectAll::new(),
@@ -96,15 +88,11 @@ impl PartitionReaders {
                     CommittedPosition::Offset(offset) => {
                         (assigned, Start::Offset(offset, commit.leader_epoch), true)
                     }
-                    CommittedPosition::Earliest => {
-                        (assigned, Start::Position(v1::Position::Earliest), false)
-                    }
-                    CommittedPosition::Latest => {
-                        (assigned, Start::Position(v1::Position::Latest), false)
-                    }
+                    CommittedPosition::Earliest => (assigned, Start::Earliest, false),
+                    CommittedPosition::Latest => (assigned, Start::Latest, false),
                 },
-                (None, Start::Position(v1::Position::Latest)) if is_new(assigned.0.topic_id) => {
-                    (assigned, Start::Position(v1::Position::Earliest), false)
+                (None, Start::Latest) if is_new(assigned.0.topic_id) => {
+                    (assigned, Start::Earliest, false)
                 }
                 (None, default) => (assigned, default, false),
             };
@@ -114,15 +102,11 @@ impl PartitionReaders {
 
     /// Returns the next event: a start offset (to be passed to [`Self::read`]), records if `wants_records` is set, or
     /// an error. An error without a partition applies to all partitions. Stays pending if nothing is being read.
-    pub(super) async fn next(
-        &mut self,
-        options: &SubscribeOptions,
-        wants_records: bool,
-    ) -> (Option<AssignmentKey>, ReadEvent) {
+    pub(super) async fn next(&mut self, wants_records: bool) -> (Option<AssignmentKey>, ReadEvent) {
         loop {
             tokio::select! {
                 Some(lookup) = self.lookups.next() => match lookup {
-                    Ok(starts) => self.start_readers(options, starts),
+                    Ok(starts) => self.start_readers(starts),
                     Err(error) => return (None, ReadEvent::Failed(error)),
                 },
                 Some((assigned, event)) = self.starting.next() => return (Some(assigned), event),
@@ -134,40 +118,17 @@ impl PartitionReaders {
         }
     }
 
-    fn new_reader(
-        &self,
-        options: &SubscribeOptions,
-        partition: TopicPartition,
-        start: Start,
-    ) -> Option<PartitionReader> {
+    fn new_reader(&self, partition: TopicPartition, start: Start) -> Option<PartitionReader> {
         let image = self.caller.metadata();
         let topic = image.topic(partition.topic_id)?;
-
-        let mut reader = PartitionReader::new(
-            &self.services,
-            &self.caller,
-            &topic.name,
-            partition,
-            start,
-            options.max_fetch_bytes,
-            &self.read_permits,
-        );
-        reader.isolation = options.isolation;
-        reader.response_limit = options.response_limit;
-        Some(reader)
+        Some(self.stream.reader(topic, partition.partition, start))
     }
 
     /// Looks up a new offset after an error. [`Self::read`] then continues from there.
-    pub(super) fn restart_at(
-        &mut self,
-        options: &SubscribeOptions,
-        assigned: AssignmentKey,
-        start: Start,
-        why: ErrorInfo,
-    ) {
+    pub(super) fn restart_at(&mut self, assigned: AssignmentKey, start: Start, why: ErrorInfo) {
         self.stop(&assigned.0);
         // No reader can be created if the topic was deleted. The coordinator will revoke the partition.
-        if let Some(mut reader) = self.new_reader(options, assigned.0, start) {
+        if let Some(mut reader) = self.new_reader(assigned.0, start) {
             self.starting.push(Box::pin(async move {
                 let event = match reader.start().await {
                     Ok(offset) => ReadEvent::Moved(Box::new(reader), offset, why),
@@ -178,9 +139,9 @@ impl PartitionReaders {
         }
     }
 
-    fn start_readers(&mut self, options: &SubscribeOptions, starts: StartPositions) {
+    fn start_readers(&mut self, starts: StartPositions) {
         for (assigned, start, is_committed) in starts {
-            let reader = self.new_reader(options, assigned.0, start);
+            let reader = self.new_reader(assigned.0, start);
             self.starting.push(Box::pin(async move {
                 let Some(mut reader) = reader else {
                     return (assigned, ReadEvent::Unknown);

@@ -1,14 +1,17 @@
 //! Queues the responses to the client, in the order of the events.
 
+use std::sync::Arc;
+
 use prost::Message;
+use quorate_gateway::ReadResponse;
 use quorate_proto::v1;
 use quorate_proto::v1::subscribe_response::{self as answer, Message as ServerMessage};
 use quorate_types::{Offset, TopicId, TopicPartition};
 use quorate_wire::ErrorInfo;
 
 use super::{Call, QueuedResponse};
-use crate::consumer::consume::ReadyResponse;
 use crate::convert::describe::by_topic;
+use crate::convert::records::response_to_proto;
 use crate::subscribe::credit::{Delivery, cost};
 use crate::subscribe::readers::AssignmentKey;
 
@@ -72,25 +75,21 @@ impl Call {
         }));
     }
 
-    pub(super) fn queue_records(&mut self, assigned: AssignmentKey, ready: ReadyResponse) {
-        let ReadyResponse {
-            response: records,
-            last_epoch,
-            permits,
-        } = ready;
+    pub(super) fn queue_records(&mut self, assigned: AssignmentKey, response: ReadResponse) {
         let image = self.caller.metadata();
-        let next = Offset::from_signed(records.next_offset);
-        let (Some(topic), Ok(next_offset)) = (image.topic(assigned.0.topic_id), next) else {
+        let Some(topic) = image.topic(assigned.0.topic_id) else {
             return;
         };
 
+        let end = (response.next, response.last_epoch);
+        let permits = Arc::clone(&response.permits);
+        let records = response_to_proto(response);
         let bytes = cost(records.encoded_len());
         // The client had nothing to answer until now, so its time to respond starts with this response.
         if !self.owes_answer() {
             self.member.on_sign_of_life(self.now());
         }
 
-        let end = (next_offset, last_epoch);
         if records.records.is_empty() {
             self.member.on_returned_nothing(&assigned.0, end);
         } else {

@@ -181,7 +181,7 @@ impl Call {
             !is_records
         });
 
-        self.readers = PartitionReaders::new(&self.services, &self.caller);
+        self.readers = PartitionReaders::new(&self.caller, &self.options);
         // The result of an earlier commit does not apply to the next assignment.
         self.progress_commit = None;
         self.report_lost();

@@ -1,10 +1,10 @@
 //! Handles the events of the partition readers.
 
+use quorate_gateway::PartitionReader;
 use quorate_group::PartitionState;
 use quorate_wire::ErrorInfo;
 
 use super::Call;
-use crate::consumer::consume::PartitionReader;
 use crate::subscribe::credit::Delivery;
 use crate::subscribe::readers::{AssignmentKey, ReadEvent, StartOffset, resume_position};
 
@@ -81,8 +81,7 @@ impl Call {
         let (partition, _) = assigned;
         match resume_position(&error, self.options.start) {
             Some(start) if is_reading => {
-                self.readers
-                    .restart_at(&self.options, assigned, start, error);
+                self.readers.restart_at(assigned, start, error);
             }
             _ => {
                 self.readers.stop(&partition);

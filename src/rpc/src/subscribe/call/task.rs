@@ -207,7 +207,7 @@ impl Call {
                     self.end_session_if_expired();
                     Ok(())
                 }
-                (assigned, event) = self.readers.next(&self.options, wants_records) => {
+                (assigned, event) = self.readers.next(wants_records) => {
                     self.on_read(assigned, event)
                 }
                 Some(result) = self.commits.next() => result.map(|result| self.on_commit_result(result)),

@@ -1,17 +1,18 @@
-//! Builds `Consume` responses from fetched batches, within the memory budget. The batches are decoded into records
+//! Builds a stream's responses from fetched batches, within the memory budget. The batches are decoded into records
 //! unless the client requests whole batches.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_broker::Fetched;
-use quorate_gateway::Caller;
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
-use quorate_record::{Batch, BatchError, Compression};
-use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId};
+use quorate_record::{Batch, BatchError, Compression, Record};
+use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, TopicName};
 use quorate_wire::ErrorInfo;
 
-use crate::convert::records::{DecodedRecords, decode_batch};
-use crate::services::GrpcServices;
+use super::decoding::{DecodedRecords, decode_batch};
+use super::{FetchPermits, ReadOptions};
+use crate::caller::Caller;
 
 /// The size of the first fetch, and of the fetches for a client that falls behind.
 pub(super) const MIN_FETCH_BYTES: u32 = 64 << 10;
@@ -26,21 +27,36 @@ const MAX_READY_BYTES: usize = 4 << 20;
 /// Decompressed records may be this many times as large as the fetch that they come from.
 const MAX_EXPANSION: usize = 16;
 
-/// The largest message that gRPC clients accept by default, in bytes.
-const DEFAULT_MESSAGE_LIMIT: u32 = 4 << 20;
-/// The bytes that a response needs in addition to its records.
-const RESPONSE_OVERHEAD: usize = 1 << 10;
+/// The form in which a stream's responses carry records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseFormat {
+    /// Decompressed and decoded, in [`ReadResponse::records`].
+    Records,
+    /// As whole batches, in [`ReadResponse::batches`].
+    Batches,
+}
 
-/// Returns the maximum bytes of records in one response, for a client that accepts messages of this size. 0 selects
-/// gRPC's default.
-pub(crate) fn response_limit(message_limit: u32) -> usize {
-    let limit = match message_limit {
-        0 => DEFAULT_MESSAGE_LIMIT,
-        limit => limit,
-    };
-    usize::try_from(limit)
-        .unwrap_or(usize::MAX)
-        .saturating_sub(RESPONSE_OVERHEAD)
+/// The next records of a partition. It has none if it only announces the start offset, or passes offsets without records.
+#[derive(Debug, Clone)]
+pub struct ReadResponse {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The records, for [`ResponseFormat::Records`].
+    pub records: Vec<Record>,
+    /// The batches, for [`ResponseFormat::Batches`]. The first may start before the reader's position.
+    pub batches: Bytes,
+    /// The offset at which the next response starts.
+    pub next: Offset,
+    /// The epoch of the record before `next`, if it is known (KIP-320).
+    pub last_epoch: Option<LeaderEpoch>,
+    /// The offset at which the reader's isolation level currently ends the log.
+    pub high_watermark: Offset,
+    /// The first offset of the log.
+    pub log_start: Offset,
+    /// The epoch of the leader that has served the fetch.
+    pub leader_epoch: LeaderEpoch,
+    /// Must be held until the client has received the response. All responses of a fetch share it.
+    pub permits: Arc<FetchPermits>,
 }
 
 /// Returns the maximum bytes of decoded records that may wait for a client that fetches `fetch_bytes` at a time.
@@ -53,23 +69,20 @@ pub(super) fn max_ready_bytes(fetch_bytes: u32) -> usize {
 
 /// Builds the responses of one fetch.
 pub(super) struct ResponseBuilder {
-    pub(super) services: GrpcServices,
     pub(super) caller: Caller,
-    pub(super) topic: String,
+    pub(super) topic: TopicName,
     pub(super) partition: PartitionId,
     /// The next offset for the client.
     pub(super) next: Offset,
     /// The end offset, if the client wants only the records below it.
     pub(super) until: Option<Offset>,
-    pub(super) as_batches: bool,
+    pub(super) options: ReadOptions,
     /// Whether the client has had a response for this partition.
     pub(super) has_sent_response: bool,
     /// The epoch of the record before `next`, if it is known.
     pub(super) last_epoch: Option<LeaderEpoch>,
     /// Maximum bytes of decoded records that may wait for the client.
     pub(super) max_ready_bytes: usize,
-    /// Maximum bytes of records in one response.
-    pub(super) response_limit: usize,
 }
 
 /// The responses, or the memory that is missing to build them.
@@ -83,8 +96,7 @@ pub(super) enum BuildResult {
 /// Responses for the client, and the position at which to continue reading.
 #[derive(Default)]
 pub(super) struct BuiltResponses {
-    /// Each response with the leader epoch of the last record up to its end offset.
-    pub(super) ready: Vec<(v1::ConsumeResponse, Option<LeaderEpoch>)>,
+    pub(super) ready: Vec<ReadResponse>,
     /// Where the next fetch starts.
     pub(super) next: Offset,
     /// The epoch of the record before `next`, if it is known.
@@ -93,6 +105,17 @@ pub(super) struct BuiltResponses {
     pub(super) fetch_memory: Option<SharedPermit>,
     /// Memory for the decoded records, until the client has received the responses.
     pub(super) decoded_memory: Option<SharedPermit>,
+}
+
+impl BuiltResponses {
+    /// Adds a response that ends at the current position.
+    fn push(&mut self, response: ReadResponse) {
+        self.ready.push(ReadResponse {
+            next: self.next,
+            last_epoch: self.last_epoch,
+            ..response
+        });
+    }
 }
 
 fn is_compressed(batch: &Batch) -> bool {
@@ -122,13 +145,16 @@ impl ResponseBuilder {
             fetch_memory: memory,
             ..BuiltResponses::default()
         };
-        let template = v1::ConsumeResponse {
-            partition: self.partition.to_signed(),
-            next_offset: self.next.to_signed(),
-            high_watermark: fetched.high_watermark.to_signed(),
-            log_start_offset: fetched.log_start.to_signed(),
-            leader_epoch: fetched.leader_epoch.to_signed(),
-            ..v1::ConsumeResponse::default()
+        let template = ReadResponse {
+            partition: self.partition,
+            records: Vec::new(),
+            batches: Bytes::new(),
+            next: self.next,
+            last_epoch: self.last_epoch,
+            high_watermark: fetched.high_watermark,
+            log_start: fetched.log_start,
+            leader_epoch: fetched.leader_epoch,
+            permits: Arc::default(),
         };
 
         if fetched.bytes.is_empty() {
@@ -138,18 +164,14 @@ impl ResponseBuilder {
                 responses.last_epoch = fetched.last_epoch;
             }
             if !self.has_sent_response || responses.next > self.next {
-                let empty = v1::ConsumeResponse {
-                    next_offset: responses.next.to_signed(),
-                    ..template
-                };
-                responses.ready.push((empty, responses.last_epoch));
+                responses.push(template);
             }
             return Ok(BuildResult::Ready(responses));
         }
 
         let batches = Batch::split(Bytes::clone(&fetched.bytes));
         let batches = batches.map_err(|error| self.corrupt(&error.to_string(), None))?;
-        if self.as_batches {
+        if self.options.format == ResponseFormat::Batches {
             self.add_batches(&mut responses, template, &fetched.bytes, &batches)?;
             return Ok(BuildResult::Ready(responses));
         }
@@ -167,11 +189,7 @@ impl ResponseBuilder {
         {
             responses.next = fetched.next;
             responses.last_epoch = fetched.last_epoch;
-            let empty = v1::ConsumeResponse {
-                next_offset: fetched.next.to_signed(),
-                ..template
-            };
-            responses.ready.push((empty, fetched.last_epoch));
+            responses.push(template);
         }
         Ok(result)
     }
@@ -180,13 +198,13 @@ impl ResponseBuilder {
     fn add_batches(
         &self,
         responses: &mut BuiltResponses,
-        template: v1::ConsumeResponse,
+        template: ReadResponse,
         fetched: &Bytes,
         batches: &[Batch],
     ) -> Result<(), ErrorInfo> {
         let mut bytes = 0;
         for batch in batches {
-            if bytes + batch.size() > self.response_limit {
+            if bytes + batch.size() > self.options.response_limit {
                 break;
             }
             bytes += batch.size();
@@ -200,12 +218,10 @@ impl ResponseBuilder {
             return Err(self.too_large("batch", first.base_offset(), first.size()));
         }
 
-        let response = v1::ConsumeResponse {
-            next_offset: responses.next.to_signed(),
+        responses.push(ReadResponse {
             batches: fetched.slice(..bytes),
             ..template
-        };
-        responses.ready.push((response, responses.last_epoch));
+        });
         Ok(())
     }
 
@@ -213,7 +229,7 @@ impl ResponseBuilder {
     async fn add_records(
         &mut self,
         mut responses: BuiltResponses,
-        template: v1::ConsumeResponse,
+        template: ReadResponse,
         batches: Vec<Batch>,
         reservation: Option<SharedPermit>,
     ) -> Result<BuildResult, ErrorInfo> {
@@ -286,27 +302,25 @@ impl ResponseBuilder {
             // The records no longer refer to the fetched bytes.
             responses.fetch_memory = None;
         }
-        responses.next = self.next;
         Ok(BuildResult::Ready(responses))
     }
 
     fn push_records(
         &mut self,
         responses: &mut BuiltResponses,
-        template: &v1::ConsumeResponse,
+        template: &ReadResponse,
         chunks: Vec<DecodedRecords>,
         epoch: LeaderEpoch,
     ) {
+        responses.last_epoch = Some(epoch);
         for DecodedRecords { records, next, .. } in chunks {
             self.next = self.next.max(next);
-            let response = v1::ConsumeResponse {
+            responses.next = self.next;
+            responses.push(ReadResponse {
                 records,
-                next_offset: self.next.to_signed(),
                 ..template.clone()
-            };
-            responses.ready.push((response, Some(epoch)));
+            });
         }
-        responses.last_epoch = Some(epoch);
     }
 
     /// Decodes the requested records of a batch, up to about `max_bytes` but at least one record. Stops before a record
@@ -329,15 +343,16 @@ impl ResponseBuilder {
             Err(error) => return Err(self.corrupt(&error.to_string(), Some(end))),
         };
 
-        let is_too_large = |chunk: &DecodedRecords| chunk.bytes > self.response_limit;
+        let is_too_large = |chunk: &DecodedRecords| chunk.bytes > self.options.response_limit;
         let Some(index) = chunks.iter().position(is_too_large) else {
             return Ok(Some(chunks));
         };
         if index == 0 && is_first_batch {
             let chunk = &chunks[0];
-            let first = chunk.records.first();
-            let offset = first.and_then(|record| Offset::from_signed(record.offset).ok());
-            let offset = offset.unwrap_or(self.next);
+            let offset = chunk
+                .records
+                .first()
+                .map_or(self.next, |record| record.offset);
             return Err(self.too_large("record", offset, chunk.bytes));
         }
 
@@ -354,15 +369,25 @@ impl ResponseBuilder {
     ) -> Result<Vec<DecodedRecords>, BatchError> {
         let from = self.next;
         let until = self.until;
-        let chunk_bytes = RESPONSE_BYTES.min(max_bytes).min(self.response_limit);
+        let chunk_bytes = RESPONSE_BYTES
+            .min(max_bytes)
+            .min(self.options.response_limit);
         let is_compressed = is_compressed(&batch);
-        let decode =
-            move || decode_batch(&batch, from, until, chunk_bytes, max_bytes, copy_records);
+        let decode = move || {
+            let mut chunks = decode_batch(&batch, from, until, chunk_bytes, max_bytes)?;
+            if copy_records {
+                // A few records must not keep the whole fetched or decompressed batch alive.
+                for chunk in &mut chunks {
+                    Record::detach_all(&mut chunk.records);
+                }
+            }
+            Ok(chunks)
+        };
         if !is_compressed {
             return decode();
         }
 
-        let decoding = self.services.decompressions().run(decode);
+        let decoding = self.caller.gateway.record_work().run(decode);
         decoding.await.unwrap_or_else(|error| {
             Err(BatchError::Records(if error.is_panic() {
                 "decoding failed"
@@ -379,8 +404,7 @@ impl ResponseBuilder {
             self.topic, self.partition
         );
         let mut error = ErrorInfo::new(ErrorCode::OffsetOutOfRange, message);
-        let offset = end.to_string();
-        error.metadata.insert("diverging_offset".to_owned(), offset);
+        error.set("diverging_offset", end);
         error
     }
 
@@ -403,12 +427,11 @@ impl ResponseBuilder {
         let mut error = ErrorInfo::new(ErrorCode::CorruptMessage, message);
 
         if let Some(next) = end {
-            let offset = next.to_string();
             error.message = format!(
-                "{}; continue from offset {offset} to skip them",
+                "{}; continue from offset {next} to skip them",
                 error.message
             );
-            error.metadata.insert("next_offset".to_owned(), offset);
+            error.set("next_offset", next);
         }
         error
     }

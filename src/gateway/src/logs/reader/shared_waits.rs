@@ -8,11 +8,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_auth::{Operation, Tenant};
 use quorate_broker::{FetchLimits, FetchPosition, Holder};
-use quorate_gateway::{Caller, MAX_BACKOFF, MIN_BACKOFF, TopicKey};
 use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::caller::Caller;
+use crate::calls::TopicKey;
+use crate::forward::retry::{Backoff, MIN_BACKOFF};
 
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
@@ -107,7 +110,7 @@ async fn poll_until_news(caller: &Caller, id: TopicPartition, mut position: Fetc
     };
 
     let topics = caller.topics().for_operation(Operation::Read);
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = Backoff(MIN_BACKOFF);
     loop {
         let topic = topics.find_cached(TopicKey::Id(id.topic_id));
         let Ok(partition) =
@@ -124,11 +127,8 @@ async fn poll_until_news(caller: &Caller, id: TopicPartition, mut position: Fetc
         match result
             .map(|(fetched, _memory)| fetched.next > position.offset || fetched.diverging.is_some())
         {
-            Ok(false) => backoff = MIN_BACKOFF,
-            Err(error) if error.code.is_retriable() => {
-                sleep(backoff).await;
-                backoff = (backoff * 2).min(MAX_BACKOFF);
-            }
+            Ok(false) => backoff = Backoff(MIN_BACKOFF),
+            Err(error) if error.code.is_retriable() => backoff.wait().await,
             Ok(true) | Err(_) => return,
         }
     }

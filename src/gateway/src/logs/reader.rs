@@ -5,6 +5,10 @@
 //!
 //! The first response for a partition *announces* its start offset to the client, even if it has no records.
 
+pub(crate) mod decoding;
+pub(crate) mod responses;
+pub(crate) mod shared_waits;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,29 +16,30 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
-use quorate_gateway::{Caller, OffsetLookup, TopicKey, fetch_error};
+use quorate_macros::boxed;
+use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
-use quorate_proto::v1;
 use quorate_types::{
     ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName,
     TopicPartition,
 };
 use quorate_wire::ErrorInfo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::responses::{
-    BuildResult, BuiltResponses, DEFAULT_FETCH_BYTES, MIN_FETCH_BYTES, ResponseBuilder,
-    max_ready_bytes, response_limit,
+use self::responses::{
+    BuildResult, BuiltResponses, DEFAULT_FETCH_BYTES, MIN_FETCH_BYTES, ReadResponse,
+    ResponseBuilder, ResponseFormat, max_ready_bytes,
 };
-use crate::consumer::starts::Start;
-use crate::services::GrpcServices;
+use crate::caller::Caller;
+use crate::calls::{OffsetLookup, TopicKey};
+use crate::forward::retry::Backoff;
+use crate::logs::fetch_error;
 
 /// The number of read permits of a stream. At most this many of its partitions are being read, or have records that the
 /// client has not received. Each of those partitions may use 64 KiB without a reservation (`STREAM_MEMORY` in
 /// `src/config/src/node.rs` accounts for it). Anything above that counts against the memory that all streams share.
-pub(crate) const READ_PERMITS: usize = 4;
+pub const READ_PERMITS: usize = 4;
 /// The most bytes that a client may request in one fetch.
 const MAX_FETCH_BYTES: u32 = 8 << 20;
 /// A client that reads the next response within this time is keeping up.
@@ -43,9 +48,62 @@ const FAST_CLIENT_TIME: Duration = Duration::from_millis(10);
 const SLOW_CLIENT_TIME: Duration = Duration::from_millis(200);
 /// How long a leader may wait for records before it answers a fetch.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The first pause between attempts. It doubles up to `MAX_BACKOFF`.
+/// The first pause between attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
-const MAX_BACKOFF: Duration = Duration::from_millis(250);
+
+/// The position at which to start reading a partition.
+#[derive(Debug, Clone, Copy)]
+pub enum Start {
+    /// An offset, with the epoch of the record before it if the client knows that (KIP-320).
+    Offset(Offset, Option<LeaderEpoch>),
+    /// The start of the log.
+    Earliest,
+    /// The end of the log.
+    Latest,
+    /// The first record at or after this time, or the end of the log if there is none.
+    Timestamp(Timestamp),
+}
+
+/// How the readers of a stream wait for new records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Waiting {
+    /// Each in a long poll of its own.
+    Polling,
+    /// Likewise, but a reader keeps its read permit. The stream must have at most [`READ_PERMITS`] partitions.
+    PollingWithPermit,
+    /// In a long poll that is shared with the other streams at the same position.
+    Shared,
+}
+
+/// How a stream reads its partitions.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadOptions {
+    /// Which records the stream may see.
+    pub isolation: Isolation,
+    /// The form of the records.
+    pub format: ResponseFormat,
+    /// How to wait for new records.
+    pub waiting: Waiting,
+    /// Whether to read only the records that already exist.
+    pub until_end: bool,
+    /// The maximum size of a fetch, in bytes. 0 selects 512 KiB, and at most 8 MiB apply.
+    pub max_fetch_bytes: u32,
+    /// The maximum size of the records in one response, in bytes. A larger record is an error.
+    pub response_limit: usize,
+}
+
+impl Default for ReadOptions {
+    fn default() -> Self {
+        Self {
+            isolation: Isolation::Committed,
+            format: ResponseFormat::Records,
+            waiting: Waiting::Polling,
+            until_end: false,
+            max_fetch_bytes: 0,
+            response_limit: usize::MAX,
+        }
+    }
+}
 
 /// The result of a fetch.
 struct FetchOutcome {
@@ -62,41 +120,66 @@ struct FetchOutcome {
 /// The resources that a fetch holds until the client has received all of its responses: a read permit, the memory for
 /// the fetched bytes, and the memory for the decoded records.
 #[derive(Debug, Default)]
-pub(crate) struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
+pub struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
 
 impl FetchPermits {
     /// Releases the resources early, because the responses will never be read.
-    pub(crate) fn release(&self) {
+    pub fn release(&self) {
         *self.0.lock() = Default::default();
     }
 }
 
-pub(crate) struct ReadyResponse {
-    pub(crate) response: v1::ConsumeResponse,
-    /// The epoch of the last record up to the response's end (KIP-320).
-    pub(crate) last_epoch: Option<LeaderEpoch>,
-    /// Must be held until the client has received the response.
-    pub(crate) permits: Arc<FetchPermits>,
+/// Creates the readers of one stream, which share its options and read permits.
+#[derive(Clone)]
+pub struct StreamReaders {
+    caller: Caller,
+    options: ReadOptions,
+    read_permits: Arc<Semaphore>,
 }
 
-/// Returns the maximum size of a fetch for a client that requests this many bytes. 0 selects the default.
-pub(crate) fn max_fetch_bytes(requested: u32) -> u32 {
-    match requested {
-        0 => DEFAULT_FETCH_BYTES,
-        requested => requested.min(MAX_FETCH_BYTES),
+impl StreamReaders {
+    /// Starts a stream, which fetches from other nodes the partitions that they lead.
+    pub fn new(caller: &Caller, mut options: ReadOptions) -> Self {
+        options.max_fetch_bytes = match options.max_fetch_bytes {
+            0 => DEFAULT_FETCH_BYTES,
+            requested => requested.min(MAX_FETCH_BYTES),
+        };
+        Self {
+            caller: caller.forwarding(),
+            options,
+            read_permits: Arc::new(Semaphore::new(READ_PERMITS)),
+        }
+    }
+
+    /// Creates the reader of a partition.
+    pub fn reader(&self, topic: &Topic, partition: PartitionId, start: Start) -> PartitionReader {
+        PartitionReader {
+            caller: self.caller.clone(),
+            options: self.options,
+            topic: topic.name.clone(),
+            topic_id: topic.id,
+            partition,
+            start: Some(start),
+            next: Offset::ZERO,
+            last_epoch: None,
+            seen_epoch: None,
+            until: None,
+            fetch_bytes: MIN_FETCH_BYTES.min(self.options.max_fetch_bytes),
+            ready: VecDeque::new(),
+            sent_at: None,
+            has_sent_response: false,
+            high_watermark: Offset::ZERO,
+            read_permits: Arc::clone(&self.read_permits),
+            read_permit: None,
+        }
     }
 }
 
-/// The read permits that the partitions of one stream share.
-pub(crate) fn read_permits() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(READ_PERMITS))
-}
-
 /// Reads one partition in a sequence of fetches.
-pub(crate) struct PartitionReader {
-    services: GrpcServices,
+pub struct PartitionReader {
     caller: Caller,
-    topic: String,
+    options: ReadOptions,
+    topic: TopicName,
     topic_id: TopicId,
     partition: PartitionId,
     /// The start position, until it has been resolved to an offset.
@@ -108,17 +191,9 @@ pub(crate) struct PartitionReader {
     seen_epoch: Option<LeaderEpoch>,
     /// The offset at which to stop, if the client wants only the records that already exist.
     until: Option<Offset>,
-    pub(super) until_end: bool,
-    pub(super) as_batches: bool,
-    pub(crate) isolation: Isolation,
-    /// Whether the reader waits for records together with other streams, instead of in a long poll of its own.
-    pub(crate) shares_waits: bool,
-    /// Maximum bytes of records in one response.
-    pub(crate) response_limit: usize,
     fetch_bytes: u32,
-    max_fetch_bytes: u32,
-    /// Responses that the client has not received, each with the epoch of its last record.
-    ready: VecDeque<(v1::ConsumeResponse, Option<LeaderEpoch>)>,
+    /// Responses that the client has not received.
+    ready: VecDeque<ReadResponse>,
     /// The time at which the last response was returned, until the client asks for the next one.
     sent_at: Option<Instant>,
     /// Whether the client knows the start offset.
@@ -127,69 +202,26 @@ pub(crate) struct PartitionReader {
     high_watermark: Offset,
     /// Shared by the partitions of the stream.
     read_permits: Arc<Semaphore>,
-    /// Whether the stream has at least as many read permits as partitions. A reader then keeps its permit while it waits.
-    pub(super) has_permit_per_partition: bool,
-    /// The read permit that this reader has acquired for its next fetch. It then moves to `fetch_permits`.
+    /// The read permit that this reader has acquired for its next fetch. It then moves to that fetch's responses.
     read_permit: Option<OwnedSemaphorePermit>,
-    /// Permits of the last fetch.
-    fetch_permits: Arc<FetchPermits>,
 }
 
 impl PartitionReader {
-    /// Creates a reader that starts at `start`, never stops, and fetches at most `max_fetch_bytes` at a time.
-    pub(crate) fn new(
-        services: &GrpcServices,
-        caller: &Caller,
-        topic: &TopicName,
-        id: TopicPartition,
-        start: Start,
-        max_fetch_bytes: u32,
-        read_permits: &Arc<Semaphore>,
-    ) -> Self {
-        Self {
-            services: services.clone(),
-            caller: caller.clone(),
-            topic: topic.to_string(),
-            topic_id: id.topic_id,
-            partition: id.partition,
-            start: Some(start),
-            next: Offset::ZERO,
-            last_epoch: None,
-            seen_epoch: None,
-            until: None,
-            until_end: false,
-            as_batches: false,
-            isolation: Isolation::Committed,
-            shares_waits: false,
-            response_limit: response_limit(0),
-            fetch_bytes: MIN_FETCH_BYTES.min(max_fetch_bytes),
-            max_fetch_bytes,
-            ready: VecDeque::new(),
-            sent_at: None,
-            has_sent_response: false,
-            high_watermark: Offset::ZERO,
-            read_permits: Arc::clone(read_permits),
-            has_permit_per_partition: false,
-            read_permit: None,
-            fetch_permits: Arc::default(),
-        }
-    }
-
     /// Finds the start offset without reading, and retries until a leader answers. The first response
     /// then does not have to announce the offset.
-    pub(crate) async fn start(&mut self) -> Result<Offset, ErrorInfo> {
-        let mut backoff = MIN_BACKOFF;
+    #[boxed]
+    pub async fn start(&mut self) -> Result<Offset, ErrorInfo> {
+        let mut backoff = Backoff(MIN_BACKOFF);
         loop {
             let result = self.find_start().await;
-            self.release_permits();
+            self.read_permit = None;
             match result {
                 Ok(()) => {
                     self.has_sent_response = true;
                     return Ok(self.next);
                 }
                 Err(error) if error.code.is_retriable() && self.topic_exists() => {
-                    sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                    backoff.wait().await;
                 }
                 Err(error) => return Err(self.with_position(error)),
             }
@@ -197,60 +229,47 @@ impl PartitionReader {
     }
 
     /// Like [`Self::next_response`], but combines all remaining responses of a fetch into one.
-    pub(crate) async fn next_fetch(&mut self) -> Result<Option<ReadyResponse>, ErrorInfo> {
-        let Some(mut ready) = self.next_response().await? else {
+    #[boxed]
+    pub async fn next_fetch(&mut self) -> Result<Option<ReadResponse>, ErrorInfo> {
+        let Some(mut combined) = self.next_response().await? else {
             return Ok(None);
         };
-        for (response, last_epoch) in self.ready.drain(..) {
-            ready.response.records.extend(response.records);
-            ready.response.next_offset = response.next_offset;
-            ready.last_epoch = last_epoch;
+        for response in self.ready.drain(..) {
+            combined.records.extend(response.records);
+            combined.next = response.next;
+            combined.last_epoch = response.last_epoch;
         }
-        self.release_permits();
-        Ok(Some(ready))
+        self.read_permit = None;
+        Ok(Some(combined))
     }
 
     /// Returns the next response, or `None` once the end offset that the client requested has been reached.
-    pub(crate) async fn next_response(&mut self) -> Result<Option<ReadyResponse>, ErrorInfo> {
+    #[boxed]
+    pub async fn next_response(&mut self) -> Result<Option<ReadResponse>, ErrorInfo> {
         self.adapt_fetch_size();
 
-        let mut backoff = MIN_BACKOFF;
+        let mut backoff = Backoff(MIN_BACKOFF);
         loop {
-            if let Some((response, last_epoch)) = self.ready.pop_front() {
+            if let Some(response) = self.ready.pop_front() {
                 self.sent_at = Some(Instant::now());
                 self.has_sent_response = true;
-                let permits = if self.ready.is_empty() {
-                    std::mem::take(&mut self.fetch_permits)
-                } else {
-                    Arc::clone(&self.fetch_permits)
-                };
-                return Ok(Some(ReadyResponse {
-                    response,
-                    last_epoch,
-                    permits,
-                }));
+                return Ok(Some(response));
             }
 
-            self.release_permits();
+            self.read_permit = None;
             if self.has_sent_response && self.until.is_some_and(|end| self.next >= end) {
                 return Ok(None);
             }
 
             match self.fetch_next().await {
-                Ok(()) => backoff = MIN_BACKOFF,
+                Ok(()) => backoff = Backoff(MIN_BACKOFF),
                 Err(error) if error.code.is_retriable() && self.topic_exists() => {
-                    self.release_permits();
-                    sleep(backoff).await;
-                    backoff = (backoff * 2).min(MAX_BACKOFF);
+                    self.read_permit = None;
+                    backoff.wait().await;
                 }
                 Err(error) => return Err(self.with_position(error)),
             }
         }
-    }
-
-    fn release_permits(&mut self) {
-        self.fetch_permits = Arc::default();
-        self.read_permit = None;
     }
 
     async fn acquire_read_permit(&mut self) {
@@ -268,11 +287,11 @@ impl PartitionReader {
         };
         let reading_time = sent_at.elapsed();
         if reading_time < FAST_CLIENT_TIME {
-            self.fetch_bytes = (self.fetch_bytes * 2).min(self.max_fetch_bytes);
+            self.fetch_bytes = (self.fetch_bytes * 2).min(self.options.max_fetch_bytes);
         } else if reading_time > SLOW_CLIENT_TIME {
             self.fetch_bytes = (self.fetch_bytes / 2)
                 .max(MIN_FETCH_BYTES)
-                .min(self.max_fetch_bytes);
+                .min(self.options.max_fetch_bytes);
         }
     }
 
@@ -283,7 +302,7 @@ impl PartitionReader {
     /// Adds the partition and the offset at which reading stopped to an error.
     fn with_position(&self, error: ErrorInfo) -> ErrorInfo {
         // The topic was in this node's image, so it can be missing now only because it was deleted.
-        let key = TopicKey::Both(&self.topic, self.topic_id);
+        let key = TopicKey::Both(self.topic.as_str(), self.topic_id);
         let deletion_error = self
             .caller
             .topics()
@@ -295,7 +314,7 @@ impl PartitionReader {
         let mut add = |key: &str, value: String| {
             error.metadata.entry(key.to_owned()).or_insert(value);
         };
-        add("topic", self.topic.clone());
+        add("topic", self.topic.to_string());
         add("partition", self.partition.to_string());
         add("offset", self.next.to_string());
         error
@@ -304,11 +323,11 @@ impl PartitionReader {
     async fn find_start(&mut self) -> Result<(), ErrorInfo> {
         if let Some(start) = self.start {
             // A known offset needs no lookup.
-            if self.until_end || !matches!(start, Start::Offset(..)) {
+            if self.options.until_end || !matches!(start, Start::Offset(..)) {
                 self.acquire_read_permit().await;
             }
             (self.next, self.last_epoch) = self.start_offset(start).await?;
-            if self.until_end {
+            if self.options.until_end {
                 self.until = Some(self.end_offset().await?);
             }
             self.seen_epoch = self.last_epoch;
@@ -328,17 +347,15 @@ impl PartitionReader {
             last_fetched_epoch: self.last_epoch,
             seen_epoch: self.seen_epoch,
             skip_data_loss_check: false,
-            isolation: self.isolation,
+            isolation: self.options.isolation,
         };
-        if should_wait && self.shares_waits {
+        if should_wait && self.options.waiting == Waiting::Shared {
             let id = TopicPartition::new(self.topic_id, self.partition);
-            self.services
-                .shared_waits()
-                .wait(&self.caller, id, position)
-                .await;
+            let waits = &self.caller.gateway.polls().shared;
+            waits.wait(&self.caller, id, position).await;
             should_wait = false;
         }
-        if self.has_permit_per_partition || !should_wait {
+        if self.options.waiting == Waiting::PollingWithPermit || !should_wait {
             self.acquire_read_permit().await;
         }
 
@@ -383,10 +400,12 @@ impl PartitionReader {
 
         self.next = responses.next;
         self.last_epoch = responses.last_epoch;
-        self.ready.extend(responses.ready);
         let read_permit = self.read_permit.take().or(outcome.read_permit);
         let memory = [responses.fetch_memory, responses.decoded_memory];
-        self.fetch_permits = Arc::new(FetchPermits(Mutex::new((read_permit, memory))));
+        if let Some(response) = responses.ready.first() {
+            *response.permits.0.lock() = (read_permit, memory);
+        }
+        self.ready.extend(responses.ready);
         Ok(())
     }
 
@@ -407,17 +426,15 @@ impl PartitionReader {
         let caller = self.caller.clone();
         let read_permits = Arc::clone(&self.read_permits);
         let mut builder = ResponseBuilder {
-            services: self.services.clone(),
             caller: self.caller.clone(),
             topic: self.topic.clone(),
             partition: self.partition,
             next: self.next,
             until: self.until,
-            as_batches: self.as_batches,
+            options: self.options,
             has_sent_response: self.has_sent_response,
             last_epoch: self.last_epoch,
             max_ready_bytes: max_ready_bytes(self.fetch_bytes),
-            response_limit: self.response_limit,
         };
         let topic = TopicKey::Id(self.topic_id);
         let number = self.partition;
@@ -481,9 +498,9 @@ impl PartitionReader {
     async fn start_offset(&self, start: Start) -> Result<(Offset, Option<LeaderEpoch>), ErrorInfo> {
         let position = match start {
             Start::Offset(offset, epoch) => return Ok((offset, epoch)),
-            Start::Position(v1::Position::Earliest) => OffsetPosition::Earliest,
-            Start::Position(v1::Position::Latest) => OffsetPosition::Latest,
-            Start::Timestamp(millis) => OffsetPosition::Timestamp(Timestamp::from_millis(millis)),
+            Start::Earliest => OffsetPosition::Earliest,
+            Start::Latest => OffsetPosition::Latest,
+            Start::Timestamp(time) => OffsetPosition::Timestamp(time),
         };
         let offset = match self.list_offset(position).await? {
             Some(offset) => offset,
@@ -506,7 +523,7 @@ impl PartitionReader {
             .find_partition(key, self.partition)
             .await?;
         let lookup = OffsetLookup {
-            isolation: self.isolation,
+            isolation: self.options.isolation,
             ..OffsetLookup::of(position)
         };
         let entry = self.caller.logs().list_offset(&partition, lookup).await?;
