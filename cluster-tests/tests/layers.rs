@@ -32,7 +32,12 @@ const LAYERS: [&[&str]; 12] = [
     ],
     &["quorate-broker", "quorate-controller", "quorate-workload"],
     &["quorate-gateway", "quorate-insight"],
-    &["quorate-rpc", "quorate-kafka", "quorate-console"],
+    &[
+        "quorate-rpc",
+        "quorate-http",
+        "quorate-kafka",
+        "quorate-console",
+    ],
     &["quorate-node"],
     &["quorate"],
     &["cluster-tests"],

@@ -1,5 +1,7 @@
 //! The argument and result types of the gateway's calls.
 
+pub(crate) mod streams;
+
 use std::sync::Arc;
 
 use quorate_broker::OffsetPosition;

@@ -27,6 +27,7 @@ pub use admin::preview::DeletionPreview;
 pub use admin::remote_storage::RestorableTopic;
 pub use admin::{ChangeMode, METADATA_TOPIC, NewTopic};
 pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions, Writes};
+pub use calls::streams::serve_on_task;
 pub use calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
 pub use forward::retry::{MAX_BACKOFF, MIN_BACKOFF, Retriable, with_retries};
@@ -51,6 +52,9 @@ pub use name_pattern::{Alphabet, NamePattern};
 pub use quorate_queue::{Acknowledgments, Delivery};
 pub use recovery::{PartitionRecovery, metadata_for_backup};
 pub use replicas::{ReassignOptions, Reassigned, Target};
+pub use security::admission::{
+    Admission, MAX_UNIDENTIFIED_CALLS, MEMORY_TIMEOUT, RequestKind, overloaded,
+};
 pub use security::connections::{CallerConnection, sweep_logins};
 pub use security::host_names::{host_name, is_localhost};
 pub use security::logins::{Logins, ScramLogin};
@@ -67,6 +71,10 @@ pub fn describe_metrics() {
     metrics::describe_counter!(
         "quorate_access_refused_total",
         "Failed authentications and requests denied for lack of permission"
+    );
+    metrics::describe_counter!(
+        "quorate_requests_shed_total",
+        "Requests rejected because a limit of the port was reached"
     );
     metrics::describe_counter!(
         "quorate_throttled_requests_total",

@@ -1,6 +1,7 @@
 //! Authentication, authorization, quotas and the audit log.
 
 mod access;
+pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod connections;
 pub(crate) mod host_names;

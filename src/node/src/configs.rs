@@ -6,6 +6,7 @@ use quorate_config::{ConsoleMode, NodeSettings};
 use quorate_console::ConsoleConfig;
 use quorate_gateway::{Gateway, GatewayConfig};
 use quorate_group::GroupTiming;
+use quorate_http::HttpConfig;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
 use quorate_net::tls::NodeTls;
@@ -49,6 +50,11 @@ pub(crate) fn grpc_config(settings: &NodeSettings, log_level: Option<LogControl>
         // Waiting group members may take half of the request limit.
         waiting_members: (settings.max_requests / 2).max(1),
         log_level,
+    }
+}
+
+pub(crate) fn http_config(settings: &NodeSettings) -> HttpConfig {
+    HttpConfig {
         allowed_origins: settings.http_allowed_origins.clone(),
         host_names: settings.console_hosts.clone(),
     }

@@ -13,7 +13,7 @@ use quorate_broker::{Broker, BrokerError, NotReady, ShutdownOutcome};
 use quorate_config::NodeSettings;
 use quorate_console::{Metrics, Readiness};
 use quorate_controller::{LivenessTiming, run_planner, run_store_duties, run_transaction_timeouts};
-use quorate_gateway::{Gateway, sweep_logins};
+use quorate_gateway::{Admission, Gateway, sweep_logins};
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
 use quorate_metadata::{BrokerState, MetadataImage};
@@ -31,7 +31,9 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span, error, info, info_span, warn};
 
-use crate::configs::{broker_config, console, gateway_config, grpc_config, quorum_config};
+use crate::configs::{
+    broker_config, console, gateway_config, grpc_config, http_config, quorum_config,
+};
 use crate::error::NodeError;
 use crate::gauges::Gauges;
 use crate::kafka;
@@ -69,6 +71,8 @@ pub struct Node {
     pub(crate) quorum: Quorum,
     pub(crate) broker: Broker,
     grpc: GrpcServices,
+    /// Ends the streams of the HTTP API.
+    stop_http_streams: CancellationToken,
     clients: ServerTask,
     kafka: ServerTask,
     internal: ServerTask,
@@ -249,6 +253,16 @@ impl Node {
         let endpoints = quorate_console::router(gateway.clone(), readiness, metrics);
         let console = endpoints.merge(console(&gateway, insight.clone(), &settings));
 
+        let admission = Arc::new(Admission::new("clients", &settings));
+        let stop_http_streams = CancellationToken::new();
+        let http_api = quorate_http::router(
+            gateway.clone(),
+            insight.clone(),
+            Arc::clone(&admission),
+            http_config(&settings),
+            stop_http_streams.clone(),
+        );
+
         let has_listeners = !kafka_listeners.is_empty();
         let registration =
             kafka::wait_until_registered(me.node, broker.clone(), handle, has_listeners).boxed();
@@ -257,6 +271,8 @@ impl Node {
         let services = ClientServices {
             quorum: quorum.handle.clone(),
             grpc: grpc.clone(),
+            admission,
+            http_api,
             console,
             kafka: kafka_connections,
             can_serve: grpc_health_of(broker.clone()),
@@ -276,6 +292,7 @@ impl Node {
             quorum,
             broker,
             grpc,
+            stop_http_streams,
             clients,
             kafka,
             internal,
@@ -468,6 +485,7 @@ impl Node {
             warn!("no other node took over the metadata leadership in time");
         }
 
+        self.stop_http_streams.cancel();
         let members_deadline = deadline.min(Instant::now() + GRACE_PERIOD);
         if timeout_at(members_deadline, self.grpc.end_subscriptions())
             .await
@@ -557,6 +575,7 @@ fn describe_metrics() {
     quorate_gateway::describe_metrics();
     quorate_rpc::describe_metrics();
     quorate_kafka::describe_metrics();
+    quorate_http::describe_metrics();
     quorate_broker::describe_metrics();
     quorate_log::describe_metrics();
     quorate_store::describe_metrics();

@@ -1,5 +1,5 @@
-//! The gRPC frontend: the services that clients and other nodes call, and this node's calls to other nodes. The HTTP
-//! API is a layer over the same code. This crate only translates and transports requests; the crates below it make all decisions.
+//! The gRPC frontend: the services that clients and other nodes call, and this node's calls to other nodes.
+//! This crate only translates and transports requests; the crates below it make all decisions.
 //!
 //! Raft, controller sessions, replication and forwarded requests each use separate connections, so that a heartbeat
 //! never waits behind records.
@@ -8,7 +8,6 @@ mod consumer;
 mod convert;
 mod forwarding;
 mod groups;
-mod http_api;
 mod messages;
 mod metrics;
 mod producer;
@@ -16,7 +15,6 @@ mod queues;
 mod replication;
 mod server;
 mod services;
-mod stream_responses;
 mod subscribe;
 
 pub use convert::status::from_status;

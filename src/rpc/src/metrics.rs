@@ -1,4 +1,4 @@
-//! The metrics of the gRPC ports: calls, bytes, and rejected requests.
+//! The metrics of the gRPC ports: calls and bytes.
 //!
 //! All labels have low cardinality: the port, a method of the public API (or `other`), and a gRPC status code.
 
@@ -25,14 +25,6 @@ const PRODUCE_METHODS: [&str; 3] = [
 
 /// Registers the descriptions of the metrics. Call this once, after the recorder is installed.
 pub fn describe() {
-    describe_counter!(
-        "quorate_http_requests_total",
-        "Requests to the HTTP API, by route and status"
-    );
-    describe_counter!(
-        "quorate_requests_shed_total",
-        "Requests rejected because a limit of the port was reached"
-    );
     describe_counter!("quorate_grpc_requests_total", "Completed calls");
     describe_gauge!("quorate_grpc_calls", "Calls in progress, including streams");
     describe_histogram!(
@@ -50,10 +42,6 @@ pub fn describe() {
         Unit::Bytes,
         "Bytes of messages sent"
     );
-}
-
-pub(crate) fn count_shed_request(port: &'static str, limit: &'static str) {
-    counter!("quorate_requests_shed_total", "port" => port, "limit" => limit).increment(1);
 }
 
 /// A method of the published protocol, with its metrics on one port.

@@ -1,7 +1,7 @@
 //! The two gRPC servers of a node: one on the port for clients, and one on the port for other nodes.
 
 pub(crate) mod access;
-pub(crate) mod admission;
+mod before_login;
 pub(crate) mod body;
 mod calls;
 mod receiver_check;
@@ -16,8 +16,8 @@ use axum::Router;
 use futures::future::{try_join, try_join_all};
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use quorate_auth::{Mode, Tenant};
-use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings, OTHER_REQUEST_BYTES};
-use quorate_gateway::{Gateway, Logins};
+use quorate_config::{INTERNAL_CONNECTIONS, NodeSettings};
+use quorate_gateway::{Admission, Gateway, Logins};
 use quorate_macros::boxed;
 use quorate_net::{
     Accepted, BYTES_BEFORE_LOGIN, Connection, ConnectionLimits, Handshakes, MESSAGE_BYTES, Peer,
@@ -48,11 +48,10 @@ use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::{HealthReporter, health_reporter};
 
-use crate::http_api;
 use crate::messages::with_message_streams;
 use crate::replication::ReplicationService;
 use crate::server::access::with_access_control;
-use crate::server::admission::{Admission, AdmissionLimits, with_limit_before_login};
+use crate::server::before_login::with_limit_before_login;
 use crate::server::calls::with_call_metrics;
 use crate::server::receiver_check::{CheckedPort, with_receiver_check};
 use crate::server::windows::{WINDOWS, WindowBudget, stream_window};
@@ -67,29 +66,19 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the status in `grpc.health.v1` is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The limits of a port, and its name in metrics and logs.
+/// The limits on the connections of a port.
 struct Port {
-    name: &'static str,
     connections: ConnectionLimits,
-    admission: AdmissionLimits,
     streams_per_connection: u32,
 }
 
 impl Port {
-    fn new(name: &'static str, settings: &NodeSettings) -> Self {
+    fn new(settings: &NodeSettings) -> Self {
         Self {
-            name,
             connections: ConnectionLimits {
                 connections: settings.max_connections,
                 idle: IDLE_TIMEOUT,
                 first_byte: FIRST_BYTE_TIMEOUT,
-            },
-            admission: AdmissionLimits {
-                requests: settings.max_requests,
-                streams: settings.max_streams,
-                request_bytes: settings.request_bytes,
-                other_bytes: OTHER_REQUEST_BYTES,
-                receive_timeout: settings.receive_timeout,
             },
             streams_per_connection: settings.max_streams_per_connection,
         }
@@ -98,7 +87,7 @@ impl Port {
     /// The port for other nodes. A node forwards the requests of many clients over one connection, so a single
     /// connection may have as many streams as the node accepts requests.
     fn internal(settings: &NodeSettings) -> Self {
-        let port = Self::new("internal", settings);
+        let port = Self::new(settings);
         let streams = u32::try_from(settings.max_requests).unwrap_or(u32::MAX);
         Self {
             connections: ConnectionLimits {
@@ -106,13 +95,12 @@ impl Port {
                 ..port.connections
             },
             streams_per_connection: port.streams_per_connection.max(streams),
-            ..port
         }
     }
 }
 
 /// The services for clients, behind the port's limits. Nodes forward requests to the same services.
-fn client_services(grpc: &GrpcServices, port: &Port, admission: Arc<Admission>) -> Router {
+fn client_services(grpc: &GrpcServices, admission: Arc<Admission>) -> Router {
     let mut builder = Routes::builder();
     builder
         .add_service(
@@ -149,8 +137,9 @@ fn client_services(grpc: &GrpcServices, port: &Port, admission: Arc<Admission>) 
         .add_service(v1alpha.max_decoding_message_size(BYTES_BEFORE_LOGIN));
 
     let services = with_message_streams(routes.prepare().into_axum_router());
+    let port = admission.port();
     let services = with_access_control(services, grpc.gateway().clone(), admission);
-    with_call_metrics(services, port.name)
+    with_call_metrics(services, port)
 }
 
 /// Adds the health service outside of admission control, because it must respond under any load.
@@ -243,6 +232,10 @@ pub struct ClientServices {
     pub quorum: QuorumHandle,
     /// The gRPC services.
     pub grpc: GrpcServices,
+    /// The port's limits on requests.
+    pub admission: Arc<Admission>,
+    /// The HTTP API, which admits its requests through `admission`.
+    pub http_api: Router,
     /// The console and the other HTTP endpoints.
     pub console: Router,
     /// Receives the connections on which a client speaks Kafka's protocol.
@@ -262,12 +255,12 @@ pub async fn serve_clients(
     services: ClientServices,
     cancel: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    let port = Port::new("clients", &settings);
+    let port = Port::new(&settings);
     let (reporter, health) = health_reporter();
     let console_and_health = with_limit_before_login(with_health(services.console, health));
-    let admission = Arc::new(Admission::new(port.name, port.admission));
-    let router = client_services(&services.grpc, &port, Arc::clone(&admission))
-        .merge(http_api::router(services.grpc.clone(), admission))
+    let port_name = services.admission.port();
+    let router = client_services(&services.grpc, services.admission)
+        .merge(services.http_api)
         .merge(console_and_health);
     let router = with_receiver_check(router, CheckedPort::Clients, services.quorum);
 
@@ -275,7 +268,7 @@ pub async fn serve_clients(
     let handshakes = Handshakes::with_clients(gateway.config().tls.clone());
     let incoming = accept(
         listener,
-        port.name,
+        port_name,
         port.connections,
         handshakes,
         Some(services.kafka),
@@ -343,8 +336,9 @@ pub async fn serve_nodes(
     cancel: CancellationToken,
 ) {
     let port = Port::internal(&settings);
-    let admission = Arc::new(Admission::new(port.name, port.admission));
-    let client_routes = client_services(&services.grpc, &port, admission);
+    let port_name = "internal";
+    let admission = Arc::new(Admission::new(port_name, &settings));
+    let client_routes = client_services(&services.grpc, admission);
     let runtime_choice = services.replication.runtime_choice();
     let node_routes = Routes::new(services.raft.into_server())
         .add_service(ControllerServer::new(services.controller))
@@ -362,7 +356,7 @@ pub async fn serve_nodes(
     let router = with_receiver_check(router, CheckedPort::internal(&settings), services.quorum);
 
     let handshakes = Handshakes::with_nodes(services.grpc.gateway().config().tls.clone());
-    let incoming = accept(listener, port.name, port.connections, handshakes, None);
+    let incoming = accept(listener, port_name, port.connections, handshakes, None);
     let streams = port.streams_per_connection;
     serve_http2(
         incoming,

@@ -157,6 +157,17 @@ impl ErrorInfo {
         Some((id, Endpoint { host, port }))
     }
 
+    /// The message, cut off after about 3,000 bytes. It may quote the request, and gRPC clients close the connection if the
+    /// headers that carry it are too large.
+    pub fn short_message(&self) -> String {
+        const MAX_BYTES: usize = 3_000;
+        let mut starts = self.message.char_indices().map(|(start, _)| start);
+        match starts.find(|start| *start >= MAX_BYTES) {
+            Some(end) => format!("{}...", &self.message[..end]),
+            None => self.message.clone(),
+        }
+    }
+
     /// Adds or replaces a detail.
     pub fn set(&mut self, key: &str, value: impl ToString) {
         self.metadata.insert(key.to_owned(), value.to_string());

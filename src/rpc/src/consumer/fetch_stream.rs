@@ -4,7 +4,7 @@
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, serve_on_task};
 use quorate_net::SharedPermit;
 use quorate_proto::v1;
 use quorate_types::ErrorCode;
@@ -16,7 +16,6 @@ use tonic::Status;
 use crate::convert::status::stream_error;
 use crate::messages::Messages;
 use crate::services::GrpcServices;
-use crate::stream_responses::serve_on_task;
 
 /// Maximum number of fetches in progress on one stream.
 const MAX_IN_PROGRESS: usize = 8_192;

@@ -9,24 +9,12 @@ use quorate_wire::{DOMAIN, ErrorInfo, grpc_code};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// Maximum length of a status message in bytes. It may quote the request, and clients close the connection if the
-/// headers are too large.
-const MAX_MESSAGE_BYTES: usize = 3_000;
-
 /// Converts an error to a gRPC status. The status code says whether to retry, and the details say what went wrong.
 pub(crate) fn to_status(error: &ErrorInfo) -> Status {
     let metadata: HashMap<String, String> = error.metadata.clone().into_iter().collect();
     let details = ErrorDetails::with_error_info(error.code.name(), DOMAIN, metadata);
     let code = Code::from(grpc_code(error.code) as i32);
-    Status::with_error_details(code, shortened(&error.message), details)
-}
-
-pub(crate) fn shortened(message: &str) -> String {
-    let mut starts = message.char_indices().map(|(start, _)| start);
-    match starts.find(|start| *start >= MAX_MESSAGE_BYTES) {
-        Some(end) => format!("{}...", &message[..end]),
-        None => message.to_owned(),
-    }
+    Status::with_error_details(code, error.short_message(), details)
 }
 
 /// Like [`to_status`], for any error that converts to [`ErrorInfo`].
@@ -60,12 +48,6 @@ pub fn from_status(status: &Status) -> Option<ErrorInfo> {
     })
 }
 
-/// The status for a request that was rejected by a limit. Clients retry it later.
-pub(crate) fn overloaded(what: &str, why: &str) -> Status {
-    let message = format!("{what}; try again later ({why})");
-    to_status(&ErrorInfo::new(ErrorCode::ThrottlingQuotaExceeded, message))
-}
-
 /// The error for a response that contains an out-of-range value.
 pub(crate) fn malformed(error: impl std::fmt::Display) -> ForwardError {
     let message = format!("the other node's response is malformed: {error}");
@@ -96,6 +78,6 @@ mod tests {
     #[test]
     fn a_long_message_is_shortened() {
         let status = to_status(&invalid_request("é".repeat(100_000)));
-        assert_eq!(status.message().len(), MAX_MESSAGE_BYTES + 3);
+        assert_eq!(status.message().len(), 3_003);
     }
 }

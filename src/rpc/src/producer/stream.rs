@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{StreamExt, TryStreamExt};
 use quorate_auth::QuotaKind;
-use quorate_gateway::Caller;
+use quorate_gateway::{Caller, serve_on_task};
 use quorate_proto::v1;
 use quorate_wire::ErrorInfo;
 use tokio::sync::mpsc;
@@ -23,7 +23,6 @@ use crate::messages::Messages;
 use crate::producer::forwarding::{LeaderStreams, ProduceForwarder};
 use crate::producer::requests::{ParsedProduce, ProduceResult, parse};
 use crate::services::GrpcServices;
-use crate::stream_responses::serve_on_task;
 
 /// Maximum number of requests in flight on one stream. A client uses one stream for all partitions that this node
 /// leads, with up to five requests each, and partitions that wait for their followers must not block the others. With

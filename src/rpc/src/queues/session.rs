@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
 use quorate_auth::QuotaKind;
-use quorate_gateway::{Acknowledgments, Caller, Deliveries, QueueFetch, Worker};
+use quorate_gateway::{Acknowledgments, Caller, Deliveries, QueueFetch, Worker, serve_on_task};
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request};
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
 use quorate_proto::internal::{QueuedRecord, WorkerSessionRequest, WorkerSessionResponse};
@@ -23,7 +23,6 @@ use tokio::time::sleep;
 use crate::convert::milliseconds;
 use crate::convert::status::{invalid_request, stream_error, to_status};
 use crate::messages::Messages;
-use crate::stream_responses::serve_on_task;
 
 /// How long a fetch waits for records.
 const MAX_WAIT: Duration = Duration::from_secs(60);

@@ -7,23 +7,15 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use http::header::AUTHORIZATION;
-use quorate_auth::{Operation, QuotaKind, Resource, Tenant};
-use quorate_gateway::{Caller, Gateway, Logins};
+use quorate_auth::{Operation, QuotaKind, Resource};
+use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
-use quorate_wire::{FORWARDED, FORWARDED_LOGIN, FORWARDED_TENANT, NO_FORWARD};
 use tonic::Status;
 
 use crate::convert::status::into_status;
 use crate::metrics::Method;
-use crate::server::admission::Admission;
-use crate::server::body::AdmittedBody;
-
-/// The header in which a client may send its client ID, for quotas and the audit log.
-const CLIENT_ID: &str = "client-id";
-/// Client IDs are truncated to this many bytes.
-const MAX_CLIENT_ID: usize = 255;
+use crate::server::body::{AdmittedBody, RequestBody};
 
 /// The check that a call must pass before its method runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,9 +137,30 @@ async fn serve(
         )));
     };
 
-    let identification = admission.log_in(peer, identify(gateway, peer, &head));
-    let (caller, tenant) = identification.await?.map_err(into_status)?;
-    let (permit, body) = admission.admit(tenant, method, body)?;
+    let identification = admission.identify(gateway, peer, &head.headers);
+    let (caller, tenant) = identification.await.map_err(into_status)?;
+    let kind = if method.streams {
+        RequestKind::Stream
+    } else {
+        RequestKind::Single
+    };
+    let permit = admission
+        .permit(tenant.as_ref(), kind)
+        .map_err(into_status)?;
+
+    let limit = if method.produces {
+        admission.request_bytes()
+    } else {
+        admission.other_bytes()
+    };
+    let memory = tenant.map(|tenant| (limit.clone(), tenant));
+    let body = RequestBody::new(
+        body,
+        memory,
+        admission.receive_timeout(),
+        Arc::clone(method),
+    );
+    let body = Body::new(body);
     // A stream ends when its login expires or is revoked. A forwarded stream needs no such watch, because the
     // forwarding node ends it together with the client's stream.
     let login =
@@ -161,56 +174,6 @@ async fn serve(
         .metered(next.run(Request::from_parts(head, body)))
         .await;
     Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
-}
-
-/// Returns the caller, and the tenant whose share of the limits the call uses. A caller without any permission has none.
-pub(crate) async fn identify(
-    gateway: &Gateway,
-    peer: &Peer,
-    head: &http::request::Parts,
-) -> Result<(Caller, Option<Tenant>), RequestError> {
-    let header = |name: &str| head.headers.get(name).map(http::HeaderValue::as_bytes);
-    let logins = Logins::new(gateway, peer);
-    let is_forwarded = peer.is_internal && header(FORWARDED).is_some();
-
-    let login = match header(FORWARDED_LOGIN) {
-        Some(forwarded_login) if peer.is_internal => {
-            quorate_wire::parse_forwarded_login(forwarded_login)?
-        }
-        Some(_) => {
-            return Err(logins.refuse(
-                None,
-                "only nodes may send the header `quorate-forwarded-bin`",
-            ));
-        }
-        None => {
-            let mut login = logins
-                .by_header(peer, header(AUTHORIZATION.as_str()))
-                .await?;
-            if let Some(name) = header(CLIENT_ID) {
-                login.client_id =
-                    String::from_utf8_lossy(&name[..name.len().min(MAX_CLIENT_ID)]).into();
-            }
-            login
-        }
-    };
-
-    let mut caller = gateway.caller(login);
-    if !is_forwarded && header(NO_FORWARD).is_none() {
-        caller = caller.forwarding();
-    }
-    if let Some(tenant) = header(FORWARDED_TENANT) {
-        let charged_caller = caller
-            .on_connection(peer)
-            .charged_to(quorate_wire::parse_forwarded_tenant(tenant)?);
-        let why = "only nodes may send the header `quorate-tenant-bin`";
-        caller = charged_caller.ok_or_else(|| logins.refuse(None, why))?;
-    }
-
-    caller.check_login().await?;
-    // Count the connection toward the caller's share of connections.
-    let tenant = caller.on_connection(peer).arrive_confirmed().await?;
-    Ok((caller, tenant))
 }
 
 async fn apply_rule(caller: &Caller, rule: MethodRule) -> Result<(), RequestError> {

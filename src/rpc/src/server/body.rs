@@ -10,16 +10,15 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Frame, SizeHint};
 use quorate_auth::Tenant;
+use quorate_gateway::{MEMORY_TIMEOUT, overloaded};
 use quorate_net::{BYTES_BEFORE_LOGIN, LoginWatch, SharedLimit, SharedPermit};
 use tokio::time::{Sleep, sleep, timeout};
 use tonic::Status;
 
-use crate::convert::status::{into_status, overloaded};
+use crate::convert::status::into_status;
 use crate::messages::PREFIX_BYTES;
 use crate::metrics::{CallMetrics, Method};
 
-/// How long received bytes may wait for memory.
-pub(crate) const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Without memory, a stream that carries no records can still receive this many bytes at a time. Other clients therefore
 /// cannot keep a worker's outcomes from arriving (Q16).
 const GUARANTEED_BYTES: usize = 16 << 10;
@@ -134,10 +133,10 @@ impl RequestBody {
             .len()
             .max(self.framing.incomplete + self.framing.missing);
         if size > BYTES_BEFORE_LOGIN {
-            return Err(overloaded(
+            return Err(into_status(overloaded(
                 "the request is too large",
                 "a client that has not authenticated or has no permissions may send at most 64 KiB",
-            ));
+            )));
         }
         Ok(bytes)
     }
@@ -160,10 +159,10 @@ impl RequestBody {
         Poll::Ready(match (bytes, permit) {
             (Some(bytes), Some(permit)) => Some(Ok(self.accept(bytes, permit))),
             _ => {
-                let status = overloaded(
+                let status = into_status(overloaded(
                     "not enough memory for the request",
                     "this port is receiving too many bytes",
-                );
+                ));
                 Some(Err(status))
             }
         })
@@ -415,6 +414,17 @@ mod tests {
         let memory = memory.map(|limit| (limit.clone(), Tenant::Privileged));
         let method = Arc::clone(Methods::of("test").get(path));
         RequestBody::new(body, memory, Duration::from_secs(seconds), method)
+    }
+
+    #[tokio::test]
+    async fn a_request_is_in_progress_until_its_response_has_been_read() {
+        let requests = SharedLimit::new(1);
+        let permit = requests.try_acquire(&Tenant::Privileged, 1).unwrap();
+        let response = AdmittedBody::new(Body::from("an answer"), permit, None);
+        assert_eq!(requests.used(), 1);
+
+        http_body_util::BodyExt::collect(response).await.unwrap();
+        assert_eq!(requests.used(), 0);
     }
 
     #[test]

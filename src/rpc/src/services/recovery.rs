@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::Stream;
-use quorate_gateway::PartitionRecovery;
+use quorate_gateway::{PartitionRecovery, serve_on_task};
 use quorate_metadata::MetadataImage;
 use quorate_proto::v1;
 use quorate_quorum::Backup;
@@ -13,7 +13,6 @@ use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::services::GrpcServices;
-use crate::stream_responses::serve_on_task;
 
 /// Well below the 4 MiB that gRPC clients accept by default.
 const CHUNK_BYTES: usize = 1 << 20;

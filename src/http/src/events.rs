@@ -15,22 +15,21 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http::HeaderName;
 use quorate_broker::Holder;
-use quorate_gateway::{Caller, Start};
+use quorate_gateway::{Caller, Start, serve_on_task};
 use quorate_net::LoginWatch;
 use quorate_types::ErrorCode;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::cursor::Cursor;
-use super::parameters::Parameters;
-use super::problem::Problem;
-use super::reads::{ReadRequest, with_memory};
-use super::topic_reader::TopicReader;
-use crate::services::GrpcServices;
-use crate::stream_responses::serve_on_task;
+use crate::HttpApi;
+use crate::cursor::Cursor;
+use crate::parameters::Parameters;
+use crate::problem::Problem;
+use crate::reads::{ReadRequest, with_memory};
+use crate::topic_reader::TopicReader;
 
-pub(super) const CONTENT_TYPE: &str = "text/event-stream";
+pub(crate) const CONTENT_TYPE: &str = "text/event-stream";
 /// How long a browser waits before it reconnects, in milliseconds.
 const RETRY_MS: u32 = 250;
 /// How long it waits after an error, in milliseconds.
@@ -47,7 +46,7 @@ const POSITION_BYTES: usize = 37;
 
 /// How a stream sends an ID without a record.
 #[derive(Clone, Copy)]
-pub(super) enum PositionEvents {
+pub(crate) enum PositionEvents {
     /// Without data. An `EventSource` remembers the ID, but does not show it to the page.
     Silent,
     /// As an event named `position`, for a page that opens a new `EventSource` by itself.
@@ -55,7 +54,7 @@ pub(super) enum PositionEvents {
 }
 
 impl PositionEvents {
-    pub(super) fn parse(parameters: &mut Parameters) -> Result<Self, Problem> {
+    pub(crate) fn parse(parameters: &mut Parameters) -> Result<Self, Problem> {
         let choices = [("false", Self::Silent), ("true", Self::Named)];
         Ok(parameters
             .choice("position_events", choices)?
@@ -95,13 +94,13 @@ fn problem_event(problem: &Problem) -> Bytes {
 }
 
 /// A stream that only reports an error, after which a browser reconnects.
-pub(super) fn failed_stream(problem: &Problem) -> Response {
+pub(crate) fn failed_stream(problem: &Problem) -> Response {
     let retry = format!("retry: {ERROR_RETRY_MS}\n");
     response([retry.as_bytes(), &problem_event(problem)].concat().into())
 }
 
-pub(super) async fn follow(
-    services: &GrpcServices,
+pub(crate) async fn follow(
+    api: &HttpApi,
     caller: &Caller,
     request: ReadRequest,
     positions: PositionEvents,
@@ -121,11 +120,11 @@ pub(super) async fn follow(
         positions,
         reader,
         login,
-        stopping: services.subscriptions().stopping.clone(),
+        stopping: api.stopping.clone(),
         remaining: request.limit.unwrap_or(usize::MAX),
         keepalive_at: Instant::now() + KEEPALIVE_INTERVAL,
     };
-    let read_timeout = services.config().client_read_timeout;
+    let read_timeout = api.admission.receive_timeout();
     let events = serve_on_task(1, move |chunks| state.send_all(chunks, read_timeout));
     let events = events.map(|chunk| chunk.unwrap_or_else(|problem| problem_event(&problem)));
     let chunks = stream::iter([opening]).chain(events);

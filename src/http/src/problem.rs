@@ -8,15 +8,12 @@ use quorate_gateway::Caller;
 use quorate_types::{ErrorCode, RequestError};
 use quorate_wire::{ErrorInfo, GrpcCode, grpc_code};
 use serde_json::{Map, Value, json};
-use tonic::Status;
-
-use crate::convert::status::{from_status, invalid_request, shortened};
 
 /// The details of an error that a problem repeats as numbers.
 const NUMERIC_DETAILS: [&str; 5] = ["partition", "log_start", "log_end", "lost_from", "lost_to"];
 
 #[derive(Debug, Clone)]
-pub(super) struct Problem(Box<ProblemParts>);
+pub(crate) struct Problem(Box<ProblemParts>);
 
 #[derive(Debug, Clone)]
 struct ProblemParts {
@@ -56,31 +53,31 @@ fn status_of(error: &ErrorInfo) -> StatusCode {
 }
 
 impl Problem {
-    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         ErrorInfo::new(code, message).into()
     }
 
-    pub(super) fn invalid(message: impl ToString) -> Self {
-        invalid_request(message).into()
+    pub(crate) fn invalid(message: impl ToString) -> Self {
+        Self::new(ErrorCode::InvalidRequest, message.to_string())
     }
 
-    pub(super) fn with_status(mut self, status: StatusCode) -> Self {
+    pub(crate) fn with_status(mut self, status: StatusCode) -> Self {
         self.0.status = status;
         self
     }
 
-    pub(super) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
+    pub(crate) fn with_header(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.0.headers.insert(name, value);
         self
     }
 
-    pub(super) fn with_member(mut self, name: &str, value: impl Into<Value>) -> Self {
+    pub(crate) fn with_member(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.0.members.insert(name.to_owned(), value.into());
         self
     }
 
     /// Turns a denial into a request to log in if the caller has not.
-    pub(super) fn for_caller(mut self, caller: &Caller) -> Self {
+    pub(crate) fn for_caller(mut self, caller: &Caller) -> Self {
         if self.0.error.code.is_access_refused() && caller.login().method == LoginMethod::None {
             self.0.error.message += "; over HTTP, use a password (curl --user) or a bearer token";
             self.with_status(StatusCode::UNAUTHORIZED)
@@ -89,18 +86,18 @@ impl Problem {
         }
     }
 
-    pub(super) fn status(&self) -> StatusCode {
+    pub(crate) fn status(&self) -> StatusCode {
         self.0.status
     }
 
     /// Whether the same request may succeed later. Unlike in Kafka, that excludes a topic that does not exist, because the
     /// node has confirmed its absence (R18).
-    pub(super) fn is_retriable(&self) -> bool {
+    pub(crate) fn is_retriable(&self) -> bool {
         self.0.error.code.is_retriable()
             && !matches!(self.0.status, StatusCode::NOT_FOUND | StatusCode::GONE)
     }
 
-    pub(super) fn to_json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let ProblemParts {
             error,
             status,
@@ -111,7 +108,7 @@ impl Problem {
             "type": "about:blank",
             "title": status.canonical_reason(),
             "status": status.as_u16(),
-            "detail": shortened(&error.message),
+            "detail": error.short_message(),
             "code": error.code.name(),
             "retriable": self.is_retriable(),
             "retry_safe": true,
@@ -146,13 +143,6 @@ impl From<ErrorInfo> for Problem {
 impl From<RequestError> for Problem {
     fn from(error: RequestError) -> Self {
         ErrorInfo::from(error).into()
-    }
-}
-
-impl From<Status> for Problem {
-    fn from(status: Status) -> Self {
-        let unknown = || ErrorInfo::new(ErrorCode::UnknownServerError, status.message());
-        from_status(&status).unwrap_or_else(unknown).into()
     }
 }
 

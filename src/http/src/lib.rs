@@ -1,5 +1,5 @@
-//! The HTTP API on the client port, which `proto/openapi.json` describes. It writes and reads records with the code of the
-//! gRPC services, behind the same logins and the same limits of the port.
+//! The HTTP API on the client port, which `proto/openapi.json` describes. It translates requests into calls of the gateway,
+//! behind the same logins and the same limits of the port as gRPC.
 
 mod browsers;
 mod conditions;
@@ -27,17 +27,16 @@ use http::header::{
 };
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
+use http_body_util::BodyExt;
 use quorate_auth::QuotaKind;
-use quorate_gateway::Caller;
-use quorate_net::Peer;
+use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
+use quorate_insight::Insight;
+use quorate_net::{Peer, SharedLimit};
+use tokio_util::sync::CancellationToken;
 
-use self::parameters::Parameters;
-use self::problem::Problem;
-use self::reads::ReadRequest;
-use crate::server::access::identify;
-use crate::server::admission::Admission;
-use crate::server::body::AdmittedBody;
-use crate::services::GrpcServices;
+use crate::parameters::Parameters;
+use crate::problem::Problem;
+use crate::reads::ReadRequest;
 
 const OPENAPI: &str = include_str!("../../../proto/openapi.json");
 
@@ -95,24 +94,57 @@ impl<'a> HttpRoute<'a> {
     }
 }
 
-#[derive(Clone)]
-struct HttpApi {
-    services: GrpcServices,
-    admission: Arc<Admission>,
+/// The settings of the HTTP API.
+#[derive(Debug, Clone)]
+pub struct HttpConfig {
+    /// `http-allowed-origins`: the origins, in lowercase, whose pages may use the API.
+    pub allowed_origins: Vec<String>,
+    /// `console-hosts`: additional host names by which the node may be addressed.
+    pub host_names: Vec<String>,
 }
 
-pub(crate) fn router(services: GrpcServices, admission: Arc<Admission>) -> Router {
+struct HttpApi {
+    gateway: Gateway,
+    insight: Insight,
+    config: HttpConfig,
+    admission: Arc<Admission>,
+    /// The part of [`Admission::request_bytes`] that writes may keep while they wait for an unavailable partition.
+    retried_bytes: SharedLimit,
+    stopping: CancellationToken,
+}
+
+/// The routes below `/v1`. Each request must have a [`Peer`] in its extensions. When `stopping` is canceled, event streams end,
+/// and requests no longer wait for records or for a failover.
+pub fn router(
+    gateway: Gateway,
+    insight: Insight,
+    admission: Arc<Admission>,
+    config: HttpConfig,
+    stopping: CancellationToken,
+) -> Router {
     let api = HttpApi {
-        services,
+        gateway,
+        insight,
+        config,
+        retried_bytes: SharedLimit::new(admission.request_bytes().capacity() / 4),
         admission,
+        stopping,
     };
     Router::new()
         .route("/v1/{*path}", any(handle))
-        .with_state(api)
+        .with_state(Arc::new(api))
+}
+
+/// Registers the descriptions of this crate's metrics. Call it once, after installing the recorder.
+pub fn describe_metrics() {
+    metrics::describe_counter!(
+        "quorate_http_requests_total",
+        "Requests to the HTTP API, by route and status"
+    );
 }
 
 async fn handle(
-    State(api): State<HttpApi>,
+    State(api): State<Arc<HttpApi>>,
     Extension(peer): Extension<Peer>,
     request: Request,
 ) -> Response {
@@ -121,7 +153,7 @@ async fn handle(
     let route = HttpRoute::of(&head, &path);
     let known_route = route.as_ref().ok().copied();
 
-    let origin = browsers::check_origin(&api.services, &peer, &head);
+    let origin = browsers::check_origin(&api, &peer, &head);
     let result = match (&origin, route) {
         (Err(problem), _) => Err(problem.clone()),
         (Ok(Some(_)), _) if head.method == Method::OPTIONS => Ok(browsers::preflight_response()),
@@ -168,19 +200,28 @@ impl HttpApi {
             head.headers.insert(AUTHORIZATION, header);
         }
 
-        let identification = identify(self.services.gateway(), peer, head);
-        let (caller, tenant) = self.admission.log_in(peer, identification).await??;
+        let identification = self.admission.identify(&self.gateway, peer, &head.headers);
+        let (caller, tenant) = identification.await?;
         let caller = caller.forwarding();
-        browsers::check_host(&self.services, peer, head, &caller)?;
+        browsers::check_host(self, peer, head, &caller)?;
 
-        let waits = matches!(route, HttpRoute::Read(_)) && parameters.has("wait_ms");
-        let is_stream = waits || matches!(route, HttpRoute::Follow(_));
-        let permit = self.admission.permit(tenant.as_ref(), is_stream)?;
+        let kind = match route {
+            HttpRoute::Follow(_) => RequestKind::Stream,
+            HttpRoute::Read(_) if parameters.has("wait_ms") => RequestKind::Stream,
+            _ => RequestKind::Single,
+        };
+        let permit = self.admission.permit(tenant.as_ref(), kind)?;
 
         let response = self.run(route, peer, head, parameters, body, &caller);
         let response = caller.quotas().metered(response).await;
         let response = response.map_err(|problem| problem.for_caller(&caller))?;
-        Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, None))))
+
+        // The closure owns the permit until the body has been sent. Unlike `map_frame`, `map_err` keeps the body's length.
+        let hold_permit = move |error| {
+            let _permit = &permit;
+            error
+        };
+        Ok(response.map(|body| Body::new(body.map_err(hold_permit))))
     }
 
     async fn run(
@@ -198,29 +239,28 @@ impl HttpApi {
         };
         caller.quotas().throttle(quota).await?;
 
-        let services = &self.services;
         match route {
             HttpRoute::OpenApi => {
                 Ok(([(CONTENT_TYPE, "application/json")], OPENAPI).into_response())
             }
             HttpRoute::ListTopics => topics::list(caller, parameters).await,
             HttpRoute::DescribeTopic(topic) => {
-                topics::describe(services, caller, topic, parameters).await
+                topics::describe(self, caller, topic, parameters).await
             }
             HttpRoute::Write(topic) => {
                 let request =
                     writes::receive(&self.admission, caller, topic, head, parameters, body).await?;
-                writes::write(services, &self.admission, caller, request).await
+                writes::write(self, caller, request).await
             }
             HttpRoute::Read(topic) => {
                 let request = ReadRequest::parse(caller, topic, head, parameters).await?;
-                page::read(services, caller, request).await
+                page::read(self, caller, request).await
             }
             HttpRoute::Follow(topic) => {
                 let login = caller.on_connection(peer).watch_login();
                 let positions = events::PositionEvents::parse(&mut parameters)?;
                 let request = ReadRequest::parse(caller, topic, head, parameters).await?;
-                events::follow(services, caller, request, positions, login).await
+                events::follow(self, caller, request, positions, login).await
             }
         }
     }

@@ -6,14 +6,14 @@ use std::ops::RangeInclusive;
 use percent_encoding::percent_decode_str;
 use quorate_types::PartitionId;
 
-use super::problem::Problem;
+use crate::problem::Problem;
 
 const MAX_PARAMETERS: usize = 200;
 
-pub(super) struct Parameters(Vec<(String, String)>);
+pub(crate) struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    pub(super) fn parse(query: &str) -> Result<Self, Problem> {
+    pub(crate) fn parse(query: &str) -> Result<Self, Problem> {
         // The parser would replace such bytes, which could make two keys the same.
         if percent_decode_str(query).decode_utf8().is_err() {
             return Err(Problem::invalid(
@@ -30,16 +30,16 @@ impl Parameters {
         Ok(Self(pairs))
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(crate) fn has(&self, name: &str) -> bool {
         self.0.iter().any(|(other, _)| other == name)
     }
 
-    pub(super) fn take_all(&mut self, name: &str) -> Vec<String> {
+    pub(crate) fn take_all(&mut self, name: &str) -> Vec<String> {
         let pairs = self.0.extract_if(.., |(other, _)| other == name);
         pairs.map(|(_, value)| value).collect()
     }
 
-    pub(super) fn take(&mut self, name: &str) -> Result<Option<String>, Problem> {
+    pub(crate) fn take(&mut self, name: &str) -> Result<Option<String>, Problem> {
         let mut values = self.take_all(name);
         if values.len() > 1 {
             return Err(Problem::invalid(format!(
@@ -49,7 +49,7 @@ impl Parameters {
         Ok(values.pop())
     }
 
-    pub(super) fn number<T>(
+    pub(crate) fn number<T>(
         &mut self,
         name: &str,
         range: RangeInclusive<T>,
@@ -68,13 +68,13 @@ impl Parameters {
         }
     }
 
-    pub(super) fn partition(&mut self) -> Result<Option<PartitionId>, Problem> {
+    pub(crate) fn partition(&mut self) -> Result<Option<PartitionId>, Problem> {
         let number = self.number("partition", 0..=i32::MAX as u32)?;
         Ok(number.map(PartitionId::new))
     }
 
     /// Reads a parameter that has one of two values.
-    pub(super) fn choice<T: Copy>(
+    pub(crate) fn choice<T: Copy>(
         &mut self,
         name: &str,
         choices: [(&str, T); 2],
@@ -91,7 +91,7 @@ impl Parameters {
         }
     }
 
-    pub(super) fn finish(self) -> Result<(), Problem> {
+    pub(crate) fn finish(self) -> Result<(), Problem> {
         match self.0.first() {
             Some((name, _)) => Err(Problem::invalid(format!(
                 "this request has no parameter {name:?}; see /v1/openapi.json"

@@ -2,11 +2,10 @@
 
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
 
 /// Runs `serve` on a new task. The returned stream yields the responses that it sends, followed by its error if it
 /// fails. At most `unread` responses are buffered for the client.
-pub(crate) fn serve_on_task<T, E, F>(
+pub fn serve_on_task<T, E, F>(
     unread: usize,
     serve: impl FnOnce(mpsc::Sender<T>) -> F,
 ) -> impl Stream<Item = Result<T, E>> + Send + 'static
@@ -15,7 +14,7 @@ where
     E: Send + 'static,
     F: Future<Output = Result<(), E>> + Send + 'static,
 {
-    let (sender, responses) = mpsc::channel(unread);
+    let (sender, mut responses) = mpsc::channel(unread);
     let (error_sender, error_receiver) = oneshot::channel();
     let task = serve(sender);
     tokio::spawn(async move {
@@ -26,5 +25,6 @@ where
 
     let error = stream::once(error_receiver)
         .filter_map(|error: Result<E, _>| std::future::ready(error.ok().map(Err)));
-    ReceiverStream::new(responses).map(Ok).chain(error)
+    let responses = stream::poll_fn(move |context| responses.poll_recv(context));
+    responses.map(Ok).chain(error)
 }

@@ -13,21 +13,21 @@ use quorate_gateway::{Caller, Logins, host_name};
 use quorate_net::Peer;
 use quorate_types::ErrorCode;
 
-use super::problem::Problem;
-use crate::services::GrpcServices;
+use crate::HttpApi;
+use crate::problem::Problem;
 
 /// The endings of names that cannot be registered in the public DNS.
 const PRIVATE_DOMAINS: [&str; 3] = [".local", ".internal", ".svc"];
 
 /// The origin of a page that may use the API.
-pub(super) enum AllowedOrigin {
+pub(crate) enum AllowedOrigin {
     Listed(HeaderValue),
     /// Any page may read, but the browser must not add its user's credentials.
     Any,
 }
 
 impl AllowedOrigin {
-    pub(super) fn add_headers(self, headers: &mut HeaderMap) {
+    pub(crate) fn add_headers(self, headers: &mut HeaderMap) {
         let origin = match self {
             Self::Listed(origin) => {
                 headers.insert(
@@ -49,8 +49,8 @@ impl AllowedOrigin {
 
 /// Checks the origin of a request from a page. Browsers name it in every POST, and in every request whose response a page
 /// of another origin could read. Returns `None` for any other request.
-pub(super) fn check_origin(
-    services: &GrpcServices,
+pub(crate) fn check_origin(
+    api: &HttpApi,
     peer: &Peer,
     head: &Parts,
 ) -> Result<Option<AllowedOrigin>, Problem> {
@@ -58,7 +58,7 @@ pub(super) fn check_origin(
         return Ok(None);
     };
     let origin = String::from_utf8_lossy(header.as_bytes()).to_ascii_lowercase();
-    let allowed = &services.config().allowed_origins;
+    let allowed = &api.config.allowed_origins;
     // Sandboxed pages of any site have the origin `null`.
     if origin.contains("://")
         && allowed
@@ -75,15 +75,14 @@ pub(super) fn check_origin(
         return Ok(Some(AllowedOrigin::Any));
     }
 
-    Logins::new(services.gateway(), peer)
-        .refuse(None, "a page of another site has called the HTTP API");
+    Logins::new(&api.gateway, peer).refuse(None, "a page of another site has called the HTTP API");
     let message = format!(
         "pages from {origin} may not use this API; to allow that, add the origin to http-allowed-origins"
     );
     Err(Problem::new(ErrorCode::ClusterAuthorizationFailed, message))
 }
 
-pub(super) fn preflight_response() -> Response {
+pub(crate) fn preflight_response() -> Response {
     let headers = [
         (ACCESS_CONTROL_ALLOW_METHODS, "GET, POST"),
         (
@@ -97,8 +96,8 @@ pub(super) fn preflight_response() -> Response {
 
 /// Refuses a request that may come from DNS rebinding, with which a page makes the node its own origin. Such a page has no
 /// login, and cannot use TLS, because the node has no certificate for its name.
-pub(super) fn check_host(
-    services: &GrpcServices,
+pub(crate) fn check_host(
+    api: &HttpApi,
     peer: &Peer,
     head: &Parts,
     caller: &Caller,
@@ -111,11 +110,7 @@ pub(super) fn check_host(
     let name = host_name(head.uri.host().or_else(header).unwrap_or_default());
     let is_private =
         !name.contains('.') || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain));
-    if is_private
-        || services
-            .gateway()
-            .is_known_host(&name, &services.config().host_names)
-    {
+    if is_private || api.gateway.is_known_host(&name, &api.config.host_names) {
         return Ok(());
     }
     let message = format!(

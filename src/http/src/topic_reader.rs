@@ -18,13 +18,13 @@ use quorate_record::record_as_json;
 use quorate_types::{Isolation, Offset, TopicPartition};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cursor::{Cursor, MAX_PARTITIONS, Position, topic_tag};
-use super::partition_feed::{FeedSource, FetchedRecords, PartitionFeed, ReadFailure};
-use super::problem::Problem;
-use super::reads::{LEADER_TIMEOUT, ReadRequest, unavailable};
+use crate::cursor::{Cursor, MAX_PARTITIONS, Position, topic_tag};
+use crate::partition_feed::{FeedSource, FetchedRecords, PartitionFeed, ReadFailure};
+use crate::problem::Problem;
+use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable};
 
 /// How long the records of some partitions wait for those of the others.
-pub(super) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
+pub(crate) const STRAGGLER_WAIT: Duration = Duration::from_millis(500);
 /// The number of partitions whose start is looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 4;
 /// An upper bound for the JSON of a record without its topic and content, and of a header without its content.
@@ -37,7 +37,7 @@ struct ReadyFetch {
     fetched: FetchedRecords,
 }
 
-pub(super) struct TopicReader {
+pub(crate) struct TopicReader {
     caller: Caller,
     topic: Topic,
     isolation: Isolation,
@@ -52,16 +52,16 @@ pub(super) struct TopicReader {
     /// the round.
     records_left: usize,
     /// The position after the records that have been taken.
-    pub(super) cursor: Cursor,
+    pub(crate) cursor: Cursor,
     /// Set when the cursor has passed offsets without records.
-    pub(super) has_skipped: bool,
+    pub(crate) has_skipped: bool,
     /// For each partition whose leader has responded, the offset at which reads end.
-    pub(super) high_watermarks: Vec<Option<Offset>>,
+    pub(crate) high_watermarks: Vec<Option<Offset>>,
 }
 
 impl TopicReader {
     /// Finds the start offsets. Without `start` or a cursor, the request starts at `default`.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         caller: &Caller,
         request: &ReadRequest,
         default: Start,
@@ -174,7 +174,7 @@ impl TopicReader {
     }
 
     /// Starts reading the partitions that have been added to the topic, if the request is for all partitions.
-    pub(super) fn add_new_partitions(&mut self) -> Result<(), Problem> {
+    pub(crate) fn add_new_partitions(&mut self) -> Result<(), Problem> {
         let count = self
             .caller
             .metadata()
@@ -194,7 +194,7 @@ impl TopicReader {
 
     /// Fails if a position in the cursor cannot be read, because its records are gone or it was never valid. Partitions
     /// whose leaders do not respond in time are not checked.
-    pub(super) async fn check_positions(&mut self) -> Result<(), Problem> {
+    pub(crate) async fn check_positions(&mut self) -> Result<(), Problem> {
         let isolation = self.isolation;
         let positions = self.cursor.positions.iter().copied().enumerate();
         let checks: Vec<_> = positions
@@ -212,7 +212,7 @@ impl TopicReader {
     }
 
     /// Fails if a partition has reached a gap. A fetch notices that only when the next record arrives.
-    pub(super) fn check_gaps(&self) -> Result<(), Problem> {
+    pub(crate) fn check_gaps(&self) -> Result<(), Problem> {
         let mut positions = self.cursor.positions.iter().enumerate();
         positions
             .try_for_each(|(index, position)| self.source(index).check_gap(*position))
@@ -220,7 +220,7 @@ impl TopicReader {
     }
 
     /// Waits until records can be taken, or until a partition has responded without any. It is safe to cancel.
-    pub(super) async fn wait(&mut self) -> Result<(), ReadFailure> {
+    pub(crate) async fn wait(&mut self) -> Result<(), ReadFailure> {
         let mut has_news = false;
         loop {
             while let Some(Some(result)) = self.pending.next().now_or_never() {
@@ -294,7 +294,7 @@ impl TopicReader {
     }
 
     /// An upper bound for the JSON of the next record, if one is ready.
-    pub(super) fn next_size(&self) -> Option<usize> {
+    pub(crate) fn next_size(&self) -> Option<usize> {
         let record = self.ready[self.next_fetch()?].fetched.records.front()?;
         let headers = record.headers.iter();
         let headers = headers.map(|header| {
@@ -312,7 +312,7 @@ impl TopicReader {
     }
 
     /// Appends the next record as one line of JSON, and moves the cursor past it. Does nothing if no record is ready.
-    pub(super) fn write_next(&mut self, out: &mut Vec<u8>) {
+    pub(crate) fn write_next(&mut self, out: &mut Vec<u8>) {
         let Some(slot) = self.next_fetch() else {
             return;
         };
@@ -346,12 +346,12 @@ impl TopicReader {
         self.high_watermarks[index].is_some_and(|end| self.cursor.positions[index].offset >= end)
     }
 
-    pub(super) fn is_caught_up(&self) -> bool {
+    pub(crate) fn is_caught_up(&self) -> bool {
         (0..self.high_watermarks.len()).all(|index| self.is_at_end(index))
     }
 
     /// Reserves fetch memory for a response of `size` bytes.
-    pub(super) async fn reserve(
+    pub(crate) async fn reserve(
         &mut self,
         size: usize,
         holder: Holder,

@@ -9,13 +9,13 @@ use quorate_broker::ProduceCall;
 use quorate_gateway::PartitionMetadata;
 use quorate_types::{LeaderEpoch, Offset, TopicId, TopicPartition};
 
-use super::cursor::{Cursor, Position, topic_tag};
-use super::problem::Problem;
+use crate::cursor::{Cursor, Position, topic_tag};
+use crate::problem::Problem;
 
 /// An offset at which no log ends.
 const UNREACHABLE_END: Offset = Offset::new(i64::MAX as u64);
 
-pub(super) enum Condition {
+pub(crate) enum Condition {
     /// The log ends at this offset, whatever it contains.
     End(Offset),
     Tag(Cursor),
@@ -23,14 +23,14 @@ pub(super) enum Condition {
 
 /// A partition's log between two unclean elections. Within it, every offset keeps its record.
 #[derive(Clone, Copy)]
-pub(super) struct LogVersion {
+pub(crate) struct LogVersion {
     id: TopicPartition,
-    /// See [`LogHistory::epoch`](super::gaps::LogHistory::epoch).
+    /// See [`LogHistory::epoch`](crate::gaps::LogHistory::epoch).
     epoch: LeaderEpoch,
 }
 
 impl LogVersion {
-    pub(super) fn of(partition: &PartitionMetadata) -> Self {
+    pub(crate) fn of(partition: &PartitionMetadata) -> Self {
         let registration = &partition.registration;
         Self {
             id: partition.id,
@@ -41,7 +41,7 @@ impl LogVersion {
     }
 
     /// The tag of this log if it ends at `end`.
-    pub(super) fn tag(self, end: Offset) -> Cursor {
+    pub(crate) fn tag(self, end: Offset) -> Cursor {
         Cursor {
             topic_tag: topic_tag(self.id.topic_id),
             first_partition: self.id.partition,
@@ -52,7 +52,7 @@ impl LogVersion {
 }
 
 impl Condition {
-    pub(super) fn parse(head: &Parts) -> Result<Option<Self>, Problem> {
+    pub(crate) fn parse(head: &Parts) -> Result<Option<Self>, Problem> {
         // Ignoring this header would make the write unconditional.
         if head.headers.contains_key(IF_NONE_MATCH) {
             return Err(Problem::invalid(
@@ -94,12 +94,12 @@ impl Condition {
         }
     }
 
-    pub(super) fn is_for_other_topic(&self, topic: TopicId) -> bool {
+    pub(crate) fn is_for_other_topic(&self, topic: TopicId) -> bool {
         matches!(self, Self::Tag(tag) if tag.topic_tag != topic_tag(topic))
     }
 
     /// Whether the condition is a tag of another log than this one.
-    pub(super) fn is_for_other_log(&self, log: LogVersion) -> bool {
+    pub(crate) fn is_for_other_log(&self, log: LogVersion) -> bool {
         let Self::Tag(tag) = self else {
             return false;
         };
@@ -110,7 +110,7 @@ impl Condition {
 
     /// Makes the leader check a tag. It refuses the write if there was an election that `partition` does not show. A tag of
     /// another log is sent as an impossible end, so that the refusal has the actual one.
-    pub(super) fn apply(&self, partition: &PartitionMetadata, call: &mut ProduceCall) {
+    pub(crate) fn apply(&self, partition: &PartitionMetadata, call: &mut ProduceCall) {
         if let Self::Tag(_) = self {
             call.current_epoch = Some(partition.registration.leader_epoch);
         }

@@ -11,36 +11,36 @@ use quorate_types::{LeaderEpoch, Offset, PartitionId, TopicId};
 
 /// The most partitions that a request can read. Their cursor must fit into the headers of a request, which HTTP/2 servers
 /// and proxies limit to 8 or 16 KiB.
-pub(super) const MAX_PARTITIONS: usize = 256;
+pub(crate) const MAX_PARTITIONS: usize = 256;
 
 /// Where a reader is in one partition, and which gaps in the log it need not be told about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Position {
+pub(crate) struct Position {
     /// The next offset to read.
-    pub(super) offset: Offset,
-    /// The log's [epoch](super::gaps::LogHistory::epoch) when the reader started, or when it was last told about a loss.
-    pub(super) epoch: LeaderEpoch,
+    pub(crate) offset: Offset,
+    /// The log's [epoch](crate::gaps::LogHistory::epoch) when the reader started, or when it was last told about a loss.
+    pub(crate) epoch: LeaderEpoch,
     /// How many of the given-up ranges after `offset` had already been given up when the reader started.
-    pub(super) old_skips: u16,
+    pub(crate) old_skips: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cursor {
+pub(crate) struct Cursor {
     /// Distinguishes the topic from earlier ones with the same name.
-    pub(super) topic_tag: u32,
-    pub(super) first_partition: PartitionId,
-    pub(super) positions: Vec<Position>,
+    pub(crate) topic_tag: u32,
+    pub(crate) first_partition: PartitionId,
+    pub(crate) positions: Vec<Position>,
     /// The index of the partition that delivers the next record, if it has one.
-    pub(super) turn: usize,
+    pub(crate) turn: usize,
 }
 
-pub(super) fn topic_tag(id: TopicId) -> u32 {
+pub(crate) fn topic_tag(id: TopicId) -> u32 {
     let [a, b, c, d, ..] = *id.as_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
 impl Position {
-    pub(super) fn new(offset: Offset, epoch: LeaderEpoch) -> Self {
+    pub(crate) fn new(offset: Offset, epoch: LeaderEpoch) -> Self {
         Self {
             offset,
             epoch,
@@ -59,7 +59,7 @@ impl Position {
 }
 
 impl Cursor {
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (text, turn) = text.split_once('-').unwrap_or((text, "0"));
         let mut fields = text.split('_');
         let cursor = Self {
@@ -76,11 +76,11 @@ impl Cursor {
         (cursor.turn < count && count <= MAX_PARTITIONS).then_some(cursor)
     }
 
-    pub(super) fn partition(&self, index: usize) -> PartitionId {
+    pub(crate) fn partition(&self, index: usize) -> PartitionId {
         PartitionId::new(self.first_partition.get() + index as u32)
     }
 
-    pub(super) fn entity_tag(&self) -> HeaderValue {
+    pub(crate) fn entity_tag(&self) -> HeaderValue {
         HeaderValue::try_from(format!("\"{self}\"")).expect("a cursor is printable ASCII")
     }
 }

@@ -13,14 +13,14 @@ use quorate_types::{ErrorCode, Isolation, Offset, TopicPartition};
 use quorate_wire::ErrorInfo;
 use tokio::time::sleep;
 
-use super::cursor::{Cursor, Position};
-use super::gaps::{Gap, GapCause, LogHistory};
-use super::problem::Problem;
-use super::reads::unavailable;
+use crate::cursor::{Cursor, Position};
+use crate::gaps::{Gap, GapCause, LogHistory};
+use crate::problem::Problem;
+use crate::reads::unavailable;
 
 /// Why a partition cannot be read any further.
-pub(super) struct ReadFailure {
-    pub(super) index: usize,
+pub(crate) struct ReadFailure {
+    pub(crate) index: usize,
     problem: Problem,
     /// The position after the records that are gone, if that is the reason.
     resume: Option<Position>,
@@ -28,7 +28,7 @@ pub(super) struct ReadFailure {
 
 impl ReadFailure {
     /// The error for a client that has all records up to `cursor`.
-    pub(super) fn into_problem(self, cursor: &Cursor) -> Problem {
+    pub(crate) fn into_problem(self, cursor: &Cursor) -> Problem {
         let Some(resume) = self.resume else {
             return self.problem;
         };
@@ -39,31 +39,31 @@ impl ReadFailure {
 }
 
 /// The result of one fetch.
-pub(super) struct FetchedRecords {
-    pub(super) records: VecDeque<Record>,
+pub(crate) struct FetchedRecords {
+    pub(crate) records: VecDeque<Record>,
     /// The offset after the records, and after any transaction markers and aborted records that follow them (R22).
-    pub(super) end: Offset,
-    pub(super) high_watermark: Offset,
-    pub(super) history: LogHistory,
+    pub(crate) end: Offset,
+    pub(crate) high_watermark: Offset,
+    pub(crate) history: LogHistory,
     _permits: Arc<FetchPermits>,
 }
 
 /// One of the partitions of a request.
 #[derive(Clone)]
-pub(super) struct FeedSource {
-    pub(super) caller: Caller,
-    pub(super) id: TopicPartition,
+pub(crate) struct FeedSource {
+    pub(crate) caller: Caller,
+    pub(crate) id: TopicPartition,
     /// The partition's index in the cursor.
-    pub(super) index: usize,
+    pub(crate) index: usize,
 }
 
 impl FeedSource {
-    pub(super) fn history(&self) -> LogHistory {
+    pub(crate) fn history(&self) -> LogHistory {
         LogHistory::of(&self.caller.metadata(), self.id)
     }
 
     /// Fails if a reader at `position` has reached a gap that this node knows.
-    pub(super) fn check_gap(&self, position: Position) -> Result<(), ReadFailure> {
+    pub(crate) fn check_gap(&self, position: Position) -> Result<(), ReadFailure> {
         match self.history().next_gap(position) {
             Ok(Some(gap)) if gap.from <= position.offset => Err(self.gap_failure(gap)),
             _ => Ok(()),
@@ -71,7 +71,7 @@ impl FeedSource {
     }
 
     /// Fails if `position` cannot be read, because its records are gone or it was never valid.
-    pub(super) async fn check(
+    pub(crate) async fn check(
         &self,
         position: Position,
         isolation: Isolation,
@@ -178,15 +178,15 @@ impl FeedSource {
     }
 }
 
-pub(super) struct PartitionFeed {
-    pub(super) source: FeedSource,
+pub(crate) struct PartitionFeed {
+    pub(crate) source: FeedSource,
     reader: PartitionReader,
     /// The gap at which the last fetch was cut off. `reader` has already passed it.
     gap: Option<Gap>,
 }
 
 impl PartitionFeed {
-    pub(super) fn new(source: FeedSource, reader: PartitionReader) -> Box<Self> {
+    pub(crate) fn new(source: FeedSource, reader: PartitionReader) -> Box<Self> {
         Box::new(Self {
             source,
             reader,
@@ -195,7 +195,7 @@ impl PartitionFeed {
     }
 
     /// Fetches the records after `position`, which must be where the previous result ended.
-    pub(super) async fn fetch(
+    pub(crate) async fn fetch(
         &mut self,
         position: Position,
     ) -> Result<FetchedRecords, ReadFailure> {

@@ -11,9 +11,9 @@ use quorate_types::{ErrorCode, NodeId, PartitionId, TopicName, TopicPartition};
 use serde::Serialize;
 use serde_json::json;
 
-use super::parameters::Parameters;
-use super::problem::Problem;
-use crate::services::GrpcServices;
+use crate::HttpApi;
+use crate::parameters::Parameters;
+use crate::problem::Problem;
 
 const TOPICS_PER_PAGE: usize = 1_000;
 
@@ -37,7 +37,7 @@ struct PartitionJson {
 
 /// Looks up a topic on which the caller may perform `operation`. This API cannot create topics, so the error for a missing
 /// one says how to.
-pub(super) async fn find_topic(
+pub(crate) async fn find_topic(
     caller: &Caller,
     operation: Operation,
     name: &str,
@@ -55,7 +55,7 @@ pub(super) async fn find_topic(
     })
 }
 
-pub(super) async fn list(caller: &Caller, mut parameters: Parameters) -> Result<Response, Problem> {
+pub(crate) async fn list(caller: &Caller, mut parameters: Parameters) -> Result<Response, Problem> {
     let after = parameters.take("after")?.map(|name| TopicName::new(&name));
     let after = after
         .transpose()
@@ -82,8 +82,8 @@ pub(super) async fn list(caller: &Caller, mut parameters: Parameters) -> Result<
     Ok(Json(json!({ "topics": entries.collect::<Vec<_>>(), "next": next })).into_response())
 }
 
-pub(super) async fn describe(
-    services: &GrpcServices,
+pub(crate) async fn describe(
+    api: &HttpApi,
     caller: &Caller,
     name: &str,
     parameters: Parameters,
@@ -96,7 +96,7 @@ pub(super) async fn describe(
     let image = caller.metadata();
     let partitions = numbers.into_iter().zip(logs).filter_map(|(number, log)| {
         let registration = image.partition(&TopicPartition::new(topic.id, number))?;
-        let registration = services.insight().effective_registration(registration);
+        let registration = api.insight.effective_registration(registration);
         Some(PartitionJson {
             partition: number.get(),
             leader: registration.leader.map(NodeId::get),

@@ -10,30 +10,30 @@ use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_types::{ErrorCode, Isolation, Offset, PartitionId, Timestamp, TopicPartition};
 
-use super::cursor::{Cursor, MAX_PARTITIONS, topic_tag};
-use super::gaps::LogHistory;
-use super::parameters::Parameters;
-use super::problem::Problem;
-use super::topics::find_topic;
+use crate::cursor::{Cursor, MAX_PARTITIONS, topic_tag};
+use crate::gaps::LogHistory;
+use crate::parameters::Parameters;
+use crate::problem::Problem;
+use crate::topics::find_topic;
 
 const MAX_LIMIT: usize = 10_000;
 const MAX_WAIT_MS: u64 = 30_000;
 /// How long a request waits for the leaders of its partitions.
-pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An authorized and validated `GET /v1/topics/{topic}/records`.
-pub(super) struct ReadRequest {
-    pub(super) topic: Topic,
-    pub(super) partition: Option<PartitionId>,
-    pub(super) start: Option<Start>,
-    pub(super) cursor: Option<Cursor>,
-    pub(super) isolation: Isolation,
-    pub(super) limit: Option<usize>,
-    pub(super) wait: Duration,
+pub(crate) struct ReadRequest {
+    pub(crate) topic: Topic,
+    pub(crate) partition: Option<PartitionId>,
+    pub(crate) start: Option<Start>,
+    pub(crate) cursor: Option<Cursor>,
+    pub(crate) isolation: Isolation,
+    pub(crate) limit: Option<usize>,
+    pub(crate) wait: Duration,
 }
 
 impl ReadRequest {
-    pub(super) async fn parse(
+    pub(crate) async fn parse(
         caller: &Caller,
         name: &str,
         head: &Parts,
@@ -107,7 +107,7 @@ impl ReadRequest {
     }
 
     /// The first partition to read, and the number of partitions.
-    pub(super) fn partitions(&self) -> Result<(PartitionId, usize), Problem> {
+    pub(crate) fn partitions(&self) -> Result<(PartitionId, usize), Problem> {
         let (first, count) = match (self.partition, &self.cursor) {
             (Some(partition), Some(cursor))
                 if cursor.first_partition != partition || cursor.positions.len() > 1 =>
@@ -172,7 +172,7 @@ fn parse_start(parameters: &mut Parameters) -> Result<Option<Start>, Problem> {
     }
 }
 
-pub(super) fn unavailable() -> Problem {
+pub(crate) fn unavailable() -> Problem {
     Problem::new(
         ErrorCode::LeaderNotAvailable,
         "a partition's leader, the metadata quorum or the object store did not respond in time; try again",
@@ -191,7 +191,7 @@ impl AsRef<[u8]> for ReservedBytes {
 }
 
 /// Returns bytes whose memory stays reserved until the connection has written them.
-pub(super) fn with_memory(mut bytes: Vec<u8>, mut memory: Option<SharedPermit>) -> Bytes {
+pub(crate) fn with_memory(mut bytes: Vec<u8>, mut memory: Option<SharedPermit>) -> Bytes {
     bytes.shrink_to_fit();
     if let Some(memory) = &mut memory {
         memory.shrink_to(bytes.len());

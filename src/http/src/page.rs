@@ -11,10 +11,10 @@ use quorate_types::Offset;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use super::problem::Problem;
-use super::reads::{LEADER_TIMEOUT, ReadRequest, unavailable, with_memory};
-use super::topic_reader::{STRAGGLER_WAIT, TopicReader};
-use crate::services::GrpcServices;
+use crate::HttpApi;
+use crate::problem::Problem;
+use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable, with_memory};
+use crate::topic_reader::{STRAGGLER_WAIT, TopicReader};
 
 const DEFAULT_LIMIT: usize = 100;
 /// The size of a page's records. The first record may be larger.
@@ -64,8 +64,8 @@ impl RecordPage {
     }
 }
 
-pub(super) async fn read(
-    services: &GrpcServices,
+pub(crate) async fn read(
+    api: &HttpApi,
     caller: &Caller,
     request: ReadRequest,
 ) -> Result<Response, Problem> {
@@ -87,7 +87,7 @@ pub(super) async fn read(
         let result = tokio::select! {
             biased;
             () = sleep_until(until) => break,
-            () = services.subscriptions().stopping.cancelled() => break,
+            () = api.stopping.cancelled() => break,
             result = reader.wait() => result,
         };
         if let Err(failure) = result {

@@ -17,7 +17,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use quorate_auth::Operation;
 use quorate_broker::ProduceCall;
-use quorate_gateway::{CONCURRENT_WRITES, Caller, Retries, Spread};
+use quorate_gateway::{Admission, CONCURRENT_WRITES, Caller, MEMORY_TIMEOUT, Retries, Spread};
 use quorate_metadata::Topic;
 use quorate_net::SharedPermit;
 use quorate_record::{InputRecord, RecordHeader};
@@ -27,14 +27,12 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::conditions::{Condition, LogVersion};
-use super::parameters::Parameters;
-use super::problem::Problem;
-use super::reads::unavailable;
-use super::topics::find_topic;
-use crate::server::admission::Admission;
-use crate::server::body::MEMORY_TIMEOUT;
-use crate::services::GrpcServices;
+use crate::HttpApi;
+use crate::conditions::{Condition, LogVersion};
+use crate::parameters::Parameters;
+use crate::problem::Problem;
+use crate::reads::unavailable;
+use crate::topics::find_topic;
 
 const MAX_BODY_BYTES: usize = 16 << 20;
 const MAX_RECORDS: usize = 10_000;
@@ -52,7 +50,7 @@ enum BodyFormat {
 }
 
 /// A request whose body has arrived.
-pub(super) struct WriteRequest {
+pub(crate) struct WriteRequest {
     topic: Topic,
     partition: Option<PartitionId>,
     timeout_ms: u32,
@@ -80,7 +78,7 @@ struct WriteResponse {
 }
 
 /// Authorizes and validates a request, and only then reads its body.
-pub(super) async fn receive(
+pub(crate) async fn receive(
     admission: &Admission,
     caller: &Caller,
     name: &str,
@@ -353,13 +351,12 @@ fn parse_body(format: BodyFormat, body: &Bytes) -> Result<Vec<InputRecord>, Prob
     Ok(list.records)
 }
 
-pub(super) async fn write(
-    services: &GrpcServices,
-    admission: &Admission,
+pub(crate) async fn write(
+    api: &HttpApi,
     caller: &Caller,
     request: WriteRequest,
 ) -> Result<Response, Problem> {
-    let deadline = Instant::now() + services.gateway().request_timeout(request.timeout_ms);
+    let deadline = Instant::now() + api.gateway.request_timeout(request.timeout_ms);
     let body = request.body;
     let size = body.len();
     let is_small = size <= INLINE_PARSE_BYTES;
@@ -385,12 +382,8 @@ pub(super) async fn write(
     let (batches, placement) = caller.writes().split(topic, records, spread).await?;
 
     // A client of this API has no retries of its own.
-    let retry_permit = LazyLock::new(|| {
-        admission
-            .retried_bytes()
-            .try_acquire(&caller.tenant(), size)
-    });
-    let may_wait = || !services.subscriptions().stopping.is_cancelled() && retry_permit.is_some();
+    let retry_permit = LazyLock::new(|| api.retried_bytes.try_acquire(&caller.tenant(), size));
+    let may_wait = || !api.stopping.is_cancelled() && retry_permit.is_some();
     let writes = stream::iter(batches).map(|(partition, batch)| {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let call = ProduceCall::new(partition, batch, timeout);

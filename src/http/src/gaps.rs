@@ -9,11 +9,11 @@ use std::ops::Range;
 use quorate_metadata::{DataLoss, MetadataImage, SkippedObjects};
 use quorate_types::{LeaderEpoch, Offset, TopicPartition};
 
-use super::cursor::Position;
+use crate::cursor::Position;
 
 /// What an image knows about the gaps in one partition.
 #[derive(Debug, Default)]
-pub(super) struct LogHistory {
+pub(crate) struct LogHistory {
     first_epoch: LeaderEpoch,
     unclean_epoch: Option<LeaderEpoch>,
     losses: Vec<DataLoss>,
@@ -22,29 +22,29 @@ pub(super) struct LogHistory {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum GapCause {
+pub(crate) enum GapCause {
     UncleanElection,
     GivenUp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Gap {
-    pub(super) cause: GapCause,
+pub(crate) struct Gap {
+    pub(crate) cause: GapCause,
     /// The first missing offset. A reader that has read lost records is beyond it.
-    pub(super) from: Offset,
+    pub(crate) from: Offset,
     /// The offset after the last missing one, if it is known.
-    pub(super) to: Option<Offset>,
+    pub(crate) to: Option<Offset>,
     /// Where a reader continues once it has been told.
-    pub(super) resume: Position,
+    pub(crate) resume: Position,
 }
 
 /// The leader has not reported yet where the last unclean election has cut the log.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct LossUnreported;
+pub(crate) struct LossUnreported;
 
 impl LogHistory {
     /// The history is empty if the image does not have the partition.
-    pub(super) fn of(image: &MetadataImage, id: TopicPartition) -> Self {
+    pub(crate) fn of(image: &MetadataImage, id: TopicPartition) -> Self {
         let Some(registration) = image.partition(&id) else {
             return Self::default();
         };
@@ -58,17 +58,17 @@ impl LogHistory {
     }
 
     /// The leader epoch since which every offset has kept its record. Clean elections do not change it.
-    pub(super) fn epoch(&self) -> LeaderEpoch {
+    pub(crate) fn epoch(&self) -> LeaderEpoch {
         self.unclean_epoch.unwrap_or(self.first_epoch)
     }
 
     /// The position of a reader that has followed the partition since its creation, and has read nothing yet.
-    pub(super) fn origin(&self) -> Position {
+    pub(crate) fn origin(&self) -> Position {
         Position::new(Offset::ZERO, self.first_epoch)
     }
 
     /// The position of a reader that starts now.
-    pub(super) fn start_at(&self, offset: Offset) -> Position {
+    pub(crate) fn start_at(&self, offset: Offset) -> Position {
         Position {
             offset,
             epoch: self.epoch(),
@@ -77,7 +77,7 @@ impl LogHistory {
     }
 
     /// Moves a position forward to `offset`.
-    pub(super) fn advance(&self, position: Position, offset: Offset) -> Position {
+    pub(crate) fn advance(&self, position: Position, offset: Offset) -> Position {
         let old_skips = self
             .skips_after(position.offset)
             .take(position.old_skips.into());
@@ -90,7 +90,7 @@ impl LogHistory {
     }
 
     /// The first gap that a reader at `position` must be told about.
-    pub(super) fn next_gap(&self, position: Position) -> Result<Option<Gap>, LossUnreported> {
+    pub(crate) fn next_gap(&self, position: Position) -> Result<Option<Gap>, LossUnreported> {
         let new_skips = self
             .skips_after(position.offset)
             .skip(position.old_skips.into());
