@@ -1,8 +1,13 @@
 //! Writes in each format, conditional writes, and writes that fail in part.
 
+use cluster_tests::hostile::resealed;
 use cluster_tests::http::{HttpRequest, NDJSON};
 use cluster_tests::{Cluster, metric};
-use quorate_record::partition_for_key;
+use quorate_proto::v1;
+use quorate_proto::v1::produce_request::Payload;
+use quorate_proto::v1::producer_client::ProducerClient;
+use quorate_record::{BatchBuilder, Compression, RecordHeader, partition_for_key};
+use quorate_types::Timestamp;
 use serde_json::{Value, json};
 
 use crate::applications::setup::{
@@ -98,6 +103,33 @@ async fn null_empty_and_binary_data_are_read_back(cluster: &Cluster) {
     write_json(topic, "", &text).send(&nodes[0]).await.ok();
     let stored = read_partition(&nodes[0], topic, 0).await;
     assert_eq!(stored[8]["value"], "text");
+}
+
+async fn a_header_name_that_is_not_text_keeps_its_bytes(cluster: &Cluster) {
+    let topic = "names";
+    create_topic(cluster, topic, 1).await;
+    let node = &cluster.processes.addresses()[0];
+
+    let header = RecordHeader {
+        key: "?".to_owned(),
+        value: None,
+    };
+    let mut builder = BatchBuilder::new(Compression::None);
+    builder.push(Timestamp::now(), None, None, &[header]);
+    // The batch ends with the header's name and the length of its value.
+    let batch = resealed(&builder.build(), |bytes| {
+        *bytes.iter_mut().nth_back(1).unwrap() = 0xff
+    });
+    let request = v1::ProduceRequest {
+        topic: topic.to_owned(),
+        payload: Some(Payload::Batch(batch)),
+        ..v1::ProduceRequest::default()
+    };
+    let producer = ProducerClient::connect(format!("http://{node}")).await;
+    producer.unwrap().produce(request).await.unwrap();
+
+    let stored = read_partition(node, topic, 0).await;
+    assert_eq!(stored[0]["headers"][0]["key_base64"], "/w==");
 }
 
 async fn records_go_to_the_partitions_of_their_keys(cluster: &Cluster) {
@@ -224,6 +256,7 @@ async fn every_node_writes_records_in_every_format() {
     let mut cluster = calm_cluster().await;
     a_raw_body_is_one_record(&cluster).await;
     null_empty_and_binary_data_are_read_back(&cluster).await;
+    a_header_name_that_is_not_text_keeps_its_bytes(&cluster).await;
     records_go_to_the_partitions_of_their_keys(&cluster).await;
     if_match_makes_a_write_conditional(&cluster).await;
     a_partial_failure_has_a_result_for_each_record(&cluster).await;
