@@ -17,6 +17,7 @@ use quorate_auth::{LoginMethod, Mode, Operation, Resource};
 use quorate_config::ConsoleMode;
 use quorate_gateway::{Logins, host_name, is_localhost};
 use quorate_net::Peer;
+use tracing::Instrument;
 
 use crate::address::PageUrl;
 use crate::console::Console;
@@ -181,7 +182,10 @@ async fn handle(console: &Console, mut request: Request, next: Next) -> Response
         let message = "too many concurrent requests; try again later\n";
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
-    let response = within_quota(console.caller(), next.run(request)).await;
+    let span = console.caller().span("console", None);
+    let response = within_quota(console.caller(), next.run(request))
+        .instrument(span)
+        .await;
     response.unwrap_or_else(|error| error_response(None, &error))
 }
 

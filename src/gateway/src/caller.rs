@@ -8,6 +8,7 @@ use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 use quorate_types::ProducerOwner;
 use tokio::time::Instant;
+use tracing::{Span, error_span, field};
 
 use crate::forward::ProducePipeline;
 use crate::gateway::Gateway;
@@ -94,6 +95,23 @@ impl Caller {
     /// The identity of the caller.
     pub fn login(&self) -> &Login {
         &self.login
+    }
+
+    /// The span in which a frontend runs the caller's requests, so that their log lines name the client. Creating it formats
+    /// its fields, so a stream or a Kafka connection has one span for all its requests. A call that belongs to one group may
+    /// record the field `group`, but only once, because the log would repeat it.
+    pub fn span(&self, protocol: &'static str, method: Option<&str>) -> Span {
+        let login = self.login();
+        error_span!(
+            parent: None,
+            "client",
+            protocol,
+            method,
+            principal = login.principal.as_str(),
+            host = %login.host,
+            client_id = &*login.client_id,
+            group = field::Empty,
+        )
     }
 
     /// The same caller, whose requests are forwarded if another node must handle them.

@@ -320,6 +320,13 @@ impl Gateway {
         error: &GroupError,
     ) -> RequestError {
         let request_error = RequestError::new(error.code(), error.to_string());
+        tracing::debug!(
+            group = group.as_str(),
+            code = error.code().name(),
+            reason = request_error.message,
+            "a request failed"
+        );
+
         match error {
             GroupError::NotCoordinator { .. } => self.name_coordinator(request_error, group),
             _ if request_error.code.is_retriable() => request_error,

@@ -177,11 +177,13 @@ impl Gateway {
         )
     }
 
-    /// Adds the partition's leader to an error, if this node knows it. `NOT_LEADER_OR_FOLLOWER` never points to this
+    /// Logs the error of a partition, and adds the leader to it, if this node knows it. `NOT_LEADER_OR_FOLLOWER` never points to this
     /// node, because it tells the client to look elsewhere.
     #[must_use]
     pub(crate) fn name_leader(&self, error: RequestError, id: &TopicPartition) -> RequestError {
         let image = self.image();
+        tracing::debug!(partition = %image.partition_name(id), code = error.code.name(), reason = error.message, "a request failed");
+
         let is_redirect = error.code == ErrorCode::NotLeaderOrFollower;
         let leader = image.partition(id).and_then(|registration| {
             let node = registration.leader?;

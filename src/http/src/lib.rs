@@ -33,6 +33,7 @@ use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
 use quorate_insight::Insight;
 use quorate_net::{Peer, SharedLimit};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::parameters::Parameters;
 use crate::problem::Problem;
@@ -213,7 +214,8 @@ impl HttpApi {
         let permit = self.admission.permit(tenant.as_ref(), kind)?;
 
         let response = self.run(route, peer, head, parameters, body, &caller);
-        let response = caller.quotas().metered(response).await;
+        let span = caller.span("http", Some(route.name()));
+        let response = caller.quotas().metered(response).instrument(span).await;
         let response = response.map_err(|problem| problem.for_caller(&caller))?;
 
         // The closure owns the permit until the body has been sent. Unlike `map_frame`, `map_err` keeps the body's length.

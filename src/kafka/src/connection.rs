@@ -19,7 +19,7 @@ use quorate_types::RequestError;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
-use tracing::{debug, warn};
+use tracing::{Instrument, debug, warn};
 
 use crate::api::security::sasl;
 use crate::api::{self, api_versions, produce};
@@ -220,6 +220,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
     admit(session, api.key, frames.remaining()).await?;
 
     let caller = session.caller.clone();
+    let span = session.span.clone();
     let handling = async {
         let encoding = api.encoding(version);
         if api.key == ApiKey::Produce {
@@ -263,6 +264,7 @@ async fn begin_request<R: AsyncRead + Unpin>(
     caller
         .quotas()
         .metered(handling)
+        .instrument(span)
         .await
         .map_err(|error| CloseReason::Request {
             api: api.key,

@@ -235,6 +235,7 @@ impl Connections {
             redirects: RedirectHistory::default(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
+            span: caller.span("kafka", None),
             caller,
             listener,
             peer: accepted.peer,

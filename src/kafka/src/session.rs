@@ -19,6 +19,7 @@ use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
 use quorate_replication::ClientConnection;
 use quorate_types::{Endpoint, ErrorCode, NodeId, PartitionId, RequestError};
+use tracing::Span;
 
 use crate::all_topics::AllTopicsCache;
 use crate::batch_order::BatchOrder;
@@ -82,6 +83,8 @@ pub(crate) struct Session {
     /// The client's identity. Its requests are never forwarded, because Kafka clients find leaders and coordinators
     /// themselves.
     pub(crate) caller: Caller,
+    /// Names `caller` in the log.
+    pub(crate) span: Span,
     /// The name of the listener that the client connected to, or [`CLIENT_PORT`].
     pub(crate) listener: Arc<str>,
     pub(crate) peer: Peer,
@@ -145,8 +148,13 @@ impl Session {
                 client_id: client_id[..end].into(),
                 ..self.caller.login().clone()
             };
-            self.caller = self.gateway().caller(login);
+            self.set_login(login);
         }
+    }
+
+    pub(crate) fn set_login(&mut self, login: Login) {
+        self.caller = self.gateway().caller(login);
+        self.span = self.caller.span("kafka", None);
     }
 
     /// Lifts the limits for unauthenticated clients, if the caller has any permission and is within its connection

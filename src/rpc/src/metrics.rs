@@ -47,7 +47,7 @@ pub fn describe() {
 /// A method of the published protocol, with its metrics on one port.
 pub(crate) struct Method {
     port: &'static str,
-    name: String,
+    pub(crate) name: String,
     /// Whether either side sends a stream: such calls are long-lived.
     pub(crate) streams: bool,
     /// Whether the client sends a stream. Otherwise it sends one message and ends its side of the call.

@@ -18,6 +18,7 @@ use quorate_net::Peer;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
+use tracing::Instrument;
 
 use self::in_flight::Outgoing;
 use crate::messages::Messages;
@@ -34,14 +35,8 @@ pub(crate) fn serve(
     let (sender, receiver) = mpsc::channel(1);
     let (error_sender, error_receiver) = oneshot::channel();
     let calls = services.subscriptions().calls.clone();
-    calls.spawn(call::run(
-        services,
-        requests,
-        caller,
-        peer,
-        sender,
-        error_sender,
-    ));
+    let call = call::run(services, requests, caller, peer, sender, error_sender);
+    calls.spawn(call.in_current_span());
 
     let error = stream::once(error_receiver)
         .filter_map(|status: Result<Status, _>| std::future::ready(status.ok().map(Err)));

@@ -20,6 +20,7 @@ use quorate_gateway::Caller;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tonic::Status;
+use tracing::Instrument;
 
 use self::call::QueuedResponse;
 use crate::messages::Messages;
@@ -35,13 +36,8 @@ pub(crate) fn serve(
     let (sender, receiver) = mpsc::channel(1);
     let (error_sender, error_receiver) = oneshot::channel();
     let calls = services.subscriptions().calls.clone();
-    calls.spawn(call::task::run(
-        services,
-        requests,
-        caller,
-        sender,
-        error_sender,
-    ));
+    let call = call::task::run(services, requests, caller, sender, error_sender);
+    calls.spawn(call.in_current_span());
 
     let error = stream::once(error_receiver)
         .filter_map(|status: Result<Status, _>| std::future::ready(status.ok().map(Err)));

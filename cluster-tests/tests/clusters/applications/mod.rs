@@ -6,4 +6,5 @@
 mod counter;
 mod grpc;
 mod http;
+mod log_lines;
 mod setup;

@@ -2,8 +2,9 @@
 
 use futures::stream::{self, Stream, StreamExt};
 use tokio::sync::{mpsc, oneshot};
+use tracing::Instrument;
 
-/// Runs `serve` on a new task. The returned stream yields the responses that it sends, followed by its error if it
+/// Runs `serve` on a new task, in the current span. The returned stream yields the responses that it sends, followed by its error if it
 /// fails. At most `unread` responses are buffered for the client.
 pub fn serve_on_task<T, E, F>(
     unread: usize,
@@ -16,7 +17,7 @@ where
 {
     let (sender, mut responses) = mpsc::channel(unread);
     let (error_sender, error_receiver) = oneshot::channel();
-    let task = serve(sender);
+    let task = serve(sender).in_current_span();
     tokio::spawn(async move {
         if let Err(error) = task.await {
             let _ = error_sender.send(error);

@@ -26,6 +26,7 @@ use quorate_types::{
 use quorate_wire::ErrorInfo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::{Instrument, Span};
 
 use self::responses::{
     BuildResult, BuiltResponses, DEFAULT_FETCH_BYTES, MIN_FETCH_BYTES, ReadResponse,
@@ -133,12 +134,13 @@ impl FetchPermits {
 #[derive(Clone)]
 pub struct StreamReaders {
     caller: Caller,
+    span: Span,
     options: ReadOptions,
     read_permits: Arc<Semaphore>,
 }
 
 impl StreamReaders {
-    /// Starts a stream, which fetches from other nodes the partitions that they lead.
+    /// Starts a stream, which fetches from other nodes the partitions that they lead. Its fetches run in the current span.
     pub fn new(caller: &Caller, mut options: ReadOptions) -> Self {
         options.max_fetch_bytes = match options.max_fetch_bytes {
             0 => DEFAULT_FETCH_BYTES,
@@ -146,6 +148,7 @@ impl StreamReaders {
         };
         Self {
             caller: caller.forwarding(),
+            span: Span::current(),
             options,
             read_permits: Arc::new(Semaphore::new(READ_PERMITS)),
         }
@@ -155,6 +158,7 @@ impl StreamReaders {
     pub fn reader(&self, topic: &Topic, partition: PartitionId, start: Start) -> PartitionReader {
         PartitionReader {
             caller: self.caller.clone(),
+            span: self.span.clone(),
             options: self.options,
             topic: topic.name.clone(),
             topic_id: topic.id,
@@ -178,6 +182,7 @@ impl StreamReaders {
 /// Reads one partition in a sequence of fetches.
 pub struct PartitionReader {
     caller: Caller,
+    span: Span,
     options: ReadOptions,
     topic: TopicName,
     topic_id: TopicId,
@@ -379,7 +384,8 @@ impl PartitionReader {
         // connection to another node, where they would block other requests. They are also decoded right away, because
         // the responses may need less memory.
         let fetch = Box::pin(self.fetch_and_build(position, limits, has_permit));
-        let fetch = tokio::spawn(self.caller.quotas().metered(fetch));
+        let fetch = self.caller.quotas().metered(fetch);
+        let fetch = tokio::spawn(fetch.instrument(self.span.clone()));
         let result = AbortOnDropHandle::new(fetch).await;
         let outcome = result.map_err(|error| {
             if error.is_panic() {

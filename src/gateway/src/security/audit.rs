@@ -109,6 +109,7 @@ trait Event: Ord + Clone {
     /// Whether the entry has a line to log.
     fn is_due(entry: &AuditEntry, now: Timestamp) -> bool;
 
+    /// The line must not be in a span, because it names its client itself.
     fn log(&self, entry: &AuditEntry);
 }
 
@@ -130,7 +131,7 @@ impl Event for Visit {
         let login = &entry.login;
         let principal = login.principal.as_str();
         let client_id = &*login.client_id;
-        info!(target: "quorate::audit", principal, host = %login.host, method = %login.method, client_id, "logged in");
+        info!(target: "quorate::audit", parent: None, principal, host = %login.host, method = %login.method, client_id, "logged in");
     }
 }
 
@@ -150,9 +151,9 @@ impl Event for Refusal {
         let why = self.0.as_str();
         let count = entry.unlogged();
         if entry.trial.is_some() {
-            info!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "would be refused");
+            info!(target: "quorate::audit", parent: None, principal, host = %login.host, client_id, why, count, "would be refused");
         } else {
-            warn!(target: "quorate::audit", principal, host = %login.host, client_id, why, count, "refused");
+            warn!(target: "quorate::audit", parent: None, principal, host = %login.host, client_id, why, count, "refused");
         }
     }
 }

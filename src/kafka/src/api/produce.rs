@@ -16,6 +16,7 @@ use quorate_types::{
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Semaphore;
+use tracing::Instrument;
 
 use crate::api::map_concurrently;
 use crate::batch_order::{BatchOrder, TrackedBatch};
@@ -182,6 +183,7 @@ pub(crate) async fn begin(
             false => Reply::Response(response.encode(results)),
         }
     }
+    .instrument(session.span.clone())
     .boxed()
 }
 

@@ -17,6 +17,7 @@ use quorate_types::{Acks, ErrorCode, Sequence, TopicPartition, TransactionKey};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::convert::milliseconds;
 use crate::convert::status::invalid_request;
@@ -105,7 +106,8 @@ impl GrpcServices {
 
         let services = self.clone();
         let _cancel_on_drop = call.cancel.clone().drop_guard();
-        let task = tokio::spawn(async move { services.transact(&call, &producer).await });
+        let transaction = async move { services.transact(&call, &producer).await };
+        let task = tokio::spawn(transaction.in_current_span());
         task.await.map_err(|_| {
             timed_out(
                 "the node is shutting down, and the transaction may or may not have been committed",

@@ -24,7 +24,7 @@ use quorate_wire::ErrorInfo;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
-use tracing::warn;
+use tracing::{Span, warn};
 
 use super::in_flight::{InFlightRecords, MAX_IDS, Outbox, Outgoing};
 use super::membership::Membership;
@@ -115,6 +115,8 @@ pub(super) async fn run(
             return;
         }
     };
+
+    Span::current().record("group", call.group.as_str());
 
     let result = tokio::select! {
         result = caller.quotas().metered(call.serve(&services, &mut requests, &responses)) => result,

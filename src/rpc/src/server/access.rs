@@ -12,6 +12,7 @@ use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use tonic::Status;
+use tracing::Instrument;
 
 use crate::convert::status::into_status;
 use crate::metrics::Method;
@@ -166,13 +167,14 @@ async fn serve(
     let login =
         (method.streams && !peer.is_internal).then(|| caller.on_connection(peer).watch_login());
 
+    let span = caller.span("grpc", Some(&method.name));
     apply_rule(&caller, rule).await.map_err(into_status)?;
 
     head.extensions.insert(caller.clone());
     let response = caller
         .quotas()
-        .metered(next.run(Request::from_parts(head, body)))
-        .await;
+        .metered(next.run(Request::from_parts(head, body)));
+    let response = response.instrument(span).await;
     Ok(response.map(|body| Body::new(AdmittedBody::new(body, permit, login))))
 }
 

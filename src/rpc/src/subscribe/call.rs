@@ -83,6 +83,7 @@ impl Call {
             return Err(invalid_request("the first message must be `join`"));
         };
         let (options, credit) = SubscribeOptions::parse(join, client)?;
+        tracing::Span::current().record("group", options.group.as_str());
         let caller = client.forwarding();
 
         Ok(Self {

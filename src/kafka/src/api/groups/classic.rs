@@ -85,12 +85,16 @@ fn join_code(error: &RequestError) -> i16 {
 
 /// Logs the error if it says that a group has reached `group-max-bytes`. The client cannot be told, because the
 /// response has no field for an error message.
-fn log_if_too_large(session: &Session, error: &RequestError) {
+fn log_if_too_large(session: &Session, group: &str, error: &RequestError) {
     let client = session.peer.address.ip();
     if error.code == ErrorCode::MessageTooLarge
         && session.shared.log_limit.allows(client, "group too large")
     {
-        warn!(%client, reason = error.message, "a member was not allowed to join its group");
+        warn!(
+            group,
+            reason = error.message,
+            "a member was not allowed to join its group"
+        );
     }
 }
 
@@ -203,7 +207,7 @@ pub(crate) async fn join(
         Ok(ClassicAnswer::Joined(joined)) => joined_response(version, joined),
         Ok(_) => JoinGroupResponse::default(),
         Err(error) => {
-            log_if_too_large(session, &error);
+            log_if_too_large(session, request.group, &error);
             // A new member must join again with the ID that it is assigned here.
             let member = if error.code == ErrorCode::MemberIdRequired {
                 new_id.map(|id| id.to_string())
@@ -344,7 +348,7 @@ pub(crate) async fn sync(
         }
         Ok(_) => SyncGroupResponse::default(),
         Err(error) => {
-            log_if_too_large(session, &error);
+            log_if_too_large(session, group, &error);
             SyncGroupResponse::default().with_error_code(code(&error))
         }
     };

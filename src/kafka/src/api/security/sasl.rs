@@ -150,7 +150,7 @@ async fn log_in(session: &mut Session, login: Login) -> Result<(), RequestError>
         .expires_at
         .is_some_and(|end| end <= session.gateway().time());
     let client_id = previous.client_id.clone();
-    session.caller = session.gateway().caller(Login { client_id, ..login });
+    session.set_login(Login { client_id, ..login });
 
     // As in Kafka, a token that expired within the allowed clock skew does not cause a fatal error. The next request
     // closes the connection, and the client reconnects with a newer token.
