@@ -19,7 +19,7 @@ use quorate_proto::v1::work_request::{Join, Message as ClientMessage};
 use quorate_proto::v1::work_response::{self, Message as NodeMessage};
 use quorate_queue::SessionEnd;
 use quorate_record::Batch;
-use quorate_types::{ErrorCode, Offset};
+use quorate_types::ErrorCode;
 use quorate_wire::ErrorInfo;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
