@@ -36,7 +36,7 @@ use quorate_types::{NodeId, TopicPartition};
 use crate::beats::{Beats, DueBeats};
 use crate::copying::NodeCounters;
 use crate::events::{
-    Action, ConfirmedImage, Context, Event, ProduceError, Produced, RequestId, StreamId, Timing,
+    Action, ConfirmedImage, Context, Event, Peer, ProduceError, Produced, RequestId, Timing,
 };
 use crate::host::deadlines::Deadlines;
 use crate::host::deferred_events::{DeferredEvents, brings_records, is_view};
@@ -75,8 +75,6 @@ pub struct ReplicaHost<D: Dir, P> {
     /// When the loop last resumed after a pause (R6).
     resumed_at: Option<Duration>,
 
-    /// The open streams of followers.
-    follower_streams: BTreeSet<StreamId>,
     beats: Beats,
     /// Responses to the leaders' beats. They are held back until the replicas have sent their pending acknowledgments.
     beat_answers: Vec<(NodeId, BeatAnswer)>,
@@ -133,7 +131,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
             last_tick: now,
             awake_at: now,
             resumed_at: None,
-            follower_streams: BTreeSet::new(),
             beats: Beats::new(timing.heartbeat_interval),
             beat_answers: Vec::new(),
             unsettled: BTreeSet::new(),
@@ -173,7 +170,7 @@ impl<D: Dir, P> ReplicaHost<D, P> {
             Input::Registered(epoch) => self.on_registered(shell, epoch),
             Input::Event(partition, event) => self.on_event(shell, partition, event),
             Input::DiskJobDone(done) => self.on_disk_job_done(shell, done),
-            Input::FollowerStreamOpened(stream) => self.on_follower_stream_opened(stream),
+            Input::FollowerStreamOpened(stream) => self.beats.on_opened(Peer::Follower(stream)),
             Input::FollowerStreamWritable(stream) => self.on_stream_writable(shell, stream),
             Input::FollowerStreamClosed(stream) => self.on_follower_stream_closed(shell, stream),
             Input::FromFollower {

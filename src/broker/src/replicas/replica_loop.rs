@@ -164,11 +164,16 @@ impl ReplicaLoop {
                 stream,
                 from,
                 message,
-            } => self.handle(Input::FromFollower {
-                stream,
-                from,
-                message,
-            }),
+            } => {
+                // The notice that a stream has closed can overtake its last messages, which must then be ignored.
+                if self.shell.followers.contains_key(&stream) {
+                    self.handle(Input::FromFollower {
+                        stream,
+                        from,
+                        message,
+                    });
+                }
+            }
             Mail::FollowerStreamWritable { stream } => {
                 self.handle(Input::FollowerStreamWritable(stream));
             }

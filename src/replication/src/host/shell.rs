@@ -36,7 +36,7 @@ pub enum Input<D: Dir> {
     FollowerStreamOpened(StreamId),
     /// The queue to a follower was full, and has space again.
     FollowerStreamWritable(StreamId),
-    /// This may overtake the last messages of the stream.
+    /// The stream of a follower has ended. None of its messages may follow.
     FollowerStreamClosed(StreamId),
     FromFollower {
         stream: StreamId,

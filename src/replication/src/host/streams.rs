@@ -11,11 +11,6 @@ use crate::host::shell::{Output, Shell};
 use crate::messages::{FollowerMessage, LeaderMessage, SubscriptionError, ToFollower, ToLeader};
 
 impl<D: Dir, P> ReplicaHost<D, P> {
-    pub(super) fn on_follower_stream_opened(&mut self, stream: StreamId) {
-        self.follower_streams.insert(stream);
-        self.beats.on_opened(Peer::Follower(stream));
-    }
-
     pub(super) fn on_follower_stream_closed(
         &mut self,
         shell: &mut impl Shell<D, P>,
@@ -23,7 +18,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
     ) {
         // The stream's beats are kept until the idle replicas have been notified too.
         self.on_stream_change(shell, StreamChange::FollowerClosed(stream));
-        self.follower_streams.remove(&stream);
         if is_injected(Bug::ForgetBeatsEarly) {
             self.beats.on_closed(Peer::Follower(stream));
         }
@@ -36,11 +30,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         from: NodeId,
         message: ToLeader,
     ) {
-        // The notice that a stream has closed can overtake its last messages, which must then be ignored.
-        if !self.follower_streams.contains(&stream) {
-            return;
-        }
-
         match message {
             ToLeader::Replica(FollowerMessage::Subscribe(subscribe))
                 if !self.slots.contains_key(&subscribe.partition)
