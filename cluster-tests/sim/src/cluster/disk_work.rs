@@ -249,3 +249,52 @@ impl World {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_log::FileWork;
+    use quorate_metadata::Command;
+
+    use super::*;
+    use crate::cluster::quorum::Delivery;
+    use crate::environment::clock::ms;
+    use crate::events::SimEvent;
+    use crate::trace::TraceMode;
+
+    /// Runs a cluster without faults until a save is due, and returns that save instead of running it.
+    fn next_save(world: &mut World) -> FileWork<NodeDisk> {
+        loop {
+            let (at, event) = world.events.pop(ms(60_000)).expect("a log saves its index");
+            world.now = at;
+            match event {
+                SimEvent::ReplicaLoop {
+                    event: LoopEvent::RunFileWork(work @ FileWork::Save(_)),
+                    ..
+                } => return work,
+                event => world.handle(event),
+            }
+        }
+    }
+
+    /// The save could otherwise write into the directory of a new replica of the same partition.
+    #[test]
+    fn the_deletion_of_a_log_cancels_its_pending_saves() {
+        let mut world = World::new(0, TraceMode::HashOnly);
+        world.start_cluster();
+        let save = next_save(&mut world);
+
+        let ids = Vec::from_iter(world.partitions.keys().copied());
+        for TopicPartition { topic_id, .. } in &ids {
+            let topic_id = *topic_id;
+            world.propose_as_operator(Command::DeleteTopic { topic_id }, Delivery::Prompt);
+        }
+        world.run_until(world.now + ms(500));
+        for node in world.node_ids() {
+            let hosted = world.process(node).unwrap().directory_state.hosted();
+            assert!(ids.iter().all(|id| !hosted.contains(id)));
+        }
+
+        // The directory is gone, so any attempt to write fails.
+        save.run().unwrap();
+    }
+}
