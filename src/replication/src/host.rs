@@ -23,6 +23,8 @@ pub(crate) mod recovery;
 pub(crate) mod shell;
 mod slot;
 mod streams;
+#[cfg(test)]
+mod tests;
 pub(crate) mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
