@@ -105,7 +105,10 @@ impl World {
             let state = self.node(node);
             let needs_restart = (state.has_failed_sync
                 && self.needs_restart_after_failed_sync(node))
-                || (state.has_flipped_bit && self.has_damaged_replica(node));
+                || (state.has_flipped_bit && self.has_damaged_replica(node))
+                || self
+                    .process(node)
+                    .is_some_and(|process| process.has_unreadable_log);
             if needs_restart && !is_restart_useless {
                 self.kill(node);
                 self.schedule(ms(1), SimEvent::Start { node });

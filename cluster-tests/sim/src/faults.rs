@@ -81,6 +81,7 @@ impl World {
                 let process = self.process(*other);
                 process.is_some_and(|process| process.epoch.is_some())
                     && !self.node(*other).has_flipped_bit
+                    && self.node(*other).unreadable_log.is_none()
                     && !self.damage_marks.contains(&(*other, *id))
             };
             others.any(is_intact)
@@ -145,6 +146,7 @@ impl World {
                 }
             }
             Fault::FlipBit => self.flip_bit(node),
+            Fault::FailReads => self.restart_with_unreadable_log(node),
             Fault::WipeDisk => self.replace_disk(node),
             Fault::RestoreBackup => self.back_up_or_restore(node),
             Fault::JumpWallClock if self.wrong_clock.is_some() => self.disturb_wrong_clock(),

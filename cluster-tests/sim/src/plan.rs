@@ -115,6 +115,7 @@ pub(super) enum Fault {
     FillDisk,
     CongestStream,
     FlipBit,
+    FailReads,
     WipeDisk,
     RestoreBackup,
     JumpWallClock,
@@ -123,7 +124,7 @@ pub(super) enum Fault {
     Silence,
 }
 
-const FAULTS: [Fault; 25] = [
+const FAULTS: [Fault; 26] = [
     Fault::Kill,
     Fault::KillDuringWrite,
     Fault::KillAll,
@@ -145,6 +146,7 @@ const FAULTS: [Fault; 25] = [
     Fault::FillDisk,
     Fault::CongestStream,
     Fault::FlipBit,
+    Fault::FailReads,
     Fault::WipeDisk,
     Fault::RestoreBackup,
     Fault::JumpWallClock,

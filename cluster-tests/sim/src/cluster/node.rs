@@ -38,6 +38,8 @@ pub(crate) struct Node {
     pub(crate) may_have_damage_mark: bool,
     /// A bit has flipped, and no start has read the disk since.
     pub(crate) has_flipped_bit: bool,
+    /// The directory of a log that the next start cannot read.
+    pub(crate) unreadable_log: Option<String>,
     /// No sync completes before this time.
     pub(crate) stalled_until: Duration,
     pub(crate) clock: NodeClock,
@@ -70,6 +72,7 @@ impl Node {
             has_failed_sync: false,
             may_have_damage_mark: false,
             has_flipped_bit: false,
+            unreadable_log: None,
             stalled_until: Duration::ZERO,
             clock,
             is_lost: false,
@@ -112,6 +115,8 @@ pub(crate) struct Process {
     /// Whether a checkpoint of the journal is scheduled or running.
     pub(crate) is_checkpointing: bool,
     pub(crate) has_journal_failed: bool,
+    /// Whether a log could not be read at startup. Its replica stays offline until the next start.
+    pub(crate) has_unreadable_log: bool,
     pub(crate) directory_state: DirectoryState<NodeDisk>,
     pub(crate) replica_loop: ReplicaLoop,
     pub(crate) replicas: BTreeMap<TopicPartition, PublishedReplica>,

@@ -14,7 +14,7 @@ use crate::cluster::loop_state::{Host, ReplicaLoop};
 use crate::cluster::node::Process;
 use crate::cluster::pulses::new_pulses;
 use crate::cluster::shell::SimShell;
-use crate::environment::disk::NodeDisk;
+use crate::environment::disk::{EIO, NodeDisk};
 use crate::trace::note;
 use crate::world::World;
 
@@ -41,6 +41,11 @@ impl World {
             Ok(recovery) => recovery,
             Err(error) => {
                 note!(self, None, "node {node} does not start: {error}");
+                if matches!(&error, LogError::Io { source, .. } if source.raw_os_error() == Some(EIO))
+                {
+                    let why = format!("R9 one unreadable log keeps node {node} from starting");
+                    self.report_violation(None, why);
+                }
                 return false;
             }
         };
@@ -48,6 +53,7 @@ impl World {
             self.record_damage(node, replica.partition, &replica.description);
         }
         process.damaged = recovery.damaged;
+        process.has_unreadable_log = self.node_mut(node).unreadable_log.take().is_some();
         self.node_mut(node).has_flipped_bit = false;
         self.node_mut(node).process = Some(process);
 
@@ -96,6 +102,7 @@ impl World {
             disk,
             is_checkpointing: false,
             has_journal_failed: false,
+            has_unreadable_log: false,
             directory_state,
             replica_loop: ReplicaLoop::default(),
             replicas: BTreeMap::new(),
@@ -143,7 +150,13 @@ impl World {
             }
         }
 
-        Recovery::run(directory, partitions, options, || {})
+        let state = self.node(node);
+        if let Some(path) = &state.unreadable_log {
+            state.disk.fail_reads_in(path);
+        }
+        let recovery = Recovery::run(directory, partitions, options, || {});
+        state.disk.allow_reads();
+        recovery
     }
 
     /// Records that opening a log has found damage, which is a violation unless a fault can have caused it.
@@ -160,7 +173,8 @@ impl World {
 
         // Each start finds the damage again until the quorum has heard of it.
         let state = self.node(node);
-        let is_expected = state.has_flipped_bit || state.may_have_damage_mark;
+        let is_expected =
+            state.has_flipped_bit || state.may_have_damage_mark || state.unreadable_log.is_some();
         if self.damage_marks.insert((node, id)) && !is_expected {
             let why = format!("recovery of node {node} claims damage: {why}");
             self.report_violation(Some(id), why);

@@ -21,6 +21,9 @@ const PAGE: usize = 64;
 /// The size of the blocks of a simulated journal.
 pub(crate) const JOURNAL_BLOCK: usize = PAGE;
 
+/// The error number of a sector that the medium cannot read.
+pub(crate) const EIO: i32 = 5;
+
 /// A disk as a running process uses it.
 pub(crate) type NodeDisk = JournalDir<SimDisk>;
 
@@ -106,6 +109,8 @@ struct DiskState {
     /// See [`SimDisk::take_syncs`].
     syncs: u32,
     flipped_bit: Option<FlippedBit>,
+    /// See [`SimDisk::fail_reads_in`].
+    unreadable: BTreeSet<InodeNumber>,
 }
 
 /// A bit that has flipped while the process runs.
@@ -272,6 +277,18 @@ impl SimDisk {
     /// Lets the next `count` syncs fail. Like the kernel, a failed sync drops the dirty pages.
     pub fn fail_syncs(&self, count: u32) {
         self.state().failing_syncs = count;
+    }
+
+    /// Lets all reads of a folder's files fail with `EIO`, until [`Self::allow_reads`].
+    pub(crate) fn fail_reads_in(&self, folder: &str) {
+        let mut state = self.state();
+        let files = state.cached.files.iter();
+        let files = files.filter(|(path, _)| is_within(path, folder));
+        state.unreadable = files.map(|(_, inode)| *inode).collect();
+    }
+
+    pub(crate) fn allow_reads(&self) {
+        self.state().unreadable.clear();
     }
 
     /// Kills the process that uses the disk at the change after the next `changes`.
@@ -670,6 +687,10 @@ impl DirFile for SimFile {
 
     fn read_at(&self, buf: &mut [u8], at: u64) -> io::Result<usize> {
         let state = self.disk.state();
+        if state.unreadable.contains(&self.inode) {
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
+
         let cached = &state.contents[self.inode].cached;
         let from = cached.len().min(at as usize);
         let len = buf.len().min(cached.len() - from);

@@ -118,6 +118,22 @@ impl World {
         }
     }
 
+    /// Restarts a node that then cannot read one of its logs, if other replicas have the data. The start after that can
+    /// read it again.
+    pub(crate) fn restart_with_unreadable_log(&mut self, node: NodeId) {
+        let ids = self.hosted_partitions(node);
+        let id = ids.choose(&mut self.rng);
+        if let Some(replica) = id.and_then(|id| self.published(node, *id))
+            && self.has_redundant_replicas(node)
+        {
+            let path = replica.path.clone();
+            note!(self, None, "node {node} cannot read {path}");
+            self.kill(node);
+            self.node_mut(node).unreadable_log = Some(path);
+            self.start_later(node);
+        }
+    }
+
     /// Restarts a node with an empty disk, if other replicas have its data.
     pub(crate) fn replace_disk(&mut self, node: NodeId) {
         if self.may_be_replaced(node) {
