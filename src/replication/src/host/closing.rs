@@ -7,6 +7,7 @@ use tracing::error;
 
 use crate::events::Event;
 use crate::host::ReplicaHost;
+use crate::host::deferred_events::DeferredEvents;
 use crate::host::shell::{Input, Output, Shell};
 
 impl<D: Dir, P> ReplicaHost<D, P> {
@@ -16,6 +17,8 @@ impl<D: Dir, P> ReplicaHost<D, P> {
     /// results of all flushes, and call [`Self::close`]. It must fail the produce requests that got no response.
     pub fn begin_stop(&mut self) {
         self.is_stopping = true;
+        // In the last turn, a deferred view could lend a replica to a thread for which nobody waits (R9).
+        self.deferred = DeferredEvents::new(self.options.deferral);
     }
 
     pub(super) fn handle_while_stopping(&mut self, shell: &mut impl Shell<D, P>, input: Input<D>) {
