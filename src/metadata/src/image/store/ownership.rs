@@ -121,7 +121,7 @@ impl StoredClaim {
     pub fn decode(generation: u64, bytes: &[u8]) -> Self {
         Self {
             generation,
-            ..serde_json::from_slice(bytes).unwrap_or_default()
+            ..crate::codec::decode(bytes).unwrap_or_default()
         }
     }
 
