@@ -173,8 +173,7 @@ impl World {
 
         // Each start finds the damage again until the quorum has heard of it.
         let state = self.node(node);
-        let is_expected =
-            state.has_flipped_bit || state.may_have_damage_mark || state.unreadable_log.is_some();
+        let is_expected = state.has_flipped_bit || state.may_have_damage_mark;
         if self.damage_marks.insert((node, id)) && !is_expected {
             let why = format!("recovery of node {node} claims damage: {why}");
             self.report_violation(Some(id), why);

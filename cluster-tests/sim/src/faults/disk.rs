@@ -129,7 +129,11 @@ impl World {
             let path = replica.path.clone();
             note!(self, None, "node {node} cannot read {path}");
             self.kill(node);
-            self.node_mut(node).unreadable_log = Some(path);
+
+            let state = self.node_mut(node);
+            state.unreadable_log = Some(path);
+            // The start that can read the log no longer knows of an earlier power loss, and takes a torn write for damage.
+            state.may_have_damage_mark = true;
             self.start_later(node);
         }
     }
