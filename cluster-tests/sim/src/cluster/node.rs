@@ -34,7 +34,7 @@ pub(crate) struct Node {
     pub(crate) is_powered_off: bool,
     /// A sync failed since the process started.
     pub(crate) has_failed_sync: bool,
-    /// A sync failed, and a log may have been marked as damaged because of it.
+    /// A start may find a log damaged, because a sync has failed or an earlier start could not read it.
     pub(crate) may_have_damage_mark: bool,
     /// A bit has flipped, and no start has read the disk since.
     pub(crate) has_flipped_bit: bool,
