@@ -124,8 +124,11 @@ impl Hosting {
     /// retried, because each attempt would read the whole log again.
     pub fn add_unreadable(&mut self, id: TopicPartition, now: Duration, reason: String) {
         self.lost.insert(id);
-        let can_retry = false;
-        self.offline.on_failure(id, now, can_retry, reason);
+        let failure = OpenFailure {
+            can_retry: false,
+            reason,
+        };
+        self.offline.on_failure(id, now, failure);
         self.offline.set_reported(&id);
     }
 
@@ -225,10 +228,10 @@ impl Hosting {
                     self.lost.remove(&id);
                     self.replicas.insert(id, LogPhase::Open);
                 }
-                Err(OpenFailure { can_retry, reason }) => {
+                Err(failure) => {
                     self.replicas.remove(&id);
                     self.lost.insert(id);
-                    self.offline.on_failure(id, now, can_retry, reason);
+                    self.offline.on_failure(id, now, failure);
                     self.report_offline(id, out);
                 }
             }

@@ -62,6 +62,12 @@ impl Streams for UnlimitedStreams {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum Racks {
+    None,
+    OnePerNode,
+}
+
 pub(crate) struct Node {
     pub(crate) replica: Option<Replica<OsDir>>,
     epoch: BrokerEpoch,
@@ -107,7 +113,7 @@ pub(crate) struct Cluster {
     pub(crate) cut_off: BTreeSet<NodeId>,
     /// No proposal reaches the quorum, and its outcome stays unknown.
     pub(crate) lose_proposals: bool,
-    has_racks: bool,
+    racks: Racks,
     timing: Timing,
 }
 
@@ -156,17 +162,15 @@ impl Cluster {
     }
 
     pub(crate) fn with(timing: Timing) -> Self {
-        let has_racks = false;
-        Self::create(timing, has_racks)
+        Self::create(timing, Racks::None)
     }
 
     /// Each node has its own rack.
     pub(crate) fn in_racks() -> Self {
-        let has_racks = true;
-        Self::create(Timing::default(), has_racks)
+        Self::create(Timing::default(), Racks::OnePerNode)
     }
 
-    fn create(timing: Timing, has_racks: bool) -> Self {
+    fn create(timing: Timing, racks: Racks) -> Self {
         let root = TempDir::new().unwrap();
         let mut cluster = Self {
             dirs: BTreeMap::new(),
@@ -188,7 +192,7 @@ impl Cluster {
             kept_reads: None,
             cut_off: BTreeSet::new(),
             lose_proposals: false,
-            has_racks,
+            racks,
             timing,
             root,
         };
@@ -271,7 +275,7 @@ impl Cluster {
             random: life,
         };
         let registered = self.apply(Command::RegisterBroker(RegisterBroker {
-            rack: self.has_racks.then(|| format!("rack-{id}")),
+            rack: (self.racks == Racks::OnePerNode).then(|| format!("rack-{id}")),
             ..RegisterBroker::new(node(id), directory, incarnation, endpoint)
         }));
         let Outcome::Registered { epoch } = registered else {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_types::{LeaderEpoch, TopicPartition};
 
 use crate::events::{ProposalId, ProposalResult};
+use crate::hosting::OpenFailure;
 
 /// The maximum delay between two attempts, as a multiple of the initial delay.
 const MAX_BACKOFF_FACTOR: u32 = 30;
@@ -55,13 +56,8 @@ impl OfflineReplicas {
     }
 
     /// Records a failed attempt to create or open a replica's log, and schedules the next one.
-    pub(crate) fn on_failure(
-        &mut self,
-        id: TopicPartition,
-        now: Duration,
-        can_retry: bool,
-        reason: String,
-    ) {
+    pub(crate) fn on_failure(&mut self, id: TopicPartition, now: Duration, failure: OpenFailure) {
+        let OpenFailure { can_retry, reason } = failure;
         let replica = self.replicas.entry(id).or_insert(OfflineReplica {
             retry_at: now,
             backoff: self.backoff,
@@ -197,13 +193,27 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
+    fn temporary() -> OpenFailure {
+        OpenFailure {
+            can_retry: true,
+            reason: "why".into(),
+        }
+    }
+
+    fn permanent() -> OpenFailure {
+        OpenFailure {
+            can_retry: false,
+            ..temporary()
+        }
+    }
+
     #[test]
     fn retries_back_off_and_end_if_only_a_restart_helps() {
         let mut offline = OfflineReplicas::new(seconds(1));
         assert!(!offline.must_wait(&ID, seconds(0)));
         let mut now = seconds(0);
         for wait in [1, 2, 4, 8, 16, 30, 30] {
-            offline.on_failure(ID, now, true, "why".into());
+            offline.on_failure(ID, now, temporary());
             assert!(
                 offline
                     .due(now + seconds(wait) - Duration::from_nanos(1))
@@ -213,7 +223,7 @@ mod tests {
             assert_eq!(offline.due(now), [ID]);
             assert!(!offline.must_wait(&ID, now));
         }
-        offline.on_failure(ID, now, false, "why".into());
+        offline.on_failure(ID, now, permanent());
         assert!(offline.must_wait(&ID, seconds(9_999)));
         assert_eq!(offline.due(seconds(9_999)), [ID], "the report is due");
         offline.set_reported(&ID);
@@ -225,7 +235,7 @@ mod tests {
     #[test]
     fn the_report_is_repeated_until_its_outcome_is_known() {
         let mut offline = OfflineReplicas::new(seconds(1));
-        offline.on_failure(ID, seconds(0), true, "why".into());
+        offline.on_failure(ID, seconds(0), temporary());
         assert!(offline.is_report_due(&ID));
         assert_eq!(offline.reason(&ID), "why");
         let first = offline.begin_report(&ID);
@@ -236,17 +246,17 @@ mod tests {
         offline.on_proposal_result(&ID, first, &ProposalResult::Unknown);
         assert!(!offline.is_report_due(&ID));
         offline.on_proposal_result(&ID, second, &ProposalResult::Applied);
-        offline.on_failure(ID, seconds(1), true, "why".into());
+        offline.on_failure(ID, seconds(1), temporary());
         assert!(!offline.is_report_due(&ID));
     }
 
     #[test]
     fn a_leader_that_needs_a_restart_is_reported_once_per_epoch() {
         let mut offline = OfflineReplicas::new(seconds(1));
-        offline.on_failure(ID, seconds(0), true, String::new());
+        offline.on_failure(ID, seconds(0), temporary());
         let epoch = LeaderEpoch::new(3);
         assert!(!offline.on_elected(&ID, epoch), "a retry may help");
-        offline.on_failure(ID, seconds(0), false, String::new());
+        offline.on_failure(ID, seconds(0), permanent());
         offline.set_reported(&ID);
         assert!(!offline.is_report_due(&ID));
         assert!(offline.on_elected(&ID, epoch));
