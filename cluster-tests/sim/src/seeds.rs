@@ -320,9 +320,13 @@ pub fn seeds_with_idle_partitions() -> impl Iterator<Item = u64> {
     seeds_with(|plan| plan.has_idle_partitions)
 }
 
-/// The seeds whose runs have idle partitions, and streams that break again and again.
+/// The seeds whose runs defer ticks, and have streams that break again and again among few other faults.
 pub fn seeds_with_flapping_streams() -> impl Iterator<Item = u64> {
-    seeds_with(|plan| plan.has_idle_partitions && plan.faults.contains(&Fault::FlapStreams))
+    seeds_with(|plan| {
+        plan.host.deferral.ticks_per_turn <= 2
+            && plan.faults.len() <= 4
+            && plan.faults.contains(&Fault::FlapStreams)
+    })
 }
 
 /// The seeds whose runs have moves.

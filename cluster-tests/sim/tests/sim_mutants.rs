@@ -165,7 +165,7 @@ mutants! {
     seeds_with_idle_partitions().take(1_000) => {
         beats_that_are_forgotten_before_idle_replicas_learn_of_a_close: ForgetBeatsEarly,
     }
-    seeds_with_flapping_streams().take(1_000) => {
+    seeds_with_flapping_streams() => {
         a_flapping_stream_that_keeps_idle_replicas_from_their_ticks: ExtendTickDelay,
     }
     seeds_with_duplicates() => {

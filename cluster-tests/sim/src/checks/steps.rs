@@ -13,6 +13,7 @@ use crate::world::World;
 /// The state of a replica before a disk job lets it handle an event.
 pub(crate) struct BeforeDiskStep {
     status: Status,
+    generation: u64,
     /// Whether the log has records, and the event may make it start over.
     may_start_over: bool,
     /// The response to a lookup by time, if there is one.
@@ -98,6 +99,7 @@ impl World {
         );
         BeforeDiskStep {
             status: replica.status(),
+            generation: replica.log().generation(),
             may_start_over: is_out_of_range && has_records(replica),
             lookup: self.look_up_latest_time(node, id),
         }
@@ -111,8 +113,9 @@ impl World {
         replica: &Replica<NodeDisk>,
         before: &BeforeDiskStep,
     ) {
-        // Readers still see the same state as before the step, so they must get the same response or an error.
-        if let Some(expected) = before.lookup
+        // A reader that has the same state as before a truncation must get the same response or an error.
+        if replica.log().generation() != before.generation
+            && let Some(expected) = before.lookup
             && let Some(record) = self.look_up_latest_time(node, id)
             && record != expected
         {
@@ -140,14 +143,13 @@ impl World {
         }
     }
 
-    /// Looks up the record with the highest timestamp in a node's local log. Returns `None` if the client gets an error.
+    /// Looks up the record with the highest timestamp in a node's local log, for a reader that has last seen the node as the
+    /// leader. Returns `None` if the client gets an error.
     fn look_up_latest_time(&self, node: NodeId, id: TopicPartition) -> Option<Option<TimedOffset>> {
         let replica = self.published(node, id)?;
-        replica.view.check_leading(None).ok()?;
-
         let position = OffsetPosition::MaxTimestamp;
         let lookup = TimeLookup::new(
-            replica.view,
+            replica.leader_view?,
             &replica.reader,
             position,
             Isolation::Uncommitted,

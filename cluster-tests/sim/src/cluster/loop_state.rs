@@ -51,6 +51,8 @@ pub(crate) enum DiskJobState {
 /// A replica as readers see it. The view changes only at the end of a turn, and not while a disk job has the replica.
 pub(crate) struct PublishedReplica {
     pub(crate) view: ReadView,
+    /// The last view as a leader, which a reader whose thread has stalled may still hold.
+    pub(crate) leader_view: Option<ReadView>,
     pub(crate) history: ReadHistory,
     pub(crate) reader: LogReader<NodeDisk>,
     /// No other replica of this run has it, not even an earlier one of the same process and partition.

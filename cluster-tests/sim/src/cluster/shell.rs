@@ -83,6 +83,9 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
                 if let Some(replica) = world.published_mut(node, *id)
                     && std::mem::replace(&mut replica.view, view) != view
                 {
+                    if view.check_leading(None).is_ok() {
+                        replica.leader_view = Some(view);
+                    }
                     world.on_published(node, *id);
                 }
             }
@@ -108,6 +111,7 @@ impl Shell<NodeDisk, TopicPartition> for SimShell<'_> {
 
         let replica = PublishedReplica {
             view: ReadView::default(),
+            leader_view: None,
             history: ReadHistory::default(),
             reader: log.reader(),
             number: log.instance(),
