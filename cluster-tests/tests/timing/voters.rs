@@ -44,7 +44,7 @@ async fn a_cluster_outgrows_its_first_node_under_load() {
         let voting: Vec<u32> = quorum.voters.iter().map(|voter| voter.node_id).collect();
         assert_eq!(voting, ids);
         assert_eq!(quorum.observers.len(), 5 - ids.len());
-        let warning = quorum.lists_differ.unwrap_or_default();
+        let warning = quorum.controller_list_warning.unwrap_or_default();
         assert!(warning.contains("node 1 lists only itself"), "{warning}");
     }
     assert_eq!(cluster.controller().await, NodeId::new(5));
