@@ -101,7 +101,7 @@ struct Unconfirmed {
 
 /// What the rest of a segment looks like after the last valid batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Tail {
+enum SegmentRest {
     /// A single, incompletely written batch.
     Incomplete,
     /// Anything else.
@@ -118,7 +118,7 @@ struct SegmentScan {
     /// The position of the first batch that may not be on disk yet.
     unsynced_from: Option<u64>,
     /// Why the scan stopped before the end of the file, and what the rest looks like.
-    cut: Option<(BatchError, Tail)>,
+    cut: Option<(BatchError, SegmentRest)>,
     /// The expected checksums for the batches that have not been scanned yet.
     checksums: Peekable<IntoIter<(u64, u32)>>,
     /// The end offset and size at which the running checksum of the batch headers last matched the stored index.
@@ -183,7 +183,7 @@ impl SegmentScan {
         self.unsynced_from = self.unsynced_from.filter(|from| *from < self.size);
         epochs.truncate_to(self.end);
         let error = BatchError::Records("an offset or an epoch differs from the index");
-        self.cut = Some((error, Tail::Corrupt));
+        self.cut = Some((error, SegmentRest::Corrupt));
     }
 }
 
@@ -462,7 +462,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
             scan.end = scan.end.max(next);
         }
 
-        if let Some((why, Tail::Corrupt)) = &scan.cut {
+        if let Some((why, SegmentRest::Corrupt)) = &scan.cut {
             self.note_corrupt(format!("{path}, position {}: {why}", scan.size));
         }
 
@@ -478,7 +478,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
                 "log truncated: invalid batch"
             );
             self.truncated_bytes += length - scan.size;
-            if tail == Tail::Corrupt && self.may_be_acknowledged(scan.end) {
+            if tail == SegmentRest::Corrupt && self.may_be_acknowledged(scan.end) {
                 let result = copy_aside(&**self.dir, path, scan.size, length);
                 warn_if_not_kept(result, path);
             }
@@ -720,7 +720,7 @@ impl<'a, D: Dir> Recovery<'a, D> {
                             scan.contradicted_at = scan.contradicted_by(header, may_be_torn);
                         }
                         let error = BatchError::Records("wrong offset or epoch");
-                        scan.cut = Some((error, Tail::Corrupt));
+                        scan.cut = Some((error, SegmentRest::Corrupt));
                         break;
                     }
                     if header.end_offset() > self.recovery_point {
@@ -735,9 +735,9 @@ impl<'a, D: Dir> Recovery<'a, D> {
                         && !SegmentWalk::open(&**self.dir, self.path, segment.base)?
                             .has_batch_after(scan.size, scan.end, scan.epoch)?;
                     let tail = if is_incomplete {
-                        Tail::Incomplete
+                        SegmentRest::Incomplete
                     } else {
-                        Tail::Corrupt
+                        SegmentRest::Corrupt
                     };
                     scan.cut = Some((error, tail));
                     break;

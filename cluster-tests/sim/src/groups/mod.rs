@@ -105,7 +105,7 @@ pub(super) struct RunningMembers {
     pub(super) last_expelled: Option<MemberId>,
 }
 
-/// Who starts the next client in a slot whose client has stopped.
+/// The part of the simulation that starts the next client in a slot whose client has stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StartMode {
     /// A supervisor, after a random delay.

@@ -74,7 +74,7 @@ impl<D: Dir> WriterState<D> {
     }
 }
 
-/// Who has asked for the sync of a file.
+/// The requester of the sync of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SyncFor {
     Owner,

@@ -386,7 +386,7 @@ fn other_nodes(core: &Core) -> (BTreeMap<String, NodeId>, bool) {
     (addresses, has_other_voters)
 }
 
-/// Who has responded to a check-in.
+/// The node that has responded to a check-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Responder {
     ThisNode,
