@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 
 use quorate_auth::{LoginMethod, Mode, Operation, Resource};
 use quorate_config::ConsoleMode;
-use quorate_gateway::{Logins, host_name, is_localhost};
+use quorate_gateway::{Logins, client_span, host_name, is_localhost};
 use quorate_net::Peer;
 use tracing::Instrument;
 
@@ -182,7 +182,7 @@ async fn handle(console: &Console, mut request: Request, next: Next) -> Response
         let message = "too many concurrent requests; try again later\n";
         return (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
     };
-    let span = console.caller().span("console", None);
+    let span = client_span(console.caller(), "console", None);
     let response = within_quota(console.caller(), next.run(request))
         .instrument(span)
         .await;

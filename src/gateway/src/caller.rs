@@ -97,23 +97,6 @@ impl Caller {
         &self.login
     }
 
-    /// The span in which a frontend runs the caller's requests, so that their log lines name the client. Creating it formats
-    /// its fields, so a stream or a Kafka connection has one span for all its requests. A call that belongs to one group may
-    /// record the field `group`, but only once, because the log would repeat it.
-    pub fn span(&self, protocol: &'static str, method: Option<&str>) -> Span {
-        let login = self.login();
-        error_span!(
-            parent: None,
-            "client",
-            protocol,
-            method,
-            principal = login.principal.as_str(),
-            host = %login.host,
-            client_id = &*login.client_id,
-            group = field::Empty,
-        )
-    }
-
     /// The same caller, whose requests are forwarded if another node must handle them.
     #[must_use]
     pub fn forwarding(&self) -> Self {
@@ -213,4 +196,21 @@ impl Caller {
             gateway: &self.gateway,
         }
     }
+}
+
+/// The span in which a frontend runs the caller's requests, so that their log lines name the client. Creating it formats
+/// its fields, so a stream or a Kafka connection has one span for all its requests. A call that belongs to one group may
+/// record the field `group`, but only once, because the log would repeat it.
+pub fn client_span(caller: &Caller, protocol: &'static str, method: Option<&str>) -> Span {
+    let login = caller.login();
+    error_span!(
+        parent: None,
+        "client",
+        protocol,
+        method,
+        principal = login.principal.as_str(),
+        host = %login.host,
+        client_id = &*login.client_id,
+        group = field::Empty,
+    )
 }

@@ -26,7 +26,7 @@ mod writes;
 pub use admin::preview::DeletionPreview;
 pub use admin::remote_storage::RestorableTopic;
 pub use admin::{ChangeMode, METADATA_TOPIC, NewTopic};
-pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions, Writes};
+pub use caller::{Caller, Groups, Logs, Replicas, Topics, Transactions, Writes, client_span};
 pub use calls::streams::serve_on_task;
 pub use calls::{Deletion, NamedOffset, OffsetLookup, PartitionMetadata, Route, TopicKey};
 pub use cluster::Election;
@@ -43,10 +43,9 @@ pub use logs::fetch_error;
 pub use logs::partition_set::{FetchResults, PartitionSet};
 pub use logs::racks::RackView;
 pub use logs::reader::decoding::decode_records;
-pub use logs::reader::responses::{ReadResponse, ResponseFormat};
-pub use logs::reader::{
-    FetchPermits, PartitionReader, READ_PERMITS, ReadOptions, Start, StreamReaders, Waiting,
-};
+pub use logs::reader::options::{ReadOptions, ResponseFormat, Start, Waiting};
+pub use logs::reader::responses::{FetchPermits, ReadResponse};
+pub use logs::reader::{PartitionReader, READ_PERMITS, StreamReaders};
 pub use logs::skipping::RecordFormat;
 pub use name_pattern::{Alphabet, NamePattern};
 pub use quorate_queue::{Acknowledgments, Delivery};

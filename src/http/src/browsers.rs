@@ -13,8 +13,8 @@ use quorate_gateway::{Caller, Logins, host_name};
 use quorate_net::Peer;
 use quorate_types::ErrorCode;
 
-use crate::HttpApi;
 use crate::problem::Problem;
+use crate::state::HttpApi;
 
 /// The endings of names that cannot be registered in the public DNS.
 const PRIVATE_DOMAINS: [&str; 3] = [".local", ".internal", ".svc"];

@@ -22,11 +22,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::HttpApi;
 use crate::cursor::Cursor;
 use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::{ReadRequest, with_memory};
+use crate::state::HttpApi;
 use crate::topic_reader::TopicReader;
 
 pub(crate) const CONTENT_TYPE: &str = "text/event-stream";

@@ -11,6 +11,7 @@ mod parameters;
 mod partition_feed;
 mod problem;
 mod reads;
+mod state;
 mod topic_reader;
 mod topics;
 mod writes;
@@ -29,7 +30,7 @@ use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt;
 use quorate_auth::QuotaKind;
-use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
+use quorate_gateway::{Admission, Caller, Gateway, RequestKind, client_span};
 use quorate_insight::Insight;
 use quorate_net::{Peer, SharedLimit};
 use tokio_util::sync::CancellationToken;
@@ -38,6 +39,8 @@ use tracing::Instrument;
 use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::ReadRequest;
+use crate::state::HttpApi;
+pub use crate::state::HttpConfig;
 
 const OPENAPI: &str = include_str!("../../../proto/openapi.json");
 
@@ -93,25 +96,6 @@ impl<'a> HttpRoute<'a> {
             Self::Follow(_) => "follow",
         }
     }
-}
-
-/// The settings of the HTTP API.
-#[derive(Debug, Clone)]
-pub struct HttpConfig {
-    /// `http-allowed-origins`: the origins, in lowercase, whose pages may use the API.
-    pub allowed_origins: Vec<String>,
-    /// `console-hosts`: additional host names by which the node may be addressed.
-    pub host_names: Vec<String>,
-}
-
-struct HttpApi {
-    gateway: Gateway,
-    insight: Insight,
-    config: HttpConfig,
-    admission: Arc<Admission>,
-    /// The part of [`Admission::request_bytes`] that writes may keep while they wait for an unavailable partition.
-    retried_bytes: SharedLimit,
-    stopping: CancellationToken,
 }
 
 /// The routes below `/v1`. Each request must have a [`Peer`] in its extensions. When `stopping` is canceled, event streams end,
@@ -214,7 +198,7 @@ impl HttpApi {
         let permit = self.admission.permit(tenant.as_ref(), kind)?;
 
         let response = self.run(route, peer, head, parameters, body, &caller);
-        let span = caller.span("http", Some(route.name()));
+        let span = client_span(&caller, "http", Some(route.name()));
         let response = caller.quotas().metered(response).instrument(span).await;
         let response = response.map_err(|problem| problem.for_caller(&caller))?;
 

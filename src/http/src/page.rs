@@ -11,9 +11,9 @@ use quorate_types::Offset;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::HttpApi;
 use crate::problem::Problem;
 use crate::reads::{LEADER_TIMEOUT, ReadRequest, unavailable, with_memory};
+use crate::state::HttpApi;
 use crate::topic_reader::{STRAGGLER_WAIT, TopicReader};
 
 const DEFAULT_LIMIT: usize = 100;

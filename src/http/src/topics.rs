@@ -11,9 +11,9 @@ use quorate_types::{ErrorCode, NodeId, PartitionId, TopicName, TopicPartition};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::HttpApi;
 use crate::parameters::Parameters;
 use crate::problem::Problem;
+use crate::state::HttpApi;
 
 const TOPICS_PER_PAGE: usize = 1_000;
 

@@ -27,11 +27,11 @@ use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserializer, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::HttpApi;
 use crate::conditions::{Condition, LogVersion};
 use crate::parameters::Parameters;
 use crate::problem::Problem;
 use crate::reads::unavailable;
+use crate::state::HttpApi;
 use crate::topics::find_topic;
 
 const MAX_BODY_BYTES: usize = 16 << 20;

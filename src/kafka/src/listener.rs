@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::Mutex;
-use quorate_gateway::{Gateway, Logins};
+use quorate_gateway::{Gateway, Logins, client_span};
 use quorate_macros::boxed;
 use quorate_net::{Accepted, ConnectionQuota, Handshakes, Incoming, LogLimit, SharedLimit};
 use tokio::net::TcpListener;
@@ -235,7 +235,7 @@ impl Connections {
             redirects: RedirectHistory::default(),
             connection: caller.transactions().open_connection(),
             shared: Arc::clone(&self.shared),
-            span: caller.span("kafka", None),
+            span: client_span(&caller, "kafka", None),
             caller,
             listener,
             peer: accepted.peer,

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, ScramMechanism, SecurityChange, Tenant};
 use quorate_gateway::{
     Caller, ChangeMode, Gateway, Logins, PartitionMetadata, PartitionSet, ScramLogin, TopicKey,
+    client_span,
 };
 use quorate_metadata::{Broker, BrokerState, MetadataImage};
 use quorate_net::{LogLimit, OpenConnection, Peer, SharedLimit};
@@ -154,7 +155,7 @@ impl Session {
 
     pub(crate) fn set_login(&mut self, login: Login) {
         self.caller = self.gateway().caller(login);
-        self.span = self.caller.span("kafka", None);
+        self.span = client_span(&self.caller, "kafka", None);
     }
 
     /// Lifts the limits for unauthenticated clients, if the caller has any permission and is within its connection

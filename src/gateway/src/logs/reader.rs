@@ -6,6 +6,8 @@
 //! The first response for a partition *announces* its start offset to the client, even if it has no records.
 
 pub(crate) mod decoding;
+pub(crate) mod options;
+mod polls;
 pub(crate) mod responses;
 pub(crate) mod shared_waits;
 
@@ -13,24 +15,23 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use quorate_auth::Operation;
 use quorate_broker::{FetchLimits, FetchPosition, Holder, OffsetPosition};
 use quorate_macros::boxed;
 use quorate_metadata::Topic;
-use quorate_net::SharedPermit;
 use quorate_types::{
-    ErrorCode, Isolation, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName,
-    TopicPartition,
+    ErrorCode, LeaderEpoch, Offset, PartitionId, TopicId, TopicName, TopicPartition,
 };
 use quorate_wire::ErrorInfo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, Span};
 
+use self::options::{ReadOptions, Start, Waiting};
+use self::polls::{MAX_WAIT, wait_for_news};
 use self::responses::{
     BuildResult, BuiltResponses, DEFAULT_FETCH_BYTES, MIN_FETCH_BYTES, ReadResponse,
-    ResponseBuilder, ResponseFormat, max_ready_bytes,
+    ResponseBuilder, max_ready_bytes,
 };
 use crate::caller::Caller;
 use crate::calls::{OffsetLookup, TopicKey};
@@ -47,64 +48,8 @@ const MAX_FETCH_BYTES: u32 = 8 << 20;
 const FAST_CLIENT_TIME: Duration = Duration::from_millis(10);
 /// A client that takes longer than this to read the next response is falling behind.
 const SLOW_CLIENT_TIME: Duration = Duration::from_millis(200);
-/// How long a leader may wait for records before it answers a fetch.
-const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The first pause between attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(10);
-
-/// The position at which to start reading a partition.
-#[derive(Debug, Clone, Copy)]
-pub enum Start {
-    /// An offset, with the epoch of the record before it if the client knows that (KIP-320).
-    Offset(Offset, Option<LeaderEpoch>),
-    /// The start of the log.
-    Earliest,
-    /// The end of the log.
-    Latest,
-    /// The first record at or after this time, or the end of the log if there is none.
-    Timestamp(Timestamp),
-}
-
-/// How the readers of a stream wait for new records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waiting {
-    /// Each in a long poll of its own.
-    Polling,
-    /// Likewise, but a reader keeps its read permit. The stream must have at most [`READ_PERMITS`] partitions.
-    PollingWithPermit,
-    /// In a long poll that is shared with the other streams at the same position.
-    Shared,
-}
-
-/// How a stream reads its partitions.
-#[derive(Debug, Clone, Copy)]
-pub struct ReadOptions {
-    /// Which records the stream may see.
-    pub isolation: Isolation,
-    /// The form of the records.
-    pub format: ResponseFormat,
-    /// How to wait for new records.
-    pub waiting: Waiting,
-    /// Whether to read only the records that already exist.
-    pub until_end: bool,
-    /// The maximum size of a fetch, in bytes. 0 selects 512 KiB, and at most 8 MiB apply.
-    pub max_fetch_bytes: u32,
-    /// The maximum size of the records in one response, in bytes. A larger record is an error.
-    pub response_limit: usize,
-}
-
-impl Default for ReadOptions {
-    fn default() -> Self {
-        Self {
-            isolation: Isolation::Committed,
-            format: ResponseFormat::Records,
-            waiting: Waiting::Polling,
-            until_end: false,
-            max_fetch_bytes: 0,
-            response_limit: usize::MAX,
-        }
-    }
-}
 
 /// The result of a fetch.
 struct FetchOutcome {
@@ -116,18 +61,6 @@ struct FetchOutcome {
     read_permit: Option<OwnedSemaphorePermit>,
     /// `None` if no read permit was available. The reader then fetches again once it has one.
     responses: Option<Result<BuiltResponses, ErrorInfo>>,
-}
-
-/// The resources that a fetch holds until the client has received all of its responses: a read permit, the memory for
-/// the fetched bytes, and the memory for the decoded records.
-#[derive(Debug, Default)]
-pub struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
-
-impl FetchPermits {
-    /// Releases the resources early, because the responses will never be read.
-    pub fn release(&self) {
-        *self.0.lock() = Default::default();
-    }
 }
 
 /// Creates the readers of one stream, which share its options and read permits.
@@ -356,8 +289,7 @@ impl PartitionReader {
         };
         if should_wait && self.options.waiting == Waiting::Shared {
             let id = TopicPartition::new(self.topic_id, self.partition);
-            let waits = &self.caller.gateway.polls().shared;
-            waits.wait(&self.caller, id, position).await;
+            wait_for_news(&self.caller, id, position).await;
             should_wait = false;
         }
         if self.options.waiting == Waiting::PollingWithPermit || !should_wait {
@@ -409,7 +341,7 @@ impl PartitionReader {
         let read_permit = self.read_permit.take().or(outcome.read_permit);
         let memory = [responses.fetch_memory, responses.decoded_memory];
         if let Some(response) = responses.ready.first() {
-            *response.permits.0.lock() = (read_permit, memory);
+            response.permits.hold(read_permit, memory);
         }
         self.ready.extend(responses.ready);
         Ok(())

@@ -16,6 +16,7 @@ use crate::caller::Writes;
 use crate::calls::PartitionMetadata;
 use crate::confirm::refuse_accidental_cluster;
 use crate::gateway::Gateway;
+use crate::writes::producers::check_producer;
 
 /// A batch for a partition that has been looked up.
 pub struct PartitionBatch {
@@ -208,7 +209,7 @@ impl<'a> Writes<'a> {
     /// the image contains the transaction (TX-4).
     async fn check_batch(self, call: &ProduceCall) -> Result<(), RequestError> {
         if let Some(tag) = &call.batch.header().producer {
-            self.caller.check_producer(tag)?;
+            check_producer(self.caller, tag)?;
         }
         refuse_accidental_cluster(self.gateway)?;
 

@@ -9,7 +9,6 @@ use quorate_replication::ProduceError;
 use quorate_types::{ErrorCode, ProducerEpoch, ProducerId, ProducerOwner, RequestError};
 
 use crate::caller::Caller;
-use crate::writes::local::produce_error;
 
 /// The number of producer IDs that the quorum allocates to this node at a time.
 const ID_BLOCK_SIZE: u32 = 1_000;
@@ -76,29 +75,30 @@ impl Caller {
             other => Err(unexpected(&other)),
         }
     }
+}
 
-    /// Rejects a batch with an old producer epoch once the quorum has assigned a newer one, even in partitions that
-    /// the new epoch has not written to (R11). An epoch above the quorum's is always accepted, because Kafka's Java
-    /// producer increments its epoch by itself.
-    ///
-    /// # Errors
-    /// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.
-    pub(crate) fn check_producer(&self, tag: &ProducerTag) -> Result<(), RequestError> {
-        // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate.
-        if tag
-            .id
-            .owner()
-            .is_some_and(|owner| owner != ProducerOwner::NOBODY)
-        {
-            check_owner(self, tag.id).inspect_err(|error| self.note_refusal(error))?;
-        }
-
-        let current = self.gateway.image().producer_epoch(tag.id);
-        if tag.epoch < current {
-            return Err(produce_error(&ProduceError::StaleProducerEpoch { current }));
-        }
-        Ok(())
+/// Rejects a batch with an old producer epoch once the quorum has assigned a newer one, even in partitions that
+/// the new epoch has not written to (R11). An epoch above the quorum's is always accepted, because Kafka's Java
+/// producer increments its epoch by itself.
+///
+/// # Errors
+/// `INVALID_PRODUCER_EPOCH`; `CLUSTER_AUTHORIZATION_FAILED` if the ID belongs to another principal.
+pub(super) fn check_producer(caller: &Caller, tag: &ProducerTag) -> Result<(), RequestError> {
+    // A batch with another producer's ID could fence that producer, or make its next batch look like a duplicate.
+    if tag
+        .id
+        .owner()
+        .is_some_and(|owner| owner != ProducerOwner::NOBODY)
+    {
+        check_owner(caller, tag.id).inspect_err(|error| caller.note_refusal(error))?;
     }
+
+    let current = caller.gateway.image().producer_epoch(tag.id);
+    if tag.epoch < current {
+        let error = ProduceError::StaleProducerEpoch { current };
+        return Err(RequestError::new(error.code(), error.to_string()));
+    }
+    Ok(())
 }
 
 fn unexpected(outcome: &Outcome) -> RequestError {

@@ -8,7 +8,7 @@ use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use quorate_auth::{Operation, QuotaKind, Resource};
-use quorate_gateway::{Admission, Caller, Gateway, RequestKind};
+use quorate_gateway::{Admission, Caller, Gateway, RequestKind, client_span};
 use quorate_net::Peer;
 use quorate_types::{ErrorCode, RequestError};
 use tonic::Status;
@@ -167,7 +167,7 @@ async fn serve(
     let login =
         (method.streams && !peer.is_internal).then(|| caller.on_connection(peer).watch_login());
 
-    let span = caller.span("grpc", Some(&method.name));
+    let span = client_span(&caller, "grpc", Some(&method.name));
     apply_rule(&caller, rule).await.map_err(into_status)?;
 
     head.extensions.insert(caller.clone());

@@ -4,14 +4,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_broker::Fetched;
 use quorate_net::SharedPermit;
 use quorate_record::{Batch, BatchError, Compression, Record};
 use quorate_types::{ErrorCode, LeaderEpoch, Offset, PartitionId, TopicName};
 use quorate_wire::ErrorInfo;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::decoding::{DecodedRecords, decode_batch};
-use super::{FetchPermits, ReadOptions};
+use super::options::{ReadOptions, ResponseFormat};
 use crate::caller::Caller;
 
 /// The size of the first fetch, and of the fetches for a client that falls behind.
@@ -27,13 +29,24 @@ const MAX_READY_BYTES: usize = 4 << 20;
 /// Decompressed records may be this many times as large as the fetch that they come from.
 const MAX_EXPANSION: usize = 16;
 
-/// The form in which a stream's responses carry records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponseFormat {
-    /// Decompressed and decoded, in [`ReadResponse::records`].
-    Records,
-    /// As whole batches, in [`ReadResponse::batches`].
-    Batches,
+/// The resources that a fetch holds until the client has received all of its responses: a read permit, the memory for
+/// the fetched bytes, and the memory for the decoded records.
+#[derive(Debug, Default)]
+pub struct FetchPermits(Mutex<(Option<OwnedSemaphorePermit>, [Option<SharedPermit>; 2])>);
+
+impl FetchPermits {
+    pub(super) fn hold(
+        &self,
+        read_permit: Option<OwnedSemaphorePermit>,
+        memory: [Option<SharedPermit>; 2],
+    ) {
+        *self.0.lock() = (read_permit, memory);
+    }
+
+    /// Releases the resources early, because the responses will never be read.
+    pub fn release(&self) {
+        *self.0.lock() = Default::default();
+    }
 }
 
 /// The next records of a partition. It has none if it only announces the start offset, or passes offsets without records.

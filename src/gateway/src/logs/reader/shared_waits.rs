@@ -3,21 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_auth::{Operation, Tenant};
-use quorate_broker::{FetchLimits, FetchPosition, Holder};
+use quorate_auth::{Login, Tenant};
+use quorate_broker::FetchPosition;
 use quorate_types::{Isolation, LeaderEpoch, Offset, TopicPartition};
-use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::caller::Caller;
-use crate::calls::TopicKey;
-use crate::forward::retry::{Backoff, MIN_BACKOFF};
-
-const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// Everything that the result of a poll depends on, apart from permissions.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,13 +50,14 @@ impl Drop for SharedWait {
 pub(crate) struct SharedWaits(WaitTable);
 
 impl SharedWaits {
-    /// Waits until a fetch at `position` would make progress or fail for good. It reveals nothing else, so the caller's
-    /// own fetch remains the one that is authorized.
-    pub(crate) async fn wait(
+    /// Waits for the poll of another stream at this position, or else starts `poll`.
+    pub(super) async fn wait<F: Future<Output = ()> + Send + 'static>(
         &self,
-        caller: &Caller,
+        login: &Login,
+        tenant: Tenant,
         partition: TopicPartition,
         position: FetchPosition,
+        poll: impl FnOnce() -> F,
     ) {
         let key = WaitKey {
             partition,
@@ -72,8 +65,8 @@ impl SharedWaits {
             last_fetched_epoch: position.last_fetched_epoch,
             seen_epoch: position.seen_epoch,
             reads_committed: position.isolation == Isolation::Committed,
-            tenant: caller.tenant(),
-            client_id: caller.login().client_id.clone(),
+            tenant,
+            client_id: login.client_id.clone(),
         };
         // The lock must be released before an ended wait is dropped.
         let existing = self.0.lock().get(&key).and_then(Weak::upgrade);
@@ -82,9 +75,9 @@ impl SharedWaits {
             .unwrap_or_else(|| {
                 let has_news = CancellationToken::new();
                 let signal = has_news.clone().drop_guard();
-                let caller = caller.clone();
+                let poll = poll();
                 let task = tokio::spawn(async move {
-                    poll_until_news(&caller, partition, position).await;
+                    poll.await;
                     drop(signal);
                 });
 
@@ -98,38 +91,5 @@ impl SharedWaits {
                 wait
             });
         wait.has_news.cancelled().await;
-    }
-}
-
-async fn poll_until_news(caller: &Caller, id: TopicPartition, mut position: FetchPosition) {
-    position.max_bytes = 1;
-    let limits = FetchLimits {
-        min_bytes: 1,
-        max_bytes: 1,
-        max_wait: MAX_WAIT,
-    };
-
-    let topics = caller.topics().for_operation(Operation::Read);
-    let mut backoff = Backoff(MIN_BACKOFF);
-    loop {
-        let topic = topics.find_cached(TopicKey::Id(id.topic_id));
-        let Ok(partition) =
-            topic.and_then(|topic| topics.find_cached_partition(topic, id.partition))
-        else {
-            // A denial that the stream's own fetch does not confirm must not make it spin.
-            return sleep(MIN_BACKOFF).await;
-        };
-
-        let result = caller
-            .logs()
-            .fetch(&partition, position, limits, Holder::Stream)
-            .await;
-        match result
-            .map(|(fetched, _memory)| fetched.next > position.offset || fetched.diverging.is_some())
-        {
-            Ok(false) => backoff = Backoff(MIN_BACKOFF),
-            Err(error) if error.code.is_retriable() => backoff.wait().await,
-            Ok(true) | Err(_) => return,
-        }
     }
 }
