@@ -191,6 +191,7 @@ mod tests {
     fn the_json_keeps_its_names() {
         let always = [
             "behind_ms",
+            "buffer_wait_ms",
             "cpu_seconds",
             "cpu_seconds_per_gb",
             "failed",
@@ -206,7 +207,6 @@ mod tests {
             "records_per_second",
             "seconds",
             "stopped_early",
-            "buffer_wait_ms",
             "warm_up_records",
         ];
         let mut report = Report::default();
