@@ -130,6 +130,10 @@ impl LeaderForwarders {
 
 #[boxed_methods]
 impl ProducePipeline for ProduceForwarder {
+    #[allow(
+        clippy::async_yields_async,
+        reason = "the caller awaits the response after it has sent later requests"
+    )]
     async fn send(
         &self,
         leader: Endpoint,
