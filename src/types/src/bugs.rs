@@ -343,8 +343,12 @@ pub enum Bug {
     AloneOnOneNode,
     /// A queue does not move back if the lost records are older than the leader's local log (violates Q3).
     QueueIgnoresRemoteLoss,
-    /// A failed update or dead-letter transaction ends all locks of its partition (violates Q5).
+    /// A dead-letter transaction that fails ends all locks of its partition (violates Q10).
     FailureEndsLocks,
+    /// A new leader epoch ends all locks, although the leader remains the same (violates Q5).
+    NewEpochEndsLocks,
+    /// A queue delivers records before the report of a loss, which then ends their locks (violates Q3).
+    LoadBeforeLossReport,
     /// An object is planned with records above the high watermark (violates TS-7).
     PlanUncommitted,
     /// An object is planned with records of open transactions (violates TS-7).

@@ -86,8 +86,9 @@ impl PendingImage<'_> {
             let epoch = old.queue.as_ref().map(|state| state.update.leader_epoch);
             let mut new = old.clone();
             new.truncate(loss.from);
-            if epoch >= Some(loss.epoch) || new == *old || is_injected(Bug::QueueIgnoresRemoteLoss)
-            {
+            let ignores_loss =
+                is_injected(Bug::NoQueueTruncation) || is_injected(Bug::QueueIgnoresRemoteLoss);
+            if epoch >= Some(loss.epoch) || new == *old || ignores_loss {
                 continue;
             }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use quorate_auth::SharedPermit;
 use quorate_config::QueueStart;
-use quorate_metadata::{CommittedOffset, CommittedPosition, QueueUpdate, QueueUpdateId};
+use quorate_metadata::{
+    CommittedOffset, CommittedPosition, QueueUpdate, QueueUpdateId, Registration,
+};
 use quorate_replication::{FetchError, ReadView};
 use quorate_types::{Bug, ErrorCode, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected};
 
@@ -63,6 +65,12 @@ pub(crate) struct QueuePartition {
     timer: Option<Duration>,
 }
 
+/// Whether the report of an unclean election may still move the queue back, which would end its locks (Q3).
+fn awaits_loss_report(registration: &Registration) -> bool {
+    let reported_epoch = registration.losses.last().map(|loss| loss.epoch);
+    reported_epoch < registration.unclean_epoch && !is_injected(Bug::LoadBeforeLossReport)
+}
+
 impl QueuePartition {
     pub(crate) fn new(id: TopicPartition, memory: SharedPermit) -> Self {
         Self {
@@ -91,9 +99,9 @@ impl QueuePartition {
         self.load_retry_at.take_if(|at| *at <= shared.now);
         self.load_check_at = None;
         let registration = shared.image.partition(&self.id);
-        let leader_epoch = match registration {
+        let registration = match registration {
             Some(registration) if registration.leader == Some(shared.me) && config.is_queue => {
-                registration.leader_epoch
+                Arc::clone(registration)
             }
             _ => {
                 self.unload(shared);
@@ -105,15 +113,18 @@ impl QueuePartition {
 
         if let (Some(loaded), Some(log)) = (&mut self.loaded, &self.log) {
             loaded.view = log.view();
-            let is_valid = loaded.leader_epoch == leader_epoch
-                && loaded.view.check_leading(Some(leader_epoch)).is_ok()
-                && loaded.share.on_image(config.offsets.get(&self.id));
+            let is_valid = loaded.share.on_image(config.offsets.get(&self.id))
+                && loaded.continue_leading(&registration);
             if !is_valid {
                 self.unload(shared);
             }
         }
-        if self.loaded.is_none() && self.sessions > 0 && self.load_retry_at.is_none() {
-            self.load(shared, config, leader_epoch);
+        if self.loaded.is_none()
+            && self.sessions > 0
+            && self.load_retry_at.is_none()
+            && !awaits_loss_report(&registration)
+        {
+            self.load(shared, config, registration.leader_epoch);
         }
         let Some(loaded) = &mut self.loaded else {
             return;
@@ -125,6 +136,7 @@ impl QueuePartition {
             loaded.answers.pop_front();
             shared.answer(id, Answer::Stored);
         }
+        loaded.update_retry_at.take_if(|at| *at <= shared.now);
         for state in &mut loaded.reads {
             if matches!(state, ReadState::Paused(until) if *until <= shared.now) {
                 *state = ReadState::Idle;
@@ -196,6 +208,7 @@ impl QueuePartition {
             answers: VecDeque::new(),
             is_update_listed: false,
             proposed: None,
+            update_retry_at: None,
             reads: [ReadState::Idle; 3],
             set_aside_cursor: Offset::ZERO,
             dead_letters: DeadLetterState::Idle,
@@ -531,8 +544,9 @@ impl QueuePartition {
             });
         }
         if refusal.is_some() {
-            self.unload(shared);
-            self.load_retry_at = Some(shared.now + LONG_RETRY_DELAY);
+            loaded.share.on_update_refused();
+            loaded.fail_answers(shared);
+            loaded.update_retry_at = Some(shared.now + LONG_RETRY_DELAY);
         }
     }
 
@@ -566,7 +580,10 @@ impl QueuePartition {
         };
 
         if is_undecided {
-            self.unload(shared);
+            loaded.share.abandon_update();
+            if is_injected(Bug::FailureEndsLocks) {
+                self.unload(shared);
+            }
         }
         if self
             .dead_letter_failure
@@ -619,6 +636,7 @@ impl QueuePartition {
             let deadlines = [
                 loaded.share.next_deadline(&cx),
                 loaded.read_retry_at(),
+                loaded.update_retry_at,
                 dead_letter_retry_at,
                 room_check_at,
             ];
@@ -699,8 +717,9 @@ impl QueuePartition {
         self.sessions == 0
             && self.loaded.as_ref().is_none_or(|loaded| {
                 let share = &loaded.share;
-                let has_update = share.pending_update().is_some() || share.has_changes();
-                !has_update && share.lock_count() == 0 && share.dead_records().next().is_none()
+                !share.is_storing()
+                    && share.lock_count() == 0
+                    && share.dead_records().next().is_none()
             })
     }
 

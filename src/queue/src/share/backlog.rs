@@ -22,6 +22,16 @@ fn run_of(record: &OpenRecord) -> Option<KeyRun> {
     Some((record.key?, record.holds_until.unwrap_or(ENDLESS)))
 }
 
+/// A record that has not been delivered yet, and has no successors.
+fn new_record(run: Option<KeyRun>, due: Option<Timestamp>) -> OpenRecord {
+    OpenRecord {
+        due,
+        key: run.map(|(key, _)| key),
+        holds_until: run.map(|(_, end)| end).filter(|end| *end != ENDLESS),
+        ..OpenRecord::default()
+    }
+}
+
 /// The unfinished records with one key that are delivered in order (Q7).
 #[derive(Debug)]
 struct KeyBacklog {
@@ -316,11 +326,8 @@ impl Backlog {
 
     fn open_record(&mut self, offset: Offset, run: Option<KeyRun>, due: Option<Timestamp>) {
         let record = OpenRecord {
-            due,
-            key: run.map(|(key, _)| key),
             has_successors: run.is_some_and(|run| self.keys[&run].has_successors()),
-            holds_until: run.map(|(_, end)| end).filter(|end| *end != ENDLESS),
-            ..OpenRecord::default()
+            ..new_record(run, due)
         };
         self.open.insert(offset, record);
         self.schedule(offset);
@@ -437,6 +444,25 @@ impl Backlog {
             }
             None => drop(self.keys.remove(&run)),
         }
+    }
+
+    /// The records that would be open if these were finished.
+    pub(super) fn open_after_finishing(&self, offsets: &[Offset]) -> OrdMap<Offset, OpenRecord> {
+        let mut open = self.open.clone();
+        for offset in offsets {
+            if let Some(run) = open.remove(offset).as_ref().and_then(run_of)
+                && let key_backlog = &self.keys[&run]
+                && let Some(&(successor, due)) = key_backlog.held.front()
+            {
+                let record = OpenRecord {
+                    has_successors: key_backlog.held.len() > 1
+                        || key_backlog.rescan_above.is_some(),
+                    ..new_record(Some(run), due)
+                };
+                open.insert(successor, record);
+            }
+        }
+        open
     }
 
     pub(super) fn on_update_made(&mut self) {

@@ -1,13 +1,14 @@
 //! A queue in one partition, as the partition's leader runs it.
 
+mod updates;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use imbl::OrdMap;
 use quorate_metadata::{
-    CommittedOffset, CommittedPosition, DeadCause, OpenRecord, OpenRecordChanges, QueueBase,
-    QueueCounts, QueueUpdate, QueueUpdateId,
+    CommittedOffset, CommittedPosition, DeadCause, OpenRecord, QueueBase, QueueCounts,
 };
 use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
@@ -19,6 +20,7 @@ use crate::share::attempts::{
 };
 use crate::share::backlog::Backlog;
 use crate::share::locks::Locks;
+use crate::share::partition::updates::PendingUpdate;
 use crate::share::reads::{BacklogLimits, QueueRead};
 use crate::status::{QueueStatus, UNREAD, waiting_reason};
 
@@ -127,18 +129,7 @@ pub enum DiscardCause {
     Deleted,
 }
 
-/// An update that the image does not show yet.
-#[derive(Debug)]
-struct PendingUpdate {
-    update: QueueUpdate,
-    /// The open records after it.
-    open: OrdMap<Offset, OpenRecord>,
-    since: Duration,
-    /// Whether it is part of a transaction, and so must never be proposed by itself (Q10).
-    has_dead_letters: bool,
-}
-
-/// The state of one queue in one partition. It is valid for one leader epoch.
+/// The state of one queue in one partition. It is valid for as long as the node leads the partition.
 ///
 /// Handing out records stores nothing. An outcome changes this state at once, and is stored by the next update.
 #[derive(Debug)]
@@ -156,8 +147,16 @@ pub struct SharePartition {
     stored_next: Offset,
     stored_open: OrdMap<Offset, OpenRecord>,
     pending: Option<PendingUpdate>,
-    /// Whether there are outcomes that no update has yet.
+    /// The leader epochs of the updates that were made for `base`. One that was abandoned may still be applied.
+    update_epochs: BTreeSet<LeaderEpoch>,
+    /// Whether one of those updates has dead letters.
+    may_have_dead_letters: bool,
+    /// Whether there are outcomes that neither the image nor the pending update has.
     has_outcomes: bool,
+    /// Whether an update has been refused since the last one was stored.
+    is_refused: bool,
+    /// The number of updates that were made, and the position among them of the last one that is known to be stored.
+    made_updates: u64,
     stored_updates: u64,
     discarded: Vec<(Offset, DiscardCause)>,
     expired_locks: Vec<(WorkerSession, Offset)>,
@@ -211,7 +210,11 @@ impl SharePartition {
             stored_next: state.map_or(next, |state| state.next),
             stored_open,
             pending: None,
+            update_epochs: BTreeSet::new(),
+            may_have_dead_letters: false,
             has_outcomes: false,
+            is_refused: false,
+            made_updates: 0,
             stored_updates: 0,
             discarded: Vec::new(),
             expired_locks: Vec::new(),
@@ -229,7 +232,9 @@ impl SharePartition {
 
     /// The offset at which to read new records for [`Self::read_new_records`], unless the backlog is full.
     pub fn next_offset(&self, limits: BacklogLimits) -> Option<Offset> {
-        (self.has_started() && !self.backlog.is_full(limits)).then(|| self.backlog.next())
+        // Without new records, the state shrinks until the metadata has room for it (Q11).
+        let has_room = !self.is_refused && !self.backlog.is_full(limits);
+        (self.has_started() && has_room).then(|| self.backlog.next())
     }
 
     /// The offset at which to read for [`Self::on_read`] while held-back records are still being found (Q8).
@@ -453,8 +458,7 @@ impl SharePartition {
         if only_renews || is_injected(Bug::AnswerBeforeStored) {
             return Ok(AcknowledgeTicket(0));
         }
-        let next_update = self.stored_updates + u64::from(self.pending.is_some()) + 1;
-        Ok(AcknowledgeTicket(next_update))
+        Ok(AcknowledgeTicket(self.made_updates + 1))
     }
 
     /// Whether the image shows the outcomes for which this partition has returned `ticket`.
@@ -598,53 +602,6 @@ impl SharePartition {
         std::mem::take(&mut self.expired_locks)
     }
 
-    /// The update to propose, if there is one (Q2). It stays the same until the image shows it, and must be proposed
-    /// again if its outcome is unknown. A new update gets `number`, which must not have been used in this leader epoch.
-    ///
-    /// If the update is refused for another reason than that it has already been applied, the queue must be loaded again.
-    pub fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
-        if self.pending.is_none() && self.has_changes() {
-            self.pending = Some(self.make_update(now, number));
-        }
-        let pending = self.pending.as_ref()?;
-        (!pending.has_dead_letters).then_some(&pending.update)
-    }
-
-    /// Whether there are changes that no update has yet.
-    pub fn has_changes(&self) -> bool {
-        // Skipped offsets need no update for safety, but the group would seem to lag forever without one.
-        let has_skipped = self.backlog.open().is_empty() && self.backlog.next() != self.stored_next;
-        self.has_outcomes || has_skipped || !matches!(self.base, QueueBase::Version(_))
-    }
-
-    /// The ID of the update that the image does not show yet, if there is one.
-    pub fn pending_update(&self) -> Option<QueueUpdateId> {
-        self.pending.as_ref().map(|pending| pending.update.id)
-    }
-
-    fn make_update(&mut self, now: Duration, number: u64) -> PendingUpdate {
-        self.has_outcomes = false;
-        self.backlog.on_update_made();
-        let update = QueueUpdate {
-            group: self.group.clone(),
-            partition: self.partition,
-            id: QueueUpdateId {
-                leader_epoch: self.leader_epoch,
-                number,
-            },
-            base: self.base,
-            next: self.backlog.next(),
-            open: OpenRecordChanges::between(&self.stored_open, self.backlog.open()),
-            counts: self.counts(),
-        };
-        PendingUpdate {
-            update,
-            open: self.backlog.open().clone(),
-            since: now,
-            has_dead_letters: false,
-        }
-    }
-
     fn counts(&self) -> QueueCounts {
         let mut held_back = self.backlog.held_count() as u64;
         if self.backlog.rescan_offset().is_some() {
@@ -661,29 +618,6 @@ impl SharePartition {
     pub fn dead_records(&self) -> impl Iterator<Item = (Offset, OpenRecord)> {
         let dead = self.backlog.dead().iter();
         dead.map(|offset| (*offset, self.backlog.open()[offset]))
-    }
-
-    /// Finishes the dead records whose letters an open transaction has written, and returns the update that the
-    /// transaction must commit with (Q10). If the transaction does not commit, the queue must be loaded again.
-    ///
-    /// Returns `None` while another update is pending, or if one of the records is no longer dead.
-    pub fn update_with_dead_letters(
-        &mut self,
-        now: Duration,
-        number: u64,
-        offsets: &[Offset],
-    ) -> Option<QueueUpdate> {
-        let is_dead = |offset| self.backlog.dead().contains(offset);
-        if self.pending.is_some() || !offsets.iter().all(is_dead) {
-            return None;
-        }
-
-        for &offset in offsets {
-            self.finish(offset);
-        }
-        let mut pending = self.make_update(now, number);
-        pending.has_dead_letters = true;
-        Some(self.pending.insert(pending).update.clone())
     }
 
     /// The number of records that can be delivered now, without the suspects.
@@ -746,24 +680,5 @@ impl SharePartition {
             given_up: counts.given_up,
             oldest: oldest.or_else(|| (unread > 0).then(|| (next, UNREAD.to_owned()))),
         }
-    }
-
-    /// Takes the group's committed offset in a newer image. Returns `false` if something else has changed it, such as a
-    /// reset. The queue must then be loaded again, and the outcome of the unanswered acknowledgments is unknown.
-    #[must_use]
-    pub fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
-        let state = committed.and_then(|committed| committed.queue.as_ref());
-        let last_update = state.map(|state| state.update);
-        let is_shown = |pending: &mut PendingUpdate| Some(pending.update.id) == last_update;
-        let Some(pending) = self.pending.take_if(is_shown) else {
-            return QueueBase::of(committed) == self.base;
-        };
-
-        self.base = QueueBase::of(committed);
-        self.stored_next = pending.update.next;
-        self.stored_open = pending.open;
-        self.stored_updates += 1;
-        self.backlog.on_update_stored();
-        true
     }
 }

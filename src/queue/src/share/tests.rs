@@ -4,8 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use quorate_metadata::{
-    CommittedOffset, CommittedPosition, DeadCause, KeyHash, QueueState, QueueUpdate,
+    CommittedOffset, CommittedPosition, DeadCause, KeyHash, OpenRecord, QueueState, QueueUpdate,
 };
 use quorate_types::{
     ClusterTime, GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId,
@@ -32,6 +33,7 @@ struct TestQueue {
     /// The cluster time for a time on the wall clock.
     time_of: fn(Timestamp) -> ClusterTime,
     updates: u64,
+    stored_open: OrdMap<Offset, OpenRecord>,
 }
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
@@ -64,6 +66,7 @@ impl TestQueue {
             company: Company::Alone,
             time_of: ClusterTime::exactly,
             updates: 0,
+            stored_open: OrdMap::new(),
         };
         assert!(test.fetch(0, 1).is_empty());
         test.store().unwrap();
@@ -129,11 +132,26 @@ impl TestQueue {
     fn store(&mut self) -> Option<QueueUpdate> {
         self.updates += 1;
         let update = self.queue.update(self.now, self.updates)?.clone();
+        self.show(&update);
+        Some(update)
+    }
+
+    /// Applies an update to the stored state, and shows the result in the image.
+    fn show(&mut self, update: &QueueUpdate) {
+        let each = |range: &Range<Offset>| (range.start.get()..range.end.get()).map(Offset::new);
+        for offset in update.open.removed.iter().flat_map(each) {
+            self.stored_open.remove(&offset);
+        }
+        for (range, record) in &update.open.changed {
+            self.stored_open
+                .extend(each(range).map(|offset| (offset, *record)));
+        }
+
         let state = QueueState {
-            version: RaftIndex::new(self.updates),
+            version: RaftIndex::new(update.id.number),
             update: update.id,
             next: update.next,
-            open: Default::default(),
+            open: self.stored_open.clone(),
             counts: update.counts,
         };
         let committed = CommittedOffset {
@@ -148,7 +166,6 @@ impl TestQueue {
             expired: None,
         };
         assert!(self.queue.on_image(Some(&committed)));
-        Some(update)
     }
 }
 
@@ -547,4 +564,49 @@ fn dead_records_are_dropped_when_the_dead_letter_topic_is_unset() {
     test.settings.has_dead_letters = false;
     test.with(|queue, cx, _| queue.tick(cx));
     assert_eq!(test.store().unwrap().open.removed, [offsets(0..1)]);
+}
+
+#[test]
+fn a_refused_update_ends_no_lock_and_stops_the_reads_until_one_is_stored() {
+    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    assert_eq!(test.fetch(1, 3), [0, 1, 2]);
+    let first = test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+    test.queue.update(test.now, 90).unwrap();
+
+    test.queue.on_update_refused();
+    assert_eq!(test.queue.next_offset(BacklogLimits::default()), None);
+    let second = test.acknowledge(1, 1..3, AcknowledgeType::Accept).unwrap();
+
+    let update = test.store().unwrap();
+    assert_eq!(update.open, Default::default());
+    assert!(test.queue.is_stored(first) && test.queue.is_stored(second));
+    let next = test.queue.next_offset(BacklogLimits::default());
+    assert_eq!(next, Some(Offset::new(3)));
+}
+
+#[test]
+fn dead_letters_that_commit_after_they_were_abandoned_end_no_lock_and_are_not_repeated() {
+    let settings = QueueSettings {
+        has_dead_letters: true,
+        has_key_order: true,
+        ..QueueSettings::default()
+    };
+    let mut test = TestQueue::new(settings, [7, 8, 7, 9]);
+    assert_eq!(test.fetch(1, 10), [0, 1, 3]);
+    test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
+    let queue = &mut test.queue;
+    let late = queue.update_with_dead_letters(test.now, 90, &[Offset::ZERO]);
+
+    test.queue.abandon_update();
+    assert_eq!(test.queue.dead_records().count(), 1);
+    let ticket = test.acknowledge(1, 1..2, AcknowledgeType::Accept).unwrap();
+    test.queue.update(test.now, 91).unwrap();
+
+    test.show(&late.unwrap());
+    assert_eq!(test.queue.dead_records().count(), 0);
+    assert!(!test.queue.is_stored(ticket));
+    assert_eq!(test.store().unwrap().open.removed, [offsets(1..2)]);
+    assert!(test.queue.is_stored(ticket));
+    assert_eq!(test.fetch(2, 10), [2]);
+    assert!(test.acknowledge(1, 3..4, AcknowledgeType::Accept).is_ok());
 }

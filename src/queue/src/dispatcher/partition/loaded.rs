@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_auth::SharedPermit;
-use quorate_metadata::QueueUpdateId;
+use quorate_metadata::{QueueUpdateId, Registration};
 use quorate_replication::ReadView;
-use quorate_types::{LeaderEpoch, Offset, TopicPartition};
+use quorate_types::{Bug, LeaderEpoch, Offset, TopicPartition, is_injected};
 
 use crate::chunks::{Chunk, Reading, Source};
 use crate::dispatcher::shared::{QueueConfig, SharedState};
@@ -38,7 +38,7 @@ pub(super) enum ReadState {
     Paused(Duration),
 }
 
-/// The state of a queue for one leader epoch, until something else changes the stored state.
+/// The state of a queue until the node stops leading, or something else changes the stored state.
 pub(super) struct LoadedQueue {
     pub(super) id: LoadId,
     pub(super) leader_epoch: LeaderEpoch,
@@ -51,6 +51,8 @@ pub(super) struct LoadedQueue {
     pub(super) is_update_listed: bool,
     /// The last update that was proposed and has not failed.
     pub(super) proposed: Option<QueueUpdateId>,
+    /// Set while the next update has to wait, because the last one was refused.
+    pub(super) update_retry_at: Option<Duration>,
     /// Indexed by [`ReadKind`].
     pub(super) reads: [ReadState; 3],
     /// Where to look for the next record that is set aside, so that one that stays unreadable does not starve the others.
@@ -63,6 +65,27 @@ pub(super) struct LoadedQueue {
 }
 
 impl LoadedQueue {
+    /// Follows the replica into a later leader epoch, such as that at the end of a move. Returns `false` if it no longer
+    /// leads, or may have lost records.
+    pub(super) fn continue_leading(&mut self, registration: &Registration) -> bool {
+        let Some((epoch, _)) = self.view.leading else {
+            return false;
+        };
+        // Either the image or the view may be the newer one.
+        let unclean_epoch = self.view.unclean.map(|(epoch, _)| epoch);
+        if unclean_epoch.max(registration.unclean_epoch) > Some(self.leader_epoch) {
+            return false;
+        }
+        if epoch == self.leader_epoch {
+            return true;
+        }
+
+        self.leader_epoch = epoch;
+        self.share.set_leader_epoch(epoch);
+        self.update_retry_at = None;
+        !is_injected(Bug::NewEpochEndsLocks)
+    }
+
     pub(super) fn context<'a>(
         &self,
         shared: &SharedState,
@@ -224,7 +247,7 @@ impl LoadedQueue {
     pub(super) fn has_update_to_propose(&self) -> bool {
         match self.share.pending_update() {
             Some(id) => self.proposed != Some(id),
-            None => self.share.has_changes(),
+            None => self.share.has_changes() && self.update_retry_at.is_none(),
         }
     }
 

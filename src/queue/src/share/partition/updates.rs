@@ -1,0 +1,155 @@
+//! Stores a queue's changes in the metadata, one update at a time (Q2).
+//!
+//! The leader's memory is always a valid successor of each of its own updates. An update that fails therefore costs
+//! nothing: the next one covers its changes, whether or not it is applied after all.
+
+use std::time::Duration;
+
+use imbl::OrdMap;
+use quorate_metadata::{
+    CommittedOffset, OpenRecord, OpenRecordChanges, QueueBase, QueueUpdate, QueueUpdateId,
+};
+use quorate_types::{LeaderEpoch, Offset};
+
+use crate::share::partition::SharePartition;
+
+/// An update that the image does not show yet.
+#[derive(Debug)]
+pub(super) struct PendingUpdate {
+    update: QueueUpdate,
+    /// The open records after it.
+    open: OrdMap<Offset, OpenRecord>,
+    pub(super) since: Duration,
+    /// Whether it is part of a transaction, and so must never be proposed by itself (Q10).
+    has_dead_letters: bool,
+}
+
+impl SharePartition {
+    /// The update to propose, if there is one. It stays the same until the image shows it or it is abandoned, and must be
+    /// proposed again if its outcome is unknown. A new update gets `number`, which must not have been used in this leader
+    /// epoch.
+    pub fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
+        if self.pending.is_none() && self.has_changes() {
+            self.make_update(now, number, &[]);
+        }
+        let pending = self.pending.as_ref()?;
+        (!pending.has_dead_letters).then_some(&pending.update)
+    }
+
+    /// The update with which a transaction must commit that has written the letters of these dead records (Q10). They stay
+    /// dead until the image shows it. Returns `None` while another update is pending, or if a record is no longer dead.
+    pub fn update_with_dead_letters(
+        &mut self,
+        now: Duration,
+        number: u64,
+        offsets: &[Offset],
+    ) -> Option<QueueUpdate> {
+        let is_dead = |offset| self.backlog.dead().contains(offset);
+        if self.pending.is_some() || !offsets.iter().all(is_dead) {
+            return None;
+        }
+
+        self.may_have_dead_letters = true;
+        Some(self.make_update(now, number, offsets).clone())
+    }
+
+    fn make_update(&mut self, now: Duration, number: u64, dead: &[Offset]) -> &QueueUpdate {
+        self.has_outcomes = false;
+        self.made_updates += 1;
+        self.update_epochs.insert(self.leader_epoch);
+        self.backlog.on_update_made();
+
+        let open = self.backlog.open_after_finishing(dead);
+        let update = QueueUpdate {
+            group: self.group.clone(),
+            partition: self.partition,
+            id: QueueUpdateId {
+                leader_epoch: self.leader_epoch,
+                number,
+            },
+            base: self.base,
+            next: self.backlog.next(),
+            open: OpenRecordChanges::between(&self.stored_open, &open),
+            counts: self.counts(),
+        };
+        let pending = PendingUpdate {
+            update,
+            open,
+            since: now,
+            has_dead_letters: !dead.is_empty(),
+        };
+        &self.pending.insert(pending).update
+    }
+
+    /// Whether there are changes that no update has yet.
+    pub fn has_changes(&self) -> bool {
+        // Skipped offsets need no update for safety, but the group would seem to lag forever without one.
+        let has_skipped = self.backlog.open().is_empty() && self.backlog.next() != self.stored_next;
+        self.has_outcomes || has_skipped || !matches!(self.base, QueueBase::Version(_))
+    }
+
+    /// Whether there are changes that the image does not show, and that the quorum has not refused.
+    pub fn is_storing(&self) -> bool {
+        !self.is_refused && (self.pending.is_some() || self.has_changes())
+    }
+
+    /// The ID of the update that the image does not show yet, if there is one.
+    pub fn pending_update(&self) -> Option<QueueUpdateId> {
+        self.pending.as_ref().map(|pending| pending.update.id)
+    }
+
+    /// Stops waiting for the pending update, and leaves its changes to the next one.
+    pub fn abandon_update(&mut self) {
+        self.has_outcomes |= self.pending.take().is_some();
+    }
+
+    /// Abandons the pending update, and reads no new records until another one is stored.
+    pub fn on_update_refused(&mut self) {
+        self.abandon_update();
+        self.is_refused = true;
+    }
+
+    /// Continues in a later epoch of the same leader, in which the quorum refuses the pending update.
+    pub fn set_leader_epoch(&mut self, epoch: LeaderEpoch) {
+        self.leader_epoch = epoch;
+        self.abandon_update();
+    }
+
+    /// Takes the group's committed offset in a newer image. Returns `false` if something else has changed it, such as a
+    /// reset. The queue must then be loaded again, and the outcome of the unanswered acknowledgments is unknown.
+    #[must_use]
+    pub fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
+        let base = QueueBase::of(committed);
+        if base == self.base {
+            return true;
+        }
+        let state = match committed.and_then(|committed| committed.queue.as_ref()) {
+            Some(state) if self.update_epochs.contains(&state.update.leader_epoch) => state,
+            _ => return false,
+        };
+
+        self.base = base;
+        self.stored_next = state.next;
+        self.update_epochs.clear();
+        self.is_refused = false;
+        match self.pending.take() {
+            Some(pending) if pending.update.id == state.update => {
+                self.stored_open = pending.open;
+                self.stored_updates = self.made_updates;
+                self.backlog.on_update_stored();
+            }
+            // An abandoned update has been applied, so the pending one will be refused.
+            _ => {
+                self.stored_open = state.open.clone();
+                self.has_outcomes = true;
+            }
+        }
+
+        if std::mem::take(&mut self.may_have_dead_letters) {
+            let mut dead: Vec<_> = self.backlog.dead().range(..state.next).copied().collect();
+            dead.retain(|offset| !state.open.contains_key(offset));
+            dead.into_iter().for_each(|offset| self.finish(offset));
+        }
+        true
+    }
+}
