@@ -66,6 +66,29 @@ pub struct Counts {
     /// Recoveries of a destroyed quorum.
     pub recoveries: u64,
     pub remote: RemoteCounts,
+    pub queue: QueueCounts,
+}
+
+/// The totals of runs with a queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueueCounts {
+    /// Records that were sent to workers.
+    pub deliveries: u64,
+    /// Records that have reached the delivery limit.
+    pub given_up: u64,
+    /// Letters that were committed.
+    pub dead_letters: u64,
+    /// Reads that were served from objects.
+    pub remote_reads: u64,
+}
+
+impl QueueCounts {
+    fn add(&mut self, other: &Self) {
+        self.deliveries += other.deliveries;
+        self.given_up += other.given_up;
+        self.dead_letters += other.dead_letters;
+        self.remote_reads += other.remote_reads;
+    }
 }
 
 /// The totals of runs with remote logs.
@@ -144,5 +167,6 @@ impl Counts {
         self.moves += other.moves;
         self.recoveries += other.recoveries;
         self.remote.add(&other.remote);
+        self.queue.add(&other.queue);
     }
 }

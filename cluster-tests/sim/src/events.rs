@@ -11,6 +11,7 @@ use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader}
 use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
+use super::queues::QueueEvent;
 use super::remote::task::RemoteEvent;
 use super::transactions::TransactionEvent;
 use crate::checks::observation::UnconfirmedAnswer;
@@ -210,6 +211,7 @@ pub(super) enum SimEvent {
     Group(GroupEvent),
     Transaction(TransactionEvent),
     Remote(Box<RemoteEvent>),
+    Queue(QueueEvent),
 }
 
 /// An event of a replica loop, or of the threads that work for it.

@@ -39,6 +39,7 @@ impl World {
         self.counts.steps_with_faults = self.counts.steps - first_step;
         self.converge();
         if self.violation.is_none() {
+            self.drain_queue();
             self.resume_consumers();
             self.check_latest_values();
             self.read_all_transactions();
@@ -139,6 +140,7 @@ impl World {
                 Some((self.recipient_of_transaction_event(event)?, None))
             }
             SimEvent::Remote(event) => Some((self.recipient_of_remote_event(event)?, None)),
+            SimEvent::Queue(event) => event.process.map(|(node, id)| (node, Some(id))),
             _ => None,
         }
     }
@@ -208,8 +210,8 @@ impl World {
                 self.made_progress = self.proposal_timed_out(node, sequence);
             }
             SimEvent::ImageArrives { node, index, .. } => {
-                self.made_progress =
-                    self.groups.is_none() || !self.quorum.concerns_only_groups(index);
+                let has_groups = self.groups.is_some() || self.queue.is_some();
+                self.made_progress = !has_groups || !self.quorum.concerns_only_groups(index);
                 self.image_arrives(node, index);
             }
             SimEvent::Elect { term } => {
@@ -313,6 +315,7 @@ impl World {
                 self.handle_transaction_event(event);
             }
             SimEvent::Remote(event) => self.handle_remote_event(*event),
+            SimEvent::Queue(event) => self.handle_queue_event(event),
             SimEvent::Group(event) => {
                 self.made_progress = false;
                 self.handle_group_event(event);

@@ -14,9 +14,9 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::{Groups, GroupsPlan};
 use super::plan::{Fault, Plan};
-use super::queues::{QUEUE_SEEDS, QueueRun};
+use super::queues::plan::QUEUE_SEEDS;
 use super::recovery::state::RECOVERY_SEEDS;
-use super::remote::state::REMOTE_SEEDS;
+use super::remote::state::{REMOTE_SEEDS, has_remote_logs};
 use super::storage::{STORAGE_SEEDS, StorageRun};
 use super::trace::{Line, Trace, TraceMode, excerpt, short_name};
 use super::transactions::has_transactions;
@@ -139,11 +139,6 @@ pub fn run(bug: Option<Bug>, seed: u64, trace_mode: TraceMode) -> Run {
         let mut storage = StorageRun::new(seed, trace_mode);
         let result = catch_panic(|| storage.run());
         return run_without_cluster(result, storage.trace);
-    }
-    if QUEUE_SEEDS.contains(&seed) {
-        let mut queue = QueueRun::new(seed, trace_mode);
-        let result = catch_panic(|| queue.run());
-        return run_without_cluster(result, queue.trace);
     }
 
     let steps = steps_from_environment();
@@ -279,9 +274,14 @@ pub fn journal_seeds() -> impl Iterator<Item = u64> {
     STORAGE_SEEDS
 }
 
-/// The seeds whose runs test one partition of a queue, without a cluster. No other function returns them.
+/// The seeds whose runs have a queue. No function for another kind of run returns them.
 pub fn queue_seeds() -> impl Iterator<Item = u64> {
     QUEUE_SEEDS
+}
+
+/// The seeds whose runs have a queue and remote logs.
+pub fn queue_seeds_with_remote_logs() -> impl Iterator<Item = u64> {
+    QUEUE_SEEDS.filter(|seed| has_remote_logs(*seed))
 }
 
 /// The seeds whose runs have recoveries and consumer groups.
@@ -441,6 +441,7 @@ impl std::fmt::Display for Totals {
             moves,
             recoveries,
             remote,
+            queue,
         } = self.counts;
         write!(
             f,
@@ -489,6 +490,9 @@ impl std::fmt::Display for Totals {
             average(conditional_refusals)
         )?;
 
+        if queue.deliveries > 0 {
+            write!(f, "; in all seeds: {queue:?}")?;
+        }
         if remote.objects > 0 {
             write!(f, "; in all seeds: {remote:?}")?;
         }

@@ -64,6 +64,7 @@ impl World {
         self.start_moves();
         self.start_groups();
         self.start_transactions();
+        self.start_queue();
     }
 
     fn are_all_brokers_active(&self) -> bool {

@@ -15,8 +15,10 @@ use super::events::{EventQueue, SimEvent};
 use super::groups::Groups;
 use super::invariants::{self, EntryChecker, MissedPulses, Violation};
 use super::plan::{Plan, SimTopic, WrongClock};
+use super::queues::QueueRun;
+use super::queues::plan::QUEUE_SEEDS;
 use super::recovery::state::Recoveries;
-use super::remote::state::{REMOTE_SEEDS, RemoteRun};
+use super::remote::state::{RemoteRun, has_remote_logs};
 use super::trace::{Trace, TraceMode, note};
 use super::transactions::Transactions;
 use crate::checks::monitor::PartitionMonitor;
@@ -66,6 +68,8 @@ pub(super) struct World {
     pub(super) recoveries: Option<Box<Recoveries>>,
     /// `None` in runs without remote logs.
     pub(super) remote: Option<Box<RemoteRun>>,
+    /// `None` in runs without a queue.
+    pub(super) queue: Option<Box<QueueRun>>,
     /// `None` in runs in which no clock is days wrong.
     pub(super) wrong_clock: Option<WrongClock>,
     /// Whether the faults have ended, so that the cluster must converge.
@@ -101,8 +105,8 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut plan = Plan::draw(&mut rng);
         // Runs with remote logs have no groups, and change settings of their own.
-        let has_remote_logs = REMOTE_SEEDS.contains(&seed);
-        let groups = if has_remote_logs {
+        let has_remote_logs = has_remote_logs(seed);
+        let groups = if has_remote_logs || QUEUE_SEEDS.contains(&seed) {
             None
         } else {
             Groups::draw(seed)
@@ -119,7 +123,8 @@ impl World {
         };
         let remote = RemoteRun::draw(seed, &mut plan);
         let recoveries = Recoveries::draw(seed, &mut plan);
-        let depends_on_time = setting_changes.is_some() || remote.is_some();
+        let queue = QueueRun::draw(seed, &mut plan);
+        let depends_on_time = setting_changes.is_some() || remote.is_some() || queue.is_some();
         let wrong_clock = if depends_on_time && recoveries.is_none() {
             WrongClock::draw(seed, &mut plan)
         } else {
@@ -162,6 +167,7 @@ impl World {
             setting_changes,
             recoveries,
             remote,
+            queue,
             wrong_clock,
             is_converging: false,
             actions_taken: 0,

@@ -7,7 +7,9 @@
 use std::ops::Range;
 use std::time::Instant;
 
-use quorate_sim::{SeedKind, Totals, TraceMode, first_failure, run, seeds_with_remote_logs};
+use quorate_sim::{
+    SeedKind, Totals, TraceMode, first_failure, queue_seeds, run, seeds_with_remote_logs,
+};
 
 /// Runs the seeds of a kind, and panics if one of them breaks an invariant.
 fn run_seeds(kind: SeedKind, default: Range<u64>) -> Totals {
@@ -82,7 +84,16 @@ fn journal_seeds_hold() {
 
 #[test]
 fn queue_seeds_hold() {
-    run_seeds(SeedKind::Queue, 3_000_000_000..3_000_001_000);
+    let totals = run_seeds(SeedKind::Queue, 3_000_000_000..3_000_000_150);
+
+    let counts = totals.counts;
+    assert!(counts.queue.deliveries > totals.seeds * 50);
+    assert!(counts.queue.given_up > totals.seeds);
+    assert!(counts.queue.dead_letters > totals.seeds);
+    assert!(counts.queue.remote_reads > totals.seeds);
+    assert!(counts.moves > totals.seeds / 10);
+    assert!(counts.transactions > totals.seeds);
+    assert!(counts.unclean_elections > totals.seeds / 10);
 }
 
 #[test]
@@ -94,7 +105,10 @@ fn clusters_use_the_journal_and_read_from_followers() {
 
 #[test]
 fn the_same_seed_is_the_same_run() {
-    for seed in (0..5).chain(seeds_with_remote_logs().take(2)) {
+    for seed in (0..5)
+        .chain(seeds_with_remote_logs().take(2))
+        .chain(queue_seeds().take(2))
+    {
         let (first, second) = (
             run(None, seed, TraceMode::Full),
             run(None, seed, TraceMode::Full),

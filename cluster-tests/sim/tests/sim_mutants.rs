@@ -6,7 +6,7 @@
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
-    first_failure, journal_seeds, queue_seeds, seeds_with_compaction,
+    first_failure, journal_seeds, queue_seeds, queue_seeds_with_remote_logs, seeds_with_compaction,
     seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
     seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
     seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
@@ -161,6 +161,14 @@ mutants! {
         held_back_records_that_a_new_leader_does_not_find: NoRescan,
         a_record_that_is_finished_before_its_successor_is_found: FinishBeforeRescan,
         a_queue_that_stops_behind_a_stuck_record: LimitOffsetRange,
+        a_queue_that_starts_at_its_first_fetch: StartAtFirstFetch,
+        a_suspect_that_is_alone_only_on_its_own_node: AloneOnOneNode,
+        a_failed_dead_letter_that_ends_all_locks: FailureEndsLocks,
+        a_new_epoch_of_the_same_leader_that_ends_all_locks: NewEpochEndsLocks,
+    }
+    queue_seeds_with_remote_logs() => {
+        a_queue_that_ignores_lost_records_of_a_remote_log: QueueIgnoresRemoteLoss,
+        a_queue_that_delivers_before_a_loss_is_reported: LoadBeforeLossReport,
     }
     seeds_with_idle_partitions().take(1_000) => {
         beats_that_are_forgotten_before_idle_replicas_learn_of_a_close: ForgetBeatsEarly,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_liveness::{ConnectionId, Liveness, Pulses, Timekeeper};
 use quorate_log::DirectoryState;
-use quorate_metadata::{AlterPartition, DamagedReplica};
+use quorate_metadata::{AlterPartition, DamagedReplica, Outcome};
 use quorate_replication::{KeptEpochs, ProposalId, Replica, RequestId};
 use quorate_types::{
     BootId, BrokerEpoch, DirectoryId, Incarnation, NodeId, RaftIndex, Term, TopicPartition,
@@ -19,6 +19,7 @@ use crate::environment::clock::NodeClock;
 use crate::environment::disk::{NodeDisk, SimDisk};
 use crate::events::SimEvent;
 use crate::groups::{GroupHost, GroupProposal};
+use crate::queues::Continuation;
 use crate::remote::task::TaskCallId;
 
 pub(crate) struct Node {
@@ -171,6 +172,8 @@ pub(crate) enum ProposalPurpose {
     Groups(GroupProposal),
     /// A change of a remote log, with the call that waits for it.
     RemoteLog(TaskCallId),
+    /// A proposal for a queue, with the work that waits for its outcome or its timeout.
+    Queue(Continuation<Option<Outcome>>),
 }
 
 /// A broker's connection to the controller, which carries its heartbeats.

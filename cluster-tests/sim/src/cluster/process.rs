@@ -94,6 +94,9 @@ impl World {
         if let Some(remote) = &mut self.remote {
             remote.end_tasks_of(node);
         }
+        if let Some(queue) = &mut self.queue {
+            queue.end_process(node, self.now);
+        }
 
         self.break_all_of(node);
         self.fail_requests_of(node);

@@ -280,6 +280,7 @@ impl World {
         if let Command::FenceBroker { node: fenced, .. } = entry.envelope.commands[0] {
             self.check_lease(fenced);
         }
+        self.check_queue_entry(entry);
         self.check_transactions_of_entry(entry.after);
     }
 
@@ -376,6 +377,7 @@ impl World {
             Some(ProposalPurpose::Groups(proposal)) => {
                 self.groups_proposal_done(node, proposal, Some(&outcome))
             }
+            Some(ProposalPurpose::Queue(then)) => then(self, Some(outcome)),
             Some(ProposalPurpose::RemoteLog(call)) => {
                 self.remote_proposal_done(call, Some(&outcome))
             }
@@ -425,6 +427,7 @@ impl World {
                 self.groups_proposal_done(node, proposal, None)
             }
             Some(ProposalPurpose::RemoteLog(call)) => self.remote_proposal_done(call, None),
+            Some(ProposalPurpose::Queue(then)) => then(self, None),
             Some(ProposalPurpose::Controller(term, about)) => {
                 self.controller_proposal_done(node, term, about)
             }

@@ -99,7 +99,9 @@ pub(crate) fn concerns_only_groups(envelope: &Envelope) -> bool {
     let commands = &envelope.commands[..];
     matches!(
         commands,
-        [Command::AlterGroups { .. } | Command::CommitOffsets { .. }]
+        [Command::AlterGroups { .. }
+            | Command::CommitOffsets { .. }
+            | Command::UpdateQueues { .. }]
     )
 }
 

@@ -104,6 +104,7 @@ impl World {
         self.deliver(node, Input::Image(image));
         self.report_progress(node);
         self.update_coordinator_image(node);
+        self.notify_queue_driver(node, None);
     }
 
     /// Acts like an impatient operator, who stops more nodes as soon as a restarted one has registered.

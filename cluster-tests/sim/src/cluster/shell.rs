@@ -207,6 +207,8 @@ impl World {
         if self.remote.is_some() {
             self.update_leader_tasks(node, id);
         }
+        self.observe_queue_log(node, id);
+        self.notify_queue_driver(node, Some(id));
     }
 
     fn retire_replica(&mut self, node: NodeId, id: TopicPartition) {

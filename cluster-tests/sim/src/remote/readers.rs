@@ -34,7 +34,7 @@ fn reader_of<'a>(host: &'a SimHost, log: &'a RemoteLog) -> RemoteReader<'a, SimH
     }
 }
 
-async fn load_block(host: SimHost, position: FetchPosition, log: Arc<RemoteLog>) -> TaskOutput {
+async fn load_block(host: SimHost, position: FetchPosition, log: Arc<RemoteLog>) -> BlockLoad {
     let reader = reader_of(&host, &log);
     let load = async {
         let head = reader.find(position.offset).await?;
@@ -42,11 +42,11 @@ async fn load_block(host: SimHost, position: FetchPosition, log: Arc<RemoteLog>)
         reader.block(index, position.offset).await
     };
     let result = load.await;
-    TaskOutput::Loaded(Box::new(BlockLoad {
+    BlockLoad {
         position,
         log,
         result,
-    }))
+    }
 }
 
 /// Looks up an offset as the broker does. Returns `None` if the client gets an error.
@@ -200,8 +200,40 @@ impl World {
             .process(node)
             .map(|process| &self.quorum.images[process.image]);
         if let Some(log) = image.and_then(|image| image.remote_log(&id)).cloned() {
-            self.spawn(node, id, |host| load_block(host, position, log));
+            self.spawn(node, id, |host| async move {
+                TaskOutput::Loaded(Box::new(load_block(host, position, log).await))
+            });
         }
+    }
+
+    /// Loads a block for a replica that the node hosts, and continues with it.
+    pub(crate) fn load_block_then(
+        &mut self,
+        node: NodeId,
+        id: TopicPartition,
+        position: FetchPosition,
+        log: Arc<RemoteLog>,
+        then: impl FnOnce(&mut Self, BlockLoad) + 'static,
+    ) {
+        self.spawn(node, id, |host| async move {
+            let load = load_block(host, position, log).await;
+            TaskOutput::Continue(Box::new(|world, ()| then(world, load)))
+        });
+    }
+
+    /// Looks up an offset by time in a replica that the node hosts, and continues with the result, or with `None` if that fails.
+    pub(crate) fn look_up_then(
+        &mut self,
+        node: NodeId,
+        id: TopicPartition,
+        position: OffsetPosition,
+        isolation: Isolation,
+        then: impl FnOnce(&mut Self, Option<Lookup>) + 'static,
+    ) {
+        self.spawn(node, id, |host| async move {
+            let lookup = look_up(host, position, isolation).await;
+            TaskOutput::Continue(Box::new(|world, ()| then(world, lookup)))
+        });
     }
 
     /// Answers a fetch whose load has ended, by the state that the replica has now.

@@ -12,12 +12,18 @@ use rand::{Rng, SeedableRng};
 
 use crate::environment::clock::ms;
 use crate::plan::Plan;
+use crate::queues::plan::QUEUE_SEEDS;
 use crate::remote::committed_log::CommittedLog;
 use crate::remote::store::SimStore;
 use crate::remote::task::Task;
 
 /// The seeds whose runs have remote logs.
 pub(crate) const REMOTE_SEEDS: Range<u64> = 5_000_000_000..6_000_000_000;
+
+/// Whether a seed's run has remote logs. Some of those with a queue do too.
+pub(crate) fn has_remote_logs(seed: u64) -> bool {
+    REMOTE_SEEDS.contains(&seed) || (QUEUE_SEEDS.contains(&seed) && seed % 11 < 4)
+}
 
 /// Each limit of a topic and its values. No local limit exceeds a total one, which would be refused.
 pub(crate) const RETENTION_LIMITS: [(&str, &[&str]); 4] = [
@@ -64,7 +70,7 @@ pub(crate) struct RemoteRun {
 impl RemoteRun {
     /// Returns `None` unless the seed's run has remote logs. Adapts the plan to them.
     pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        if !REMOTE_SEEDS.contains(&seed) {
+        if !has_remote_logs(seed) {
             return None;
         }
 

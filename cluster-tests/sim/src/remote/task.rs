@@ -18,6 +18,7 @@ use quorate_replication::{
 };
 use quorate_types::{ClusterTime, LeaderEpoch, NodeId, Offset, TopicPartition};
 
+use crate::queues::Continuation;
 use crate::remote::store::{StoreRequest, StoreResponse};
 
 pub(crate) enum RemoteEvent {
@@ -95,11 +96,13 @@ pub(crate) struct Lookup {
     pub(crate) result: Option<TimedOffset>,
 }
 
-/// The result of a task that the checkers look at.
+/// The result of a task.
 pub(crate) enum TaskOutput {
     None,
     Loaded(Box<BlockLoad>),
     LookedUp(Lookup),
+    /// Work that has waited for the task.
+    Continue(Continuation<()>),
 }
 
 #[derive(Default)]

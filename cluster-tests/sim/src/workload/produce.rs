@@ -14,6 +14,7 @@ use crate::checks::observation::{AckedBatch, FinalAnswer, ProduceAck, StepEvent}
 use crate::checks::observed_batch::payload_of;
 use crate::environment::clock::{ms, us};
 use crate::events::SimEvent;
+use crate::queues::plan::draw_delay_header;
 use crate::trace::note;
 use crate::workload::clients::{Load, PendingBatch, ProduceRequest, Producer};
 use crate::world::World;
@@ -178,13 +179,18 @@ impl World {
             // Any record may be written while the topic is not compacted.
             let changes = self.setting_changes.as_mut();
             let has_key = has_keys && changes.is_none_or(|changes| changes.rng.random_bool(0.9));
-            let key = has_key.then(|| [self.rng.random_range(0..KEY_COUNT)]);
+            let has_queue_key = self.queue.is_some() && self.rng.random_bool(0.8);
+            let key = (has_key || has_queue_key).then(|| [self.rng.random_range(0..KEY_COUNT)]);
+            let delay = self
+                .queue
+                .as_ref()
+                .and_then(|_| draw_delay_header(&mut self.rng, self.now));
             // The checker recognizes a conditional batch by its first value.
             let needs_value = expected_end.is_some() && record == 0;
             let is_tombstone = has_key && !needs_value && self.rng.random_bool(0.3);
             let value = (!is_tombstone).then_some(text.as_bytes());
             let key = key.as_ref().map(|key| &key[..]);
-            builder.push(timestamp, key, value, &[]);
+            builder.push(timestamp, key, value, delay.as_slice());
         }
 
         let batch = builder.build();
@@ -347,6 +353,9 @@ impl World {
         id: RequestId,
         result: Result<Produced, ProduceError>,
     ) {
+        if let Some(then) = self.take_letter_write(id) {
+            return then(self, result.is_ok());
+        }
         if self.transaction_write_answered(id, &result) {
             return;
         }

@@ -197,7 +197,11 @@ impl World {
             return true_time((self.now + ms(ahead)).saturating_sub(behind));
         }
         let Some(changes) = &mut self.setting_changes else {
-            return Timestamp::from_millis(1);
+            return if self.queue.is_some() {
+                true_time(self.now)
+            } else {
+                Timestamp::from_millis(1)
+            };
         };
         let ahead = if changes.rng.random_bool(0.05) { 50 } else { 0 };
         true_time(self.now + ms(ahead))

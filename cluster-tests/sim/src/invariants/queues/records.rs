@@ -1,0 +1,168 @@
+//! What has happened to each record of a partition, and the checks of I40, I41 and I43 to I45.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_metadata::{KeyHash, QueueState};
+use quorate_record::Batch;
+use quorate_types::{LeaderEpoch, Offset};
+
+/// A record's offset and the epoch of its batch. Unlike the offset alone, this is never used again.
+pub(super) type RecordId = (Offset, LeaderEpoch);
+
+#[derive(Debug, Default)]
+pub(super) struct RecordState {
+    pub(super) key: Option<KeyHash>,
+    /// Whether the queue must deliver it, because it cannot lie below the start (I59).
+    pub(super) is_owed: bool,
+    /// Whether a leader's log has lost it to retention or compaction, or has it as aborted.
+    pub(super) is_removed: bool,
+    /// Whether a leader has accepted it or given it up, with a committed letter if the queue has those.
+    pub(super) is_finished: bool,
+    /// Whether an image has shown it as done.
+    is_done: bool,
+    /// The epoch of the leader that has confirmed its acceptance.
+    pub(super) accepted_in: Option<LeaderEpoch>,
+    /// The epoch of the leader that has confirmed its last release, and the end of the backoff.
+    pub(super) backoff: Option<(LeaderEpoch, Duration)>,
+    letter_in: Option<LeaderEpoch>,
+}
+
+impl RecordState {
+    fn is_pending(&self) -> bool {
+        self.is_owed && !self.is_removed && !self.is_done
+    }
+}
+
+#[derive(Default)]
+pub(super) struct PartitionRecords {
+    /// The leader epoch in the latest image, and the first one since which the same leader has had all its records.
+    pub(super) leader_epoch: LeaderEpoch,
+    pub(super) leader_since: LeaderEpoch,
+    pub(super) unclean_epoch: Option<LeaderEpoch>,
+    /// Whether an update has been applied, which fixes the start.
+    pub(super) has_state: bool,
+    /// The records that any leader has had.
+    pub(super) records: BTreeMap<RecordId, RecordState>,
+    /// The epoch of each record in the newest leader's log, and that leader's epoch.
+    pub(super) log: BTreeMap<Offset, LeaderEpoch>,
+    pub(super) log_epoch: Option<LeaderEpoch>,
+    /// The offsets of each leader's log that have been observed.
+    pub(super) observed: BTreeMap<LeaderEpoch, Range<Offset>>,
+    pub(super) grant_counts: BTreeMap<Offset, u32>,
+}
+
+/// Whether a stored state says that the record at this offset is done.
+fn is_done(state: &QueueState, offset: Offset, key: Option<KeyHash>) -> bool {
+    let mut earlier = state.open.range(..offset);
+    offset < state.next
+        && !state.open.contains_key(&offset)
+        && !earlier.any(|(_, open)| {
+            open.has_successors
+                && open.key == key
+                && open.holds_until.is_none_or(|end| offset < end)
+        })
+}
+
+impl PartitionRecords {
+    pub(super) fn record(&mut self, id: RecordId) -> &mut RecordState {
+        self.records.entry(id).or_default()
+    }
+
+    /// The record at an offset of the newest leader's log.
+    pub(super) fn id_at(&self, offset: Offset) -> Option<RecordId> {
+        Some((offset, *self.log.get(&offset)?))
+    }
+
+    /// Notes that the leader of `epoch` has no records in a range, except those in `batches`.
+    pub(super) fn on_read(&mut self, epoch: LeaderEpoch, range: Range<Offset>, batches: &[Batch]) {
+        let records = batches
+            .iter()
+            .flat_map(|batch| batch.records().expect("they are valid"));
+        let offsets: BTreeSet<_> = records.map(|record| record.offset).collect();
+        let ids = (range.start, LeaderEpoch::ZERO)..(range.end, LeaderEpoch::ZERO);
+        for ((offset, record_epoch), record) in self.records.range_mut(ids) {
+            record.is_removed |= *record_epoch <= epoch && !offsets.contains(offset);
+        }
+    }
+
+    /// Checks a state that the newest leader has stored.
+    pub(super) fn check_state(&mut self, state: &QueueState) -> Result<(), String> {
+        self.has_state = true;
+        for (&offset, &epoch) in self.log.range(..state.next) {
+            let record = self.records.entry((offset, epoch)).or_default();
+            if record.is_pending() && is_done(state, offset, record.key) {
+                if !record.is_finished {
+                    return Err(format!(
+                        "I40, I59 offset {offset} of epoch {epoch} counts as done, but nobody has finished it"
+                    ));
+                }
+                record.is_done = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a delivery by the current leader.
+    pub(super) fn check_delivery(
+        &mut self,
+        id: RecordId,
+        key: Option<KeyHash>,
+        now: Duration,
+    ) -> Result<(), String> {
+        // A record in the object store may never have been observed.
+        self.log.insert(id.0, id.1);
+        let unclean_epoch = self.unclean_epoch;
+        let record = self.record(id);
+        record.key = key;
+        record.is_owed = true;
+
+        if record.accepted_in.is_some() && record.accepted_in >= unclean_epoch {
+            return Err(format!(
+                "I41 {id:?} is delivered after its acceptance was confirmed"
+            ));
+        }
+        match record.backoff {
+            Some((epoch, end)) if Some(epoch) >= unclean_epoch && now < end => {
+                Err(format!("I44 {id:?} is delivered during its backoff"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn check_order(&self, id: RecordId, key: Option<KeyHash>) -> Result<(), String> {
+        if key.is_none() || self.id_at(id.0) != Some(id) {
+            return Ok(());
+        }
+        match self.pending_records(id.0).find(|(_, other)| *other == key) {
+            Some((offset, _)) => Err(format!(
+                "I43 {id:?} is delivered before offset {offset} is done"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn on_letter(&mut self, id: RecordId, epoch: LeaderEpoch) -> Result<(), String> {
+        let unclean_epoch = self.unclean_epoch;
+        let record = self.record(id);
+        record.is_finished = true;
+        match record.letter_in.replace(epoch) {
+            Some(first) if Some(first) >= unclean_epoch => {
+                Err(format!("I45 {id:?} gets a second dead letter"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The offsets and keys of the records below `end` that the queue still has to finish.
+    pub(super) fn pending_records(
+        &self,
+        end: Offset,
+    ) -> impl Iterator<Item = (Offset, Option<KeyHash>)> {
+        self.log.range(..end).filter_map(|(&offset, &epoch)| {
+            let record = &self.records[&(offset, epoch)];
+            record.is_pending().then_some((offset, record.key))
+        })
+    }
+}
