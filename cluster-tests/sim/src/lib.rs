@@ -8,6 +8,7 @@
 //! bits and are replaced; clocks drift; topic settings change. Clients also ask former leaders that do not know it yet.
 //! Second processes start with the IDs of nodes. The quorum is destroyed, and recovered from an earlier image.
 //! The uploads, deletions and reads of remote logs run against an object store that loses and delays requests.
+//! Each node's queue dispatcher serves simulated workers from these logs.
 //!
 //! Not simulated: Raft itself (the quorum is one log that all nodes agree on), expiry of groups, the
 //! removal of brokers, and the shell's threads.
