@@ -163,6 +163,7 @@ mutants! {
         a_queue_that_stops_behind_a_stuck_record: LimitOffsetRange,
         a_queue_that_starts_at_its_first_fetch: StartAtFirstFetch,
         a_suspect_that_is_alone_only_on_its_own_node: AloneOnOneNode,
+        a_suspect_for_a_worker_that_is_closing: SuspectForClosingWorker,
         a_failed_dead_letter_that_ends_all_locks: FailureEndsLocks,
         a_new_epoch_of_the_same_leader_that_ends_all_locks: NewEpochEndsLocks,
     }

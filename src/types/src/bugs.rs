@@ -341,6 +341,8 @@ pub enum Bug {
     StartAtFirstFetch,
     /// A suspect counts as alone although its worker has records from other nodes (violates Q14).
     AloneOnOneNode,
+    /// A worker that is closing its sessions gets a suspect, because it has become idle (violates Q14).
+    SuspectForClosingWorker,
     /// A queue does not move back if the lost records are older than the leader's local log (violates Q3).
     QueueIgnoresRemoteLoss,
     /// A dead-letter transaction that fails ends all locks of its partition (violates Q10).

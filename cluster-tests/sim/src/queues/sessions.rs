@@ -88,21 +88,23 @@ impl World {
         });
     }
 
-    /// Ends the wait of a session's fetch if it has records, or if its partitions may have changed.
+    /// Ends the wait of a session's fetch if it has records or is over, or if its partitions may have changed.
     pub(super) fn wake_session(&mut self, node: NodeId, session: WorkerSession) {
         let mut sessions = self.queue_host(node).sessions.values();
         if !sessions.any(|state| state.id == session && state.waiting_fetch.is_some()) {
             return;
         }
-        let (has_grants, layout_version) = self.with_dispatcher(node, |dispatcher, _| {
-            let grants = dispatcher.with_session(&queue_id(), session, |mut it| it.grants());
-            (!grants.is_empty(), dispatcher.layout_version())
+        let (is_over, layout_version) = self.with_dispatcher(node, |dispatcher, _| {
+            let is_over = dispatcher.with_session(&queue_id(), session, |mut session| {
+                session.is_fetch_over() || !session.grants().is_empty()
+            });
+            (is_over, dispatcher.layout_version())
         });
 
         let mut sessions = self.queue_host(node).sessions.iter();
         if let Some((member, state)) = sessions.find(|(_, state)| state.id == session)
             && let Some((_, fetch_version)) = state.waiting_fetch
-            && (has_grants || fetch_version != layout_version)
+            && (is_over || fetch_version != layout_version)
         {
             let member = member.clone();
             self.end_wait(node, member, session);

@@ -104,7 +104,11 @@ impl World {
 
         for node in self.node_ids() {
             let member = member.clone();
-            self.soon_on(node, move |world| world.close_session(node, &member, end));
+            // A client closes its session at a node only when its fetch there has returned.
+            let wait = us(self.rng.random_range(50..8_000));
+            self.after_on(node, wait, move |world| {
+                world.close_session(node, &member, end)
+            });
         }
         match worker.kind {
             WorkerKind::Stuck => self.start_worker(WorkerKind::Stuck, 1),
@@ -237,6 +241,13 @@ impl World {
             }
         };
 
+        if matches!(effect, PoisonEffect::Crash | PoisonEffect::Close) {
+            let now = self.now;
+            self.queue_run()
+                .oracle
+                .locks
+                .on_worker_failed(record.lock, member, now);
+        }
         match effect {
             PoisonEffect::Crash => self.end_worker(member, SessionEnd::Lost),
             PoisonEffect::Close => self.end_worker(member, SessionEnd::Closed),

@@ -36,6 +36,8 @@ pub(super) struct Lock {
 pub(crate) struct Locks {
     duration: Duration,
     locks: BTreeMap<LockId, Lock>,
+    /// The record on which each worker has ended, if it still had the lock.
+    fatal_records: BTreeMap<MemberId, LockId>,
     /// Until when the second node may not know which workers the first one has reserved, because it has only just
     /// become a leader (Q14). `None` stands for any node.
     unaware_until: BTreeMap<(Option<NodeId>, NodeId), Duration>,
@@ -46,6 +48,7 @@ impl Locks {
         Self {
             duration,
             locks: BTreeMap::new(),
+            fatal_records: BTreeMap::new(),
             unaware_until: BTreeMap::new(),
         }
     }
@@ -72,6 +75,16 @@ impl Locks {
         self.locks.retain(|id, _| id.node != node);
         self.unaware_until
             .insert((None, node), now + RESERVATION_LEASE);
+    }
+
+    pub(crate) fn on_worker_failed(&mut self, id: LockId, member: &MemberId, now: Duration) {
+        if self
+            .locks
+            .get(&id)
+            .is_some_and(|lock| lock.member == *member && now < lock.ends_at)
+        {
+            self.fatal_records.insert(member.clone(), id);
+        }
     }
 
     /// Notes that `node` has not sent a round of reservations to `other`.
@@ -117,6 +130,14 @@ impl Locks {
             |other: &Lock| other.is_sent && now < other.ends_at && other.member == lock.member;
         let others = self.locks.iter().filter(|(_, other)| is_company(other));
         let mut others: Vec<LockId> = others.map(|(other, _)| *other).collect();
+        // A worker that has ended closes its sessions one after another, and must not get a suspect meanwhile.
+        let fatal_record = self.fatal_records.get(&lock.member);
+        if let Some(&other) = fatal_record
+            && other.node != id.node
+            && self.can_reserve(id.node, other.node, now)
+        {
+            lock.company = Some(other);
+        }
         if lock.ends_at <= now {
             others.clear();
         }

@@ -374,6 +374,9 @@ impl Worker {
                     if !has_begun {
                         session.begin_fetch(fetch.max_records);
                     }
+                    if session.is_fetch_over() {
+                        *deadline = Instant::now();
+                    }
                     Some(session.grants())
                 })
             })?;

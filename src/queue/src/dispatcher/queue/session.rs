@@ -189,6 +189,11 @@ impl Session<'_> {
         }
     }
 
+    /// Whether the current fetch can get no further records.
+    pub fn is_fetch_over(&mut self) -> bool {
+        self.state().wanted == 0
+    }
+
     /// The records that the current fetch has acquired so far.
     pub fn grants(&mut self) -> Vec<Grant> {
         self.state().grants.clone()

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_types::{MemberId, NodeId, Offset, TopicPartition};
+use quorate_types::{Bug, MemberId, NodeId, Offset, TopicPartition, is_injected};
 
 use crate::dispatcher::queue::Queue;
 use crate::dispatcher::shared::SharedState;
@@ -197,11 +197,23 @@ impl Queue {
 
     pub(crate) fn on_round_ended(
         &mut self,
-        shared: &SharedState,
+        shared: &mut SharedState,
         busy: Option<&BTreeSet<MemberId>>,
     ) {
         // A late confirmation does not cover the time since the last one has run out.
         self.end_unconfirmed_isolations(shared);
-        self.reservations.on_round_ended(busy, shared.now);
+        for member in self.reservations.on_round_ended(busy, shared.now) {
+            // The fetch returns without records, so that the worker must ask again.
+            for session in self.members.sessions_of(&member) {
+                if let Some(position) = self.waiting.iter().position(|other| other == session)
+                    && let Some(state) = self.sessions.get_mut(session)
+                    && !is_injected(Bug::SuspectForClosingWorker)
+                {
+                    self.waiting.remove(position);
+                    state.wanted = 0;
+                    shared.notices.push(Notice::Wake(*session));
+                }
+            }
+        }
     }
 }
