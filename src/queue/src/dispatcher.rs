@@ -171,6 +171,8 @@ impl Dispatcher {
         access: impl FnOnce(&mut Queue, &mut SharedState) -> T,
     ) -> Option<T> {
         let queue = self.queues.get_mut(id)?;
+        // A suspect's lock may expire in the same step as the confirmation that it was alone.
+        queue.end_unconfirmed_isolations(&self.shared);
         let result = access(queue, &mut self.shared);
         queue.update_reservations(&mut self.shared);
         if queue.is_unused() {

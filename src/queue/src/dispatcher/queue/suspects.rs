@@ -167,7 +167,7 @@ impl Queue {
     }
 
     /// Stops treating a suspect as alone if other leaders may have given its worker records.
-    pub(super) fn end_unconfirmed_isolations(&mut self, shared: &SharedState) {
+    pub(crate) fn end_unconfirmed_isolations(&mut self, shared: &SharedState) {
         for member in self.reservations.own().cloned().collect::<Vec<_>>() {
             let Some((id, offset)) = self.suspect_of(&member) else {
                 continue;
