@@ -94,9 +94,11 @@ impl StartPlan {
                 let since = since.map_or(recently, |since| since.min(recently));
                 (CommittedPosition::Latest, deferred(*failure, Some(since)))
             }
-            (_, [Err(failure), ..], since) => {
-                (CommittedPosition::Latest, deferred(*failure, since))
-            }
+            // A replaced leader may still append in its old epoch, and be elected again with those records.
+            (_, [Err(failure), ..], since) => (
+                CommittedPosition::Latest,
+                deferred(*failure, since.or(Some(now))),
+            ),
             (_, [Ok(end)], None) => (end.unwrap_or_default().into(), None),
             (_, [Ok(_)], Some(since)) => {
                 return StartStep::LookUp(OffsetPosition::Timestamp(since));
@@ -160,4 +162,26 @@ pub fn known_position(
 pub(crate) fn time_before(now: Timestamp, age: Duration) -> Timestamp {
     let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
     Timestamp::from_millis(now.millis().saturating_sub(age).max(0))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
+mod tests {
+    use quorate_types::TopicId;
+
+    use super::*;
+
+    #[test]
+    fn a_start_without_a_leader_covers_what_a_replaced_one_appends_later() {
+        let plan = StartPlan::new(QueueStart::Latest, ClusterTime::Unknown).unwrap();
+        let id = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
+        let now = Timestamp::from_millis(1_000);
+        let results = [Err(LookupFailure::NoLeader(LeaderEpoch::new(6)))];
+
+        let StartStep::Done(start) = plan.next_step(&MetadataImage::new(), id, now, &results)
+        else {
+            panic!("there is no leader to ask");
+        };
+        assert_eq!(start.deferred.unwrap().since, Some(now));
+    }
 }
