@@ -40,13 +40,14 @@ pub use counts::{Counts, QueueCounts, RemoteCounts};
 pub use environment::disk::SimDisk;
 pub use seeds::{
     Failure, Run, SeedKind, Totals, first_failure, journal_seeds, queue_seeds,
-    queue_seeds_with_remote_logs, run, seeds_with_compaction, seeds_with_compaction_and_losses,
-    seeds_with_compaction_and_moves, seeds_with_conditional_appends, seeds_with_duplicates,
-    seeds_with_fixed_policies, seeds_with_flapping_streams, seeds_with_groups,
-    seeds_with_idle_partitions, seeds_with_kafka_consumers, seeds_with_late_removals,
-    seeds_with_moves, seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
-    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
-    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
-    seeds_with_transactions, with_wrong_clock,
+    queue_seeds_with_crashes, queue_seeds_with_remote_logs, run, seeds_with_compaction,
+    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
+    seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
+    seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
+    seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves, seeds_with_pulses,
+    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
+    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
+    seeds_with_shutdowns, seeds_with_slow_classic_groups, seeds_with_transactions,
+    with_wrong_clock,
 };
 pub use trace::TraceMode;

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use super::counts::Counts;
 use super::groups::{Groups, GroupsPlan};
 use super::plan::{Fault, Plan};
-use super::queues::plan::QUEUE_SEEDS;
+use super::queues::plan::{PoisonEffect, QUEUE_SEEDS, QueuePlan};
 use super::recovery::state::RECOVERY_SEEDS;
 use super::remote::state::{REMOTE_SEEDS, has_remote_logs};
 use super::storage::{STORAGE_SEEDS, StorageRun};
@@ -277,6 +277,16 @@ pub fn journal_seeds() -> impl Iterator<Item = u64> {
 /// The seeds whose runs have a queue. No function for another kind of run returns them.
 pub fn queue_seeds() -> impl Iterator<Item = u64> {
     QUEUE_SEEDS
+}
+
+/// The seeds whose runs have a queue in which few crashes of workers give up a record.
+pub fn queue_seeds_with_crashes() -> impl Iterator<Item = u64> {
+    QUEUE_SEEDS.filter(|seed| {
+        let plan = QueuePlan::draw(*seed, &mut Plan::draw(&mut StdRng::seed_from_u64(*seed)));
+        plan.is_some_and(|plan| {
+            plan.poison_effect == PoisonEffect::Crash && plan.delivery_limit <= 2
+        })
+    })
 }
 
 /// The seeds whose runs have a queue and remote logs.

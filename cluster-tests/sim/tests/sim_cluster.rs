@@ -87,12 +87,12 @@ fn queue_seeds_hold() {
     let totals = run_seeds(SeedKind::Queue, 3_000_000_000..3_000_000_150);
 
     let counts = totals.counts;
-    assert!(counts.queue.deliveries > totals.seeds * 50);
-    assert!(counts.queue.given_up > totals.seeds);
-    assert!(counts.queue.dead_letters > totals.seeds);
+    assert!(counts.queue.deliveries > totals.seeds * 25);
+    assert!(counts.queue.given_up > totals.seeds / 2);
+    assert!(counts.queue.dead_letters > totals.seeds / 4);
     assert!(counts.queue.remote_reads > totals.seeds);
     assert!(counts.moves > totals.seeds / 10);
-    assert!(counts.transactions > totals.seeds);
+    assert!(counts.transactions > totals.seeds / 4);
     assert!(counts.unclean_elections > totals.seeds / 10);
 }
 

@@ -6,15 +6,15 @@
 compile_error!("injected bugs exist only with debug assertions: run sim_mutants without --release");
 
 use quorate_sim::{
-    first_failure, journal_seeds, queue_seeds, queue_seeds_with_remote_logs, seeds_with_compaction,
-    seeds_with_compaction_and_losses, seeds_with_compaction_and_moves,
-    seeds_with_conditional_appends, seeds_with_duplicates, seeds_with_fixed_policies,
-    seeds_with_flapping_streams, seeds_with_groups, seeds_with_idle_partitions,
-    seeds_with_kafka_consumers, seeds_with_late_removals, seeds_with_moves, seeds_with_pulses,
-    seeds_with_recoveries, seeds_with_recoveries_of_groups, seeds_with_recoveries_of_transactions,
-    seeds_with_remote_logs, seeds_with_remote_transactions, seeds_with_setting_changes,
-    seeds_with_shutdowns, seeds_with_slow_classic_groups, seeds_with_transactions,
-    with_wrong_clock,
+    TraceMode, first_failure, journal_seeds, queue_seeds, queue_seeds_with_crashes,
+    queue_seeds_with_remote_logs, run, seeds_with_compaction, seeds_with_compaction_and_losses,
+    seeds_with_compaction_and_moves, seeds_with_conditional_appends, seeds_with_duplicates,
+    seeds_with_fixed_policies, seeds_with_flapping_streams, seeds_with_groups,
+    seeds_with_idle_partitions, seeds_with_kafka_consumers, seeds_with_late_removals,
+    seeds_with_moves, seeds_with_pulses, seeds_with_recoveries, seeds_with_recoveries_of_groups,
+    seeds_with_recoveries_of_transactions, seeds_with_remote_logs, seeds_with_remote_transactions,
+    seeds_with_setting_changes, seeds_with_shutdowns, seeds_with_slow_classic_groups,
+    seeds_with_transactions, with_wrong_clock,
 };
 use quorate_types::Bug;
 
@@ -66,7 +66,17 @@ fn a_wrong_clock_that_expires_remote_objects() {
 
 #[test]
 fn a_wrong_clock_that_makes_delayed_records_due() {
-    assert_is_found(Bug::ClocksOfLiveBrokers, with_wrong_clock(queue_seeds()));
+    // Producers often notice the wrong time first.
+    let is_delivered_early = |seed| {
+        let run = run(Some(Bug::ClocksOfLiveBrokers), seed, TraceMode::HashOnly);
+        run.violation
+            .is_some_and(|(_, reason)| reason.starts_with("I44"))
+    };
+    assert!(
+        with_wrong_clock(queue_seeds())
+            .take(MAX_SEEDS)
+            .any(is_delivered_early)
+    );
 }
 
 mutants! {
@@ -163,9 +173,11 @@ mutants! {
         a_queue_that_stops_behind_a_stuck_record: LimitOffsetRange,
         a_queue_that_starts_at_its_first_fetch: StartAtFirstFetch,
         a_suspect_that_is_alone_only_on_its_own_node: AloneOnOneNode,
-        a_suspect_for_a_worker_that_is_closing: SuspectForClosingWorker,
         a_failed_dead_letter_that_ends_all_locks: FailureEndsLocks,
         a_new_epoch_of_the_same_leader_that_ends_all_locks: NewEpochEndsLocks,
+    }
+    queue_seeds_with_crashes() => {
+        a_suspect_for_a_worker_that_is_closing: SuspectForClosingWorker,
     }
     queue_seeds_with_remote_logs() => {
         a_queue_that_ignores_lost_records_of_a_remote_log: QueueIgnoresRemoteLoss,

@@ -199,6 +199,20 @@ impl World {
         }
     }
 
+    /// Whether a node holds its lease (M29).
+    pub(crate) fn has_lease(&mut self, node: NodeId) -> bool {
+        self.update_pulses(node);
+        self.process(node).is_some_and(|process| {
+            let contact = process.controller_contact;
+            let lease_end = if self.plan.has_pulses {
+                process.pulses.leased_until(contact)
+            } else {
+                contact + PULSE_TIMING.session
+            };
+            self.clock_of(node) <= lease_end
+        })
+    }
+
     /// M29: whether a node accepts a write that does not wait for the followers. If not, it holds or refuses the request.
     pub(crate) fn admit_leader_only_write(
         &mut self,
@@ -207,7 +221,7 @@ impl World {
         id: RequestId,
     ) -> bool {
         let clock = self.clock_of(node);
-        self.update_pulses(node);
+        let has_lease = self.has_lease(node);
         let Some(process) = self.process(node) else {
             return false;
         };
@@ -216,12 +230,7 @@ impl World {
         let is_leader = image
             .partition(&to)
             .is_some_and(|registration| registration.leader == Some(node));
-        let lease_end = if self.plan.has_pulses {
-            process.pulses.leased_until(contact)
-        } else {
-            contact + PULSE_TIMING.session
-        };
-        if is_leader && clock <= lease_end {
+        if is_leader && has_lease {
             return true;
         }
 

@@ -14,7 +14,7 @@ use quorate_replication::{Event, FirstSequence, Produce, RequestId, SizeLimit};
 use quorate_types::{Acks, NodeId, Sequence, TopicPartition, TransactionKey, TransactionalId};
 use rand::Rng;
 
-use crate::environment::clock::{ms, true_time};
+use crate::environment::clock::{ms, true_time, us};
 use crate::queues::Continuation;
 use crate::queues::reads::ChunkResult;
 use crate::trace::{note, short_name};
@@ -223,6 +223,17 @@ impl World {
                 queue: Some(update),
                 ..EndTransaction::commit(key)
             });
+            if !world.is_converging && world.rng.random_bool(0.25) {
+                // The node stops waiting, but its request is still on its way.
+                let command = Command::AlterTransactions {
+                    changes: vec![commit],
+                };
+                let wait = us(world.rng.random_range(0..5_000));
+                world.after_on(node, wait, move |world| {
+                    world.propose_then(node, command, |_, _| ())
+                });
+                return world.fail_letters(&transaction);
+            }
             world.change_letters(transaction, commit, |world, transaction, _| {
                 world.end_letters(&transaction, Ok(()));
             });

@@ -28,9 +28,12 @@ use crate::world::World;
 /// How long a round of reservations waits for the other leaders.
 const ROUND_TIMEOUT: Duration = ms(100);
 
-/// A copy of what a node's replicas have published, each with the number of the replica.
+/// The number of a replica, and what it has published.
+type PublishedLog = (u64, ReadView, ReadHistory);
+
+/// A copy of what a node's replicas have published.
 #[derive(Clone, Default)]
-struct PublishedLogs(Arc<Mutex<BTreeMap<TopicPartition, (u64, ReadView, ReadHistory)>>>);
+struct PublishedLogs(Arc<Mutex<BTreeMap<TopicPartition, PublishedLog>>>);
 
 struct WatchedLog {
     logs: PublishedLogs,
@@ -114,12 +117,9 @@ impl World {
     }
 
     fn node_state(&mut self, node: NodeId) -> NodeState {
-        let clock = self.clock_of(node);
-        let contact = self.process(node).map_or(clock, |it| it.controller_contact);
-        let pulses = self.update_pulses(node);
         NodeState {
-            has_lease: pulses.is_some_and(|pulses| clock <= pulses.leased_until(contact)),
-            now: clock * CLOCK_RATE,
+            has_lease: self.has_lease(node),
+            now: self.clock_of(node) * CLOCK_RATE,
             cluster_time: queue_cluster_time(self.cluster_time(node)),
             wall: queue_time(self.node(node).clock.wall(self.now)),
             image: self.running_image(node),

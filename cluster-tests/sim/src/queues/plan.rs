@@ -12,6 +12,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::environment::clock::{has_wrong_clock, ms, true_time};
 use crate::plan::{Fault, PermanentFault, Plan};
+use crate::remote::state::has_remote_logs;
 
 /// The seeds whose runs have a queue.
 pub(crate) const QUEUE_SEEDS: Range<u64> = 3_000_000_000..4_000_000_000;
@@ -79,9 +80,17 @@ impl QueuePlan {
         plan.topics.truncate(2);
         // The partitions should have different leaders.
         plan.topics[0].partitions = rng.random_range(2..=3);
-        plan.step_factor = 3;
-        plan.max_pause_us = plan.max_pause_us.max(20_000);
-        plan.faults.push(Fault::FenceLiveBroker);
+        // Workers need time without faults to get and to finish records.
+        plan.step_factor = 4;
+        plan.max_fault_gap = [60, 150, 300][rng.random_range(0..3)];
+        plan.max_pause_us = 12_000;
+        if has_remote_logs(seed) {
+            // Such runs have faults of their own, and records take long to leave the disks.
+            plan.step_factor = 6;
+            plan.max_fault_gap = 400;
+        }
+        plan.faults
+            .extend([Fault::FenceLiveBroker, Fault::ElectPreferred]);
         // The checkers measure locks in simulated time, and dead letters need their topic.
         plan.drift = 0;
         plan.permanent_fault = PermanentFault::None;
@@ -102,14 +111,14 @@ impl QueuePlan {
         let has_backoff = rng.random_bool(0.5) && !has_wrong_clock(seed);
         Some(Self {
             start: ["latest", "latest", "earliest", "by_duration:PT1S"][rng.random_range(0..4)],
-            join_after: ms(rng.random_range(0..150)),
+            join_after: ms([0, 10, 50, 150][rng.random_range(0..4)]),
             subscribes: rng.random_bool(0.85),
             workers: rng.random_range(1..=3),
             has_stuck_worker: rng.random_bool(0.2),
             has_breaks: rng.random_bool(0.4),
             failure_rate: [0.0, 0.05, 0.25][rng.random_range(0..3)],
             poison_effect: poison_effects[rng.random_range(0..4)],
-            poison_interval: [31, 61, 1_009][rng.random_range(0..3)],
+            poison_interval: [11, 31, 1_009][rng.random_range(0..3)],
             lock_duration: ms([20, 50, 300][rng.random_range(0..3)]),
             delivery_limit: rng.random_range(1..=5),
             backoff: ms(if has_backoff {

@@ -24,8 +24,6 @@ use crate::queues::{Continuation, queue_id};
 use crate::trace::note;
 use crate::world::World;
 
-/// How long a node waits for a leader's offset. It is short, so that starts are often deferred.
-const LOOKUP_TIMEOUT: Duration = ms(20);
 /// How long the first worker waits before it tries to join through another node.
 const JOIN_TIMEOUT: Duration = ms(150);
 
@@ -58,6 +56,7 @@ impl World {
             let config = [
                 (ACCEPTS_DEAD_LETTERS, "true"),
                 ("cleanup.policy", "delete"),
+                ("retention.ms", "-1"),
                 ("min.insync.replicas", "2"),
                 ("unclean.leader.election.enable", "true"),
                 ("max.message.bytes", "1048588"),
@@ -216,7 +215,9 @@ impl World {
             let respond = move |_: &mut Self, result| slot.set(Some(result));
             self.list_offset(leader, source, position, Box::new(respond));
         }
-        self.after_on(node, LOOKUP_TIMEOUT, move |world| {
+        // The wait is short, so that starts are often deferred.
+        let wait = ms(self.rng.random_range(1..6));
+        self.after_on(node, wait, move |world| {
             search.results.push(match response.take() {
                 Some(Ok(offset)) => Ok(offset),
                 Some(Err(FetchError::OffsetNotAvailable)) => {

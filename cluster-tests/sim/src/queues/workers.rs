@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_queue::{AcknowledgeType, SessionEnd};
-use quorate_types::{MemberId, NodeId};
+use quorate_types::{MemberId, NodeId, TopicPartition};
 use rand::Rng;
 
 use crate::environment::clock::{ms, us};
 use crate::invariants::queues::DeliveredRecord;
 use crate::queues::plan::PoisonEffect;
+use crate::queues::queue_id;
 use crate::trace::note;
 use crate::world::World;
 
@@ -52,7 +53,6 @@ impl World {
         }
     }
 
-    /// Stops all fetches for a while, during which logs and leaders change without the queue.
     fn schedule_break(&mut self) {
         let wait = ms(self.rng.random_range(0..300));
         self.after(wait, |world| {
@@ -60,12 +60,36 @@ impl World {
                 return;
             }
             let length = ms(world.rng.random_range(50..500));
-            world.queue_run().break_ends_at = world.now + length;
-            for member in Vec::from_iter(world.queue_run().workers.keys().cloned()) {
-                world.end_worker(&member, SessionEnd::Closed);
-            }
+            world.stop_workers_for(length);
             world.after(length, Self::schedule_break);
         });
+    }
+
+    /// Often stops the workers if they have passed the remote end of a partition that is about to lose records. The epoch
+    /// of the queue's last update may then leave the new leader's disk before the queue is loaded (TS-16).
+    pub(crate) fn stop_workers_before_loss(&mut self, id: TopicPartition) {
+        let image = self.quorum.latest();
+        let offsets = image.offsets(&queue_id());
+        if let Some(state) = offsets
+            .get(&id)
+            .and_then(|committed| committed.queue.as_ref())
+            && image
+                .remote_log(&id)
+                .is_some_and(|log| log.end() < state.next)
+            && self.rng.random_bool(0.8)
+        {
+            self.stop_workers_for(ms(1_500));
+        }
+    }
+
+    /// Stops all workers, so that logs and leaders change without the queue.
+    fn stop_workers_for(&mut self, length: Duration) {
+        let ends_at = self.now + length;
+        let run = self.queue_run();
+        run.break_ends_at = run.break_ends_at.max(ends_at);
+        for member in Vec::from_iter(run.workers.keys().cloned()) {
+            self.end_worker(&member, SessionEnd::Closed);
+        }
     }
 
     fn start_any_worker(&mut self) {
@@ -105,7 +129,7 @@ impl World {
         for node in self.node_ids() {
             let member = member.clone();
             // A client closes its session at a node only when its fetch there has returned.
-            let wait = us(self.rng.random_range(50..8_000));
+            let wait = us(self.rng.random_range(50..20_000));
             self.after_on(node, wait, move |world| {
                 world.close_session(node, &member, end)
             });
@@ -215,6 +239,13 @@ impl World {
         let hash = record.lock.offset.get() * 7 + u64::from(record.lock.partition.partition.get());
         let is_poison = hash % plan.poison_interval == plan.poison_interval / 2;
         let fails = !self.is_converging && self.rng.random_bool(plan.failure_rate);
+
+        if fails {
+            // It also names a record that may be another worker's.
+            let mut neighbor = record;
+            neighbor.lock.offset = record.lock.offset.next();
+            self.send_acknowledgment(member, neighbor, process_id, AcknowledgeType::Renew);
+        }
 
         let effect = match self.rng.random_range(0..20) {
             _ if is_poison => plan.poison_effect,

@@ -250,6 +250,8 @@ impl World {
             return;
         };
 
+        self.stop_workers_before_loss(id);
+
         // A new disk also takes the node's other replicas away, so all topics must accept losses.
         let mut topics = self.quorum.latest().topics().values();
         let may_wipe = topics.all(|topic| topic.settings.unclean_leader_election);

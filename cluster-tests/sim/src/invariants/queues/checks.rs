@@ -13,9 +13,7 @@ use crate::queues::queue_id;
 use crate::world::World;
 
 /// The workers must finish all records within this time after the faults have ended.
-const DRAIN_TIMEOUT: Duration = ms(60_000);
-/// A deferred start skips records whose timestamps are this much older than the first worker (Q15).
-const CLOCK_MARGIN_MS: i64 = 60_000;
+const DRAIN_TIMEOUT: Duration = ms(30_000);
 
 /// The queue updates that an entry carries.
 pub(super) fn updates_of<'a>(entry: &AppliedEntry<'a>) -> impl Iterator<Item = &'a QueueUpdate> {
@@ -76,6 +74,8 @@ impl World {
             }
             partition.leader_epoch = registration.leader_epoch;
             partition.unclean_epoch = registration.unclean_epoch;
+            let reported_epoch = registration.losses.last().map(|loss| loss.epoch);
+            partition.awaits_loss_report = reported_epoch < registration.unclean_epoch;
 
             let result = oracle.check_state(id, entry);
             oracle.report(id, result);
@@ -101,7 +101,10 @@ impl World {
 
         let view = replica.view;
         if Some(epoch) > partition.log_epoch {
-            partition.log_epoch = Some(epoch);
+            let old_epoch = partition.log_epoch.replace(epoch);
+            if old_epoch < partition.unclean_epoch {
+                partition.forget_lost_records(old_epoch);
+            }
             partition.log.split_off(&view.local_start);
         }
         let observed = partition
@@ -114,9 +117,10 @@ impl World {
 
         let plan = &oracle.plan;
         let owes_all = plan.start == "earliest";
+        // A deferred start relies on timestamps (Q15).
         let owed_since = match oracle.joined_at {
             _ if partition.has_state => i64::MIN,
-            Some(at) if plan.subscribes => true_time(at).millis() - CLOCK_MARGIN_MS,
+            Some(at) if plan.subscribes => true_time(at).millis(),
             _ => i64::MAX,
         };
         let mut next = observed.end.max(view.local_start).max(view.log_start);

@@ -5,6 +5,7 @@
 //!
 //! - that the records which a read lacks were rightly removed or aborted. I13, I15, I22, I27 and I52 cover that;
 //! - the content of dead letters, and delivery counts;
+//! - that a record is delivered which one unclean election has lost, and another one has brought back;
 //! - I41, I44 and I45 across an unclean election, which may move the queue back.
 
 mod checks;
@@ -174,6 +175,11 @@ impl QueueOracle {
             partition.check_order(record.id, record.key)?;
         }
         if record.leader_epoch == partition.leader_epoch {
+            if !partition.has_state || partition.awaits_loss_report {
+                return Err(format!(
+                    "Q3 {record:?} is delivered while the queue's position may still move"
+                ));
+            }
             partition.check_delivery(record.id, record.key, now)?;
         }
         Ok(())

@@ -16,7 +16,7 @@ pub(super) struct RecordState {
     pub(super) key: Option<KeyHash>,
     /// Whether the queue must deliver it, because it cannot lie below the start (I59).
     pub(super) is_owed: bool,
-    /// Whether a leader's log has lost it to retention or compaction, or has it as aborted.
+    /// Whether a leader's log has lost it to retention, compaction or an unclean election, or has it as aborted.
     pub(super) is_removed: bool,
     /// Whether a leader has accepted it or given it up, with a committed letter if the queue has those.
     pub(super) is_finished: bool,
@@ -41,6 +41,8 @@ pub(super) struct PartitionRecords {
     pub(super) leader_epoch: LeaderEpoch,
     pub(super) leader_since: LeaderEpoch,
     pub(super) unclean_epoch: Option<LeaderEpoch>,
+    /// Whether the loss of that election has yet to be reported.
+    pub(super) awaits_loss_report: bool,
     /// Whether an update has been applied, which fixes the start.
     pub(super) has_state: bool,
     /// The records that any leader has had.
@@ -84,6 +86,14 @@ impl PartitionRecords {
         let ids = (range.start, LeaderEpoch::ZERO)..(range.end, LeaderEpoch::ZERO);
         for ((offset, record_epoch), record) in self.records.range_mut(ids) {
             record.is_removed |= *record_epoch <= epoch && !offsets.contains(offset);
+        }
+    }
+
+    /// Exempts the records that the log of `epoch`, which is being replaced, has lost. They may come back (Q3).
+    pub(super) fn forget_lost_records(&mut self, epoch: Option<LeaderEpoch>) {
+        for ((offset, record_epoch), record) in &mut self.records {
+            let is_lost = self.log.get(offset) != Some(record_epoch);
+            record.is_removed |= is_lost && Some(*record_epoch) < epoch;
         }
     }
 
