@@ -16,7 +16,7 @@ use super::groups::{Groups, GroupsPlan};
 use super::plan::{Fault, Plan};
 use super::queues::plan::{PoisonEffect, QUEUE_SEEDS, QueuePlan};
 use super::recovery::state::RECOVERY_SEEDS;
-use super::remote::state::{REMOTE_SEEDS, has_remote_logs};
+use super::remote::state::{REMOTE_SEEDS, RemoteRun};
 use super::storage::{STORAGE_SEEDS, StorageRun};
 use super::trace::{Line, Trace, TraceMode, excerpt, short_name};
 use super::transactions::has_transactions;
@@ -289,9 +289,12 @@ pub fn queue_seeds_with_crashes() -> impl Iterator<Item = u64> {
     })
 }
 
-/// The seeds whose runs have a queue and remote logs.
+/// The seeds whose runs have a queue, and remote logs that lose all their in-sync replicas.
 pub fn queue_seeds_with_remote_logs() -> impl Iterator<Item = u64> {
-    QUEUE_SEEDS.filter(|seed| has_remote_logs(*seed))
+    QUEUE_SEEDS.filter(|seed| {
+        let remote = RemoteRun::draw(*seed, &mut Plan::draw(&mut StdRng::seed_from_u64(*seed)));
+        remote.is_some_and(|remote| remote.has_replica_losses && !remote.toggles_remote_storage)
+    })
 }
 
 /// The seeds whose runs have recoveries and consumer groups.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use quorate_queue::{AcknowledgeType, SessionEnd};
+use quorate_replication::Event;
 use quorate_types::{MemberId, NodeId, TopicPartition};
 use rand::Rng;
 
@@ -78,7 +79,28 @@ impl World {
                 .is_some_and(|log| log.end() < state.next)
             && self.rng.random_bool(0.8)
         {
-            self.stop_workers_for(ms(1_500));
+            self.stop_workers_for(ms(900));
+            self.after(ms(350), move |world| world.fence_leader(id));
+            self.after(ms(550), move |world| world.fence_leader(id));
+            self.after(ms(850), move |world| world.delete_uploaded_everywhere(id));
+        }
+    }
+
+    fn fence_leader(&mut self, id: TopicPartition) {
+        let leader = self.quorum.latest().partition(&id).and_then(|it| it.leader);
+        if let Some(leader) = leader
+            && !self.is_converging
+        {
+            self.fence_live_broker(leader);
+        }
+    }
+
+    fn delete_uploaded_everywhere(&mut self, id: TopicPartition) {
+        for node in self.node_ids() {
+            if let Some(replica) = self.published(node, id) {
+                let before = replica.view.log_end;
+                self.deliver_event(node, id, Event::DeleteUploaded { before });
+            }
         }
     }
 
