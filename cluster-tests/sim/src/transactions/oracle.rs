@@ -238,6 +238,11 @@ impl Oracle {
         visible_records: &mut BTreeMap<Offset, Bytes>,
     ) -> Result<(), String> {
         for record in batch.records().expect("clients send valid records") {
+            // A dead letter is not part of the transaction whose record it copies.
+            if record.headers.last_value("__dlq.errors.group").is_some() {
+                continue;
+            }
+
             let value = record.value.unwrap_or_default();
             let text = String::from_utf8_lossy(&value).into_owned();
             let attempt_number = text
