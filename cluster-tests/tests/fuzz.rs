@@ -181,6 +181,7 @@ fn every_message_of_a_call_has_its_decoder() {
                 let words =
                     parts.filter(|word| !["", "stream", "returns", "{", "}"].contains(word));
                 for message in words {
+                    let message = message.trim_start_matches("quorate.v1.");
                     assert!(known.contains(message), "{call}: {message} has no decoder");
                 }
             }
