@@ -21,6 +21,7 @@ use quorate_types::{BrokerEpoch, Bug, NodeId, ProducerId, TopicName, TopicPartit
 
 use crate::events::{ProposalId, ProposalResult};
 use crate::hosting::offline_replicas::OfflineReplicas;
+pub use crate::hosting::offline_replicas::OpenFailure;
 use crate::hosting::turns::CopyTurns;
 use crate::view::PartitionView;
 
@@ -46,15 +47,6 @@ pub enum HostingAction {
         /// The command.
         command: Box<Command>,
     },
-}
-
-/// Why a log could not be opened.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenFailure {
-    /// `false` if only a restart of the process can help.
-    pub can_retry: bool,
-    /// The error message, for operators.
-    pub reason: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

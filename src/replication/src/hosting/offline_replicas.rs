@@ -7,10 +7,18 @@ use std::time::Duration;
 use quorate_types::{LeaderEpoch, TopicPartition};
 
 use crate::events::{ProposalId, ProposalResult};
-use crate::hosting::OpenFailure;
 
 /// The maximum delay between two attempts, as a multiple of the initial delay.
 const MAX_BACKOFF_FACTOR: u32 = 30;
+
+/// Why a log could not be opened.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenFailure {
+    /// `false` if only a restart of the process can help.
+    pub can_retry: bool,
+    /// The error message, for operators.
+    pub reason: String,
+}
 
 struct OfflineReplica {
     retry_at: Duration,
