@@ -66,6 +66,11 @@ impl QueueLeader {
         }
     }
 
+    pub(super) fn abandon_dead_letters(&mut self) {
+        self.dead_letters = None;
+        self.queue.abandon_dead_letters();
+    }
+
     /// Reads at most `count` offsets. Returns the range that it covers, and the records in it.
     pub(super) fn read(
         &self,

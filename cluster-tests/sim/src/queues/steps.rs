@@ -1,6 +1,6 @@
 //! The random steps of a queue run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_group::{
@@ -50,8 +50,6 @@ pub(crate) struct QueueRun {
     leaders: [Option<QueueLeader>; NODES],
     /// Each update with the dead letters that it belongs to, if any.
     proposals: Vec<(QueueUpdate, Option<DeadLetters>)>,
-    /// The epochs whose leader has loaded its queue again without knowing the outcome of a transaction.
-    abandoned_in: BTreeSet<LeaderEpoch>,
     jobs: Vec<Job>,
     /// Workers never finish a record with this key, and keep renewing its lock.
     stuck_key: Option<u8>,
@@ -96,7 +94,6 @@ impl QueueRun {
             applied: [0; NODES],
             leaders: Default::default(),
             proposals: Vec::new(),
-            abandoned_in: BTreeSet::new(),
             jobs: Vec::new(),
             stuck_key: None,
             last_number: 0,
@@ -351,20 +348,19 @@ impl QueueRun {
                         .update_with_dead_letters(self.now, number, &letters.offsets)
             }
             (Some(_), TransactionStatus::Committed) => leader.dead_letters = None,
-            (Some(_), TransactionStatus::Aborted) => self.leaders[node] = None,
+            (Some(_), TransactionStatus::Aborted) => leader.abandon_dead_letters(),
             (Some(update), _) => self.proposals.push((update.clone(), Some(letters.clone()))),
         }
     }
 
     /// The cluster aborts a node's transaction, or the node stops waiting for its outcome.
     fn disturb_transaction(&mut self, node: usize) {
-        let Some(leader) = &self.leaders[node] else {
+        let Some(leader) = &mut self.leaders[node] else {
             return;
         };
         match &leader.dead_letters {
             Some(letters) if letters.update.is_some() && self.rng.random_bool(0.5) => {
-                self.abandoned_in.insert(leader.epoch);
-                self.leaders[node] = None;
+                leader.abandon_dead_letters();
             }
             Some(letters) => self.metadata.abort_transaction(letters.key),
             None => {}
@@ -492,10 +488,6 @@ impl QueueRun {
         } else if self.with_queue(node, |queue, _| queue.on_image(image.committed.as_ref()))
             == Some(false)
         {
-            if self.abandoned_in.contains(&image.leader_epoch) {
-                self.leaders[node] = None;
-                return Ok(());
-            }
             return Err(format!(
                 "I42 an update that node {node} does not expect ends its locks"
             ));

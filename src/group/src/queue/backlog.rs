@@ -22,6 +22,15 @@ fn run_of(record: &OpenRecord) -> Option<KeyRun> {
     Some((record.key?, record.holds_until.unwrap_or(ENDLESS)))
 }
 
+fn undelivered(run: Option<KeyRun>, due: Option<Timestamp>) -> OpenRecord {
+    OpenRecord {
+        due,
+        key: run.map(|(key, _)| key),
+        holds_until: run.map(|(_, end)| end).filter(|end| *end != ENDLESS),
+        ..OpenRecord::default()
+    }
+}
+
 /// The unfinished records with one key that are delivered in order (Q7).
 #[derive(Debug)]
 struct KeyBacklog {
@@ -316,11 +325,8 @@ impl Backlog {
 
     fn open_record(&mut self, offset: Offset, run: Option<KeyRun>, due: Option<Timestamp>) {
         let record = OpenRecord {
-            due,
-            key: run.map(|(key, _)| key),
             has_successors: run.is_some_and(|run| self.keys[&run].has_successors()),
-            holds_until: run.map(|(_, end)| end).filter(|end| *end != ENDLESS),
-            ..OpenRecord::default()
+            ..undelivered(run, due)
         };
         self.open.insert(offset, record);
         self.schedule(offset);
@@ -437,6 +443,26 @@ impl Backlog {
             }
             None => drop(self.keys.remove(&run)),
         }
+    }
+
+    /// The open records as [`Self::finish`] would leave them if it were called for each of these offsets.
+    pub(super) fn open_without(&self, offsets: &[Offset]) -> OrdMap<Offset, OpenRecord> {
+        let mut open = self.open.clone();
+        for offset in offsets {
+            let Some(run) = open.remove(offset).as_ref().and_then(run_of) else {
+                continue;
+            };
+            let key_backlog = &self.keys[&run];
+            if let Some(&(successor, due)) = key_backlog.held.front() {
+                let record = OpenRecord {
+                    has_successors: key_backlog.held.len() > 1
+                        || key_backlog.rescan_above.is_some(),
+                    ..undelivered(Some(run), due)
+                };
+                open.insert(successor, record);
+            }
+        }
+        open
     }
 
     pub(super) fn on_update_made(&mut self) {

@@ -1,5 +1,8 @@
 //! A queue in one partition, as the partition's leader runs it.
 
+mod dead_letters;
+mod pending;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
@@ -18,6 +21,7 @@ use crate::queue::attempts::{
 };
 use crate::queue::backlog::Backlog;
 use crate::queue::locks::Locks;
+use crate::queue::partition::pending::PendingUpdate;
 use crate::queue::reads::{BacklogLimits, QueueRead};
 use crate::queue::settings::QueueSettings;
 use crate::queue::status::{QueueStatus, UNREAD, waiting_reason};
@@ -125,17 +129,6 @@ pub enum DiscardCause {
     GivenUp(DeadCause),
     /// Retention or compaction has removed it.
     Deleted,
-}
-
-/// An update that the image does not show yet.
-#[derive(Debug)]
-struct PendingUpdate {
-    update: QueueUpdate,
-    /// The open records after it.
-    open: OrdMap<Offset, OpenRecord>,
-    since: Duration,
-    /// Whether it is part of a transaction, and so must never be proposed by itself (Q10).
-    has_dead_letters: bool,
 }
 
 /// The state of one queue in one partition. It is valid for one leader epoch.
@@ -607,7 +600,10 @@ impl SharePartition {
             self.pending = Some(self.make_update(now, number));
         }
         let pending = self.pending.as_ref()?;
-        (!pending.has_dead_letters).then_some(&pending.update)
+        let letters = pending.dead_letters.as_ref();
+        letters
+            .is_none_or(|letters| letters.is_abandoned)
+            .then_some(&pending.update)
     }
 
     /// Whether there are changes that no update has yet.
@@ -641,7 +637,7 @@ impl SharePartition {
             update,
             open: self.backlog.open().clone(),
             since: now,
-            has_dead_letters: false,
+            dead_letters: None,
         }
     }
 
@@ -655,35 +651,6 @@ impl SharePartition {
             given_up: self.given_up,
             suspects: self.backlog.suspect_count(),
         }
-    }
-
-    /// The records that wait to be written to the dead-letter topic, in ascending order (Q10).
-    pub fn dead_records(&self) -> impl Iterator<Item = (Offset, OpenRecord)> {
-        let dead = self.backlog.dead().iter();
-        dead.map(|offset| (*offset, self.backlog.open()[offset]))
-    }
-
-    /// Finishes the dead records whose letters an open transaction has written, and returns the update that the
-    /// transaction must commit with (Q10). If the transaction does not commit, the queue must be loaded again.
-    ///
-    /// Returns `None` while another update is pending, or if one of the records is no longer dead.
-    pub fn update_with_dead_letters(
-        &mut self,
-        now: Duration,
-        number: u64,
-        offsets: &[Offset],
-    ) -> Option<QueueUpdate> {
-        let is_dead = |offset| self.backlog.dead().contains(offset);
-        if self.pending.is_some() || !offsets.iter().all(is_dead) {
-            return None;
-        }
-
-        for &offset in offsets {
-            self.finish(offset);
-        }
-        let mut pending = self.make_update(now, number);
-        pending.has_dead_letters = true;
-        Some(self.pending.insert(pending).update.clone())
     }
 
     /// The number of records that can be delivered now, without the suspects.
@@ -764,6 +731,9 @@ impl SharePartition {
         self.stored_open = pending.open;
         self.stored_updates += 1;
         self.backlog.on_update_stored();
+        if let (Some(letters), Some(state)) = (pending.dead_letters, state) {
+            self.finish_if_committed(letters, state);
+        }
         true
     }
 }

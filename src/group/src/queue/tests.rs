@@ -4,8 +4,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use imbl::OrdMap;
 use quorate_metadata::{
-    CommittedOffset, CommittedPosition, DeadCause, KeyHash, QueueState, QueueUpdate,
+    CommittedOffset, CommittedPosition, DeadCause, KeyHash, OpenRecord, QueueState, QueueUpdate,
 };
 use quorate_types::{
     ClusterTime, GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId,
@@ -32,6 +33,7 @@ struct TestQueue {
     /// The cluster time for a time on the wall clock.
     time_of: fn(Timestamp) -> ClusterTime,
     updates: u64,
+    stored_open: OrdMap<Offset, OpenRecord>,
 }
 
 fn offsets(range: Range<u64>) -> Range<Offset> {
@@ -64,6 +66,7 @@ impl TestQueue {
             company: Company::Alone,
             time_of: ClusterTime::exactly,
             updates: 0,
+            stored_open: OrdMap::new(),
         };
         assert!(test.fetch(0, 1).is_empty());
         test.store().unwrap();
@@ -129,11 +132,26 @@ impl TestQueue {
     fn store(&mut self) -> Option<QueueUpdate> {
         self.updates += 1;
         let update = self.queue.update(self.now, self.updates)?.clone();
+        self.apply(&update);
+        Some(update)
+    }
+
+    /// Shows the queue an image with this update.
+    fn apply(&mut self, update: &QueueUpdate) {
+        let each = |range: &Range<Offset>| (range.start.get()..range.end.get()).map(Offset::new);
+        for offset in update.open.removed.iter().flat_map(each) {
+            self.stored_open.remove(&offset);
+        }
+        for (range, record) in &update.open.changed {
+            self.stored_open
+                .extend(each(range).map(|offset| (offset, *record)));
+        }
+
         let state = QueueState {
             version: RaftIndex::new(self.updates),
             update: update.id,
             next: update.next,
-            open: Default::default(),
+            open: self.stored_open.clone(),
             counts: update.counts,
         };
         let committed = CommittedOffset {
@@ -148,7 +166,6 @@ impl TestQueue {
             expired: None,
         };
         assert!(self.queue.on_image(Some(&committed)));
-        Some(update)
     }
 }
 
@@ -531,6 +548,36 @@ fn a_dead_record_holds_back_its_key_until_its_letter_is_committed() {
         "only the transaction may carry the update"
     );
     assert!(test.fetch(1, 10).is_empty());
+}
+
+#[test]
+fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
+    for commits in [false, true] {
+        let settings = QueueSettings {
+            has_key_order: true,
+            has_dead_letters: true,
+            ..QueueSettings::default()
+        };
+        let mut test = TestQueue::new(settings, [7, 7, 8]);
+        assert_eq!(test.fetch(1, 10), [0, 2]);
+        test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
+        test.store().unwrap();
+
+        let queue = &mut test.queue;
+        let update = queue.update_with_dead_letters(test.now, 90, &[Offset::ZERO]);
+        queue.abandon_dead_letters();
+        assert_eq!(queue.dead_records().count(), 0);
+        if commits {
+            test.apply(&update.unwrap());
+            let stored: Vec<_> = test.stored_open.keys().map(|offset| offset.get()).collect();
+            assert_eq!(stored, [1, 2]);
+        }
+        test.store().unwrap();
+
+        assert_eq!(test.queue.dead_records().count(), usize::from(!commits));
+        assert_eq!(test.fetch(2, 10), Vec::from_iter(commits.then_some(1)));
+        test.acknowledge(1, 2..3, AcknowledgeType::Accept).unwrap();
+    }
 }
 
 #[test]

@@ -547,7 +547,8 @@ impl QueuePartition {
 
         if matches!(state, DeadLetterState::Committing(id) if loaded.share.pending_update() == Some(id))
         {
-            self.loaded = None;
+            loaded.share.abandon_dead_letters();
+            loaded.proposed = None;
         }
         if self
             .dead_letter_failure

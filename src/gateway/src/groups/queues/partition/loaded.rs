@@ -192,7 +192,7 @@ impl LoadedQueue {
                     {
                         Some(update) => {
                             let id = update.id;
-                            // If the transaction has given up waiting, its failure causes a new load.
+                            // If the transaction has given up waiting, its failure abandons the update.
                             let _gone = reply.send(update);
                             self.proposed = Some(id);
                             DeadLetterState::Committing(id)
