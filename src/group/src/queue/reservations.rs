@@ -199,9 +199,17 @@ impl Reservations {
     }
 
     /// Takes the workers that any leader has reported as busy, or `None` if a leader has not responded.
-    pub fn on_round_ended(&mut self, busy: Option<&BTreeSet<MemberId>>, now: Duration) {
+    ///
+    /// Returns the workers that have become [confirmed](Self::is_confirmed). Only a fetch that begins after this may get a
+    /// suspect, because a worker also becomes idle by closing its sessions one after another.
+    pub fn on_round_ended(
+        &mut self,
+        busy: Option<&BTreeSet<MemberId>>,
+        now: Duration,
+    ) -> Vec<MemberId> {
+        let mut confirmed = Vec::new();
         let Some(round) = self.round.take() else {
-            return;
+            return confirmed;
         };
 
         let mut pause = MAX_ROUND_PAUSE;
@@ -209,12 +217,16 @@ impl Reservations {
             if let Some(busy) = busy
                 && round.workers.contains(worker)
             {
+                let was_confirmed = now < reservation.confirmed_until;
                 // The other nodes began their leases after the round had started.
                 reservation.confirmed_until = if busy.contains(worker) {
                     Duration::ZERO
                 } else {
                     round.started_at + LEASE
                 };
+                if !was_confirmed && now < reservation.confirmed_until {
+                    confirmed.push(worker.clone());
+                }
             }
             if reservation.confirmed_until <= now {
                 pause = pause.min(now.saturating_sub(reservation.since) / 4);
@@ -224,6 +236,7 @@ impl Reservations {
             self.next_round_at
                 .get_or_insert(now + pause.max(MIN_ROUND_PAUSE));
         }
+        confirmed
     }
 
     /// Ends the leases and pauses that are over, and the reservations of workers that have stopped fetching.

@@ -110,6 +110,12 @@ impl SessionState {
         });
         self.wake.notify_one();
     }
+
+    /// Makes a fetch that no longer waits return without records, so that the worker must ask again.
+    fn interrupt_fetch(&mut self) {
+        self.wanted = 0;
+        self.wake.notify_one();
+    }
 }
 
 impl Queue {
@@ -470,6 +476,12 @@ impl Queue {
         self.sessions
             .get(&session)
             .map_or_else(Vec::new, |state| state.grants.clone())
+    }
+
+    /// Whether a session's current fetch can get no further records.
+    pub(super) fn is_fetch_over(&self, session: WorkerSession) -> bool {
+        let state = self.sessions.get(&session);
+        state.is_some_and(|state| state.wanted == 0)
     }
 
     /// Ends a fetch that has sent all of its records, except for those that it has given back.

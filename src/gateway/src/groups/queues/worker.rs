@@ -376,6 +376,9 @@ impl Worker {
                     if !has_begun {
                         queue.begin_fetch(shared, self.session, fetch.max_records);
                     }
+                    if queue.is_fetch_over(self.session) {
+                        *deadline = Instant::now();
+                    }
                     queue.grants(self.session)
                 })
             })?;

@@ -205,6 +205,15 @@ impl Queue {
     ) {
         // A late confirmation does not cover the time since the last one has run out.
         self.end_unconfirmed_isolations(shared);
-        self.reservations.on_round_ended(busy, shared.now);
+        for member in self.reservations.on_round_ended(busy, shared.now) {
+            for session in self.members.sessions_of(&member) {
+                if let Some(position) = self.waiting.iter().position(|other| other == session)
+                    && let Some(state) = self.sessions.get_mut(session)
+                {
+                    self.waiting.remove(position);
+                    state.interrupt_fetch();
+                }
+            }
+        }
     }
 }

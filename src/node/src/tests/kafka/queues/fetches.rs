@@ -1,5 +1,6 @@
 //! What a ShareFetch request returns, and how long it waits (Q5, Q17).
 
+use std::path::Path;
 use std::time::Duration;
 
 use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
@@ -9,10 +10,10 @@ use uuid::Uuid;
 
 use crate::tests::kafka::queues::queue;
 use crate::tests::kafka::queues::workers::{
-    KafkaWorker, acquired, configure_queue, name_software, write,
+    KafkaWorker, acquired, configure_queue, name_software, write, write_to,
 };
 use crate::tests::kafka::{KafkaClient, name, start_kafka};
-use crate::tests::{DEADLINE, create_of, eventually, finish, plan, start};
+use crate::tests::{DEADLINE, Running, create_of, eventually, finish, plan, start};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_first_fetch_is_small_only_if_there_are_other_workers() {
@@ -76,18 +77,20 @@ async fn a_new_assignment_comes_with_a_higher_member_epoch() {
     finish(running).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn librdkafka_waits_at_a_leader_only_until_another_one_has_records() {
-    let root = tempfile::tempdir().unwrap();
+/// Starts three nodes, and joins a worker to a queue. Returns connections to the leaders of partitions 0 and 1.
+async fn start_with_two_leaders(
+    root: &Path,
+    software: &str,
+) -> (Vec<Running>, Uuid, KafkaWorker, [KafkaClient; 2]) {
     let plan = plan(3);
-    let running = start(&plan, root.path()).await;
+    let running = start(&plan, root).await;
     let description = eventually("a topic", || create_of(&plan[0].1, 3, 3)).await;
     let topic = Uuid::from_slice(&description.topic_id).unwrap();
 
     let image = running[0].quorum.image();
     let connect = async |node: NodeId| {
         let mut client = KafkaClient::connect(&image.broker(node).unwrap().client).await;
-        name_software(&mut client, "librdkafka").await;
+        name_software(&mut client, software).await;
         client
     };
     let leader = |partition| {
@@ -96,14 +99,48 @@ async fn librdkafka_waits_at_a_leader_only_until_another_one_has_records() {
         image.partition(&id).unwrap().leader.unwrap()
     };
     assert_ne!(leader(0), leader(1));
-    let mut at_busy = connect(leader(0)).await;
-    let mut at_idle = connect(leader(1)).await;
+    let leaders = [connect(leader(0)).await, connect(leader(1)).await];
     let coordinator = image.coordinator(&GroupId::new(&queue()).unwrap());
     let mut at_coordinator = connect(coordinator.coordinator.unwrap()).await;
 
     configure_queue(&mut at_coordinator).await;
-    let mut busy = KafkaWorker::new("worker", topic);
-    busy.join(&mut at_coordinator).await;
+    let worker = KafkaWorker::new("worker", topic);
+    worker.join(&mut at_coordinator).await;
+    (running, topic, worker, leaders)
+}
+
+/// Java's client closes its session at a node only when its fetch there has returned.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_that_closes_at_one_leader_gets_no_suspect_from_another() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, topic, worker, [mut at_first, mut at_second]) =
+        start_with_two_leaders(root.path(), "java").await;
+    write(&mut at_first, topic, &[b"suspect"]).await;
+    write_to(&mut at_second, topic, 1, &[b"poison"]).await;
+    for _ in 0..3 {
+        let mut session = worker.clone();
+        assert_eq!(session.fetch(&mut at_first).await, 0);
+        session.close(&mut at_first).await;
+    }
+
+    let (mut first, mut second) = (worker.clone(), worker);
+    second.partition = 1;
+    assert_eq!(second.fetch(&mut at_second).await, 0);
+    at_first.send(1, &first.fetch_request(2 * DEADLINE)).await;
+    second.close(&mut at_second).await;
+    let correlation = at_first.correlation;
+    let response = at_first.receive::<ShareFetchRequest>(1, correlation).await;
+    assert_eq!(acquired(&response), []);
+    assert_eq!(first.fetch(&mut at_first).await, 0);
+
+    finish(running).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn librdkafka_waits_at_a_leader_only_until_another_one_has_records() {
+    let root = tempfile::tempdir().unwrap();
+    let (running, topic, mut busy, [mut at_busy, mut at_idle]) =
+        start_with_two_leaders(root.path(), "librdkafka").await;
     let mut idle = busy.clone();
     idle.partition = 1;
     for (session, client) in [(&mut busy, &mut at_busy), (&mut idle, &mut at_idle)] {

@@ -53,7 +53,12 @@ pub(super) async fn configure_queue(admin: &mut KafkaClient) {
 
 /// Writes records to the first partition of `t`.
 pub(super) async fn write(client: &mut KafkaClient, topic: Uuid, values: &[&[u8]]) {
-    let request = produce(9, topic, batch(values));
+    write_to(client, topic, 0, values).await;
+}
+
+pub(super) async fn write_to(client: &mut KafkaClient, topic: Uuid, index: i32, values: &[&[u8]]) {
+    let mut request = produce(9, topic, batch(values));
+    request.topic_data[0].partition_data[0].index = index;
     eventually("the records are written", async || {
         let response = client.call(9, &request).await;
         succeeded(response.responses[0].partition_responses[0].error_code)
@@ -150,6 +155,13 @@ impl KafkaWorker {
             offset.ok_or_else(|| "no record".to_owned())
         })
         .await
+    }
+
+    /// Closes the session, and leaves its records unfinished.
+    pub(super) async fn close(mut self, client: &mut KafkaClient) {
+        let request = self.fetch_request(Duration::ZERO);
+        let response = client.call(1, &request.with_share_session_epoch(-1)).await;
+        assert_eq!(response.error_code, 0);
     }
 
     /// Accepts a record with a ShareFetch request.
