@@ -9,7 +9,7 @@ use cluster_tests::{CommandResult, DevCluster, eventually};
 use futures::future::join_all;
 use quorate_auth::Operation::{AlterConfigs, Describe, Read, Write};
 use quorate_auth::ResourceType::{self, Group, Topic};
-use quorate_client::{Client, ErrorCode, ProducerRecord};
+use quorate_client::{Client, ClientOptions, Credentials, ErrorCode, ProducerRecord};
 use quorate_proto::v1;
 use quorate_proto::v1::security_change::Change;
 use quorate_proto::v1::work_request::{Join, Message as Request, Outcome};
@@ -42,14 +42,24 @@ async fn reject_next(call: &mut WorkCall) {
     assert_eq!(error, None);
 }
 
-async fn revoke(admin: &Client, actor: &Actor, right: Right) {
+/// Returns once every node knows of the revocation.
+async fn revoke(cluster: &DevCluster, actor: &Actor, right: Right) {
     let Change::AddAcl(acl) = grant(actor.user.as_ref().unwrap(), right) else {
         unreachable!("it grants a permission");
     };
-    admin
+    cluster
+        .client()
         .alter_security([Change::RemoveAcl(acl)], false)
         .await
         .unwrap();
+
+    // A node catches up with the quorum before it describes the configuration.
+    for node in &cluster.addresses {
+        let credentials = Credentials::from_folder(&cluster.folder("admin")).unwrap();
+        let options = ClientOptions::default();
+        let client = Client::with_credentials(vec![node.clone()], options, credentials).unwrap();
+        client.describe_security(false).await.unwrap();
+    }
 }
 
 /// Repeats a command of the administrator until its output, with single spaces between words, satisfies `holds`.
@@ -82,7 +92,7 @@ async fn permission_is_revoked(
     let mut call = join(&client, node, actor).await.unwrap();
     accept_next(&mut call).await.unwrap();
 
-    revoke(&admin, actor, (kind, Read)).await;
+    revoke(cluster, actor, (kind, Read)).await;
     let record = ProducerRecord::default();
     admin
         .produce_record(&actor.topic, None, &record)
@@ -191,7 +201,7 @@ async fn dead_letters_need_the_permissions_of_the_user_who_configured_them() {
     admin.alter_security([read], false).await.unwrap();
     wait_for_letters("marked-record").await;
 
-    revoke(&admin, &actor, (Topic, Write)).await;
+    revoke(&cluster, &actor, (Topic, Write)).await;
     let record = ProducerRecord {
         value: Some(b"second"),
         ..ProducerRecord::default()
