@@ -27,7 +27,7 @@ impl Client {
         .await
     }
 
-    /// Applies 1 to 1,000 security changes. They are in effect on every node when this returns. With `force`, security is
+    /// Applies 1 to 1,000 security changes. Other nodes may apply them shortly after this returns. With `force`, security is
     /// switched on even if that locks clients out.
     ///
     /// # Errors
