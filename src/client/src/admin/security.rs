@@ -37,7 +37,7 @@ impl Client {
         .await
     }
 
-    /// Applies 1 to 1,000 security changes. They are in effect on every node when this returns.
+    /// Applies 1 to 1,000 security changes. Other nodes may apply them shortly after this returns.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with the reason. After [`ClientError::Connection`] the changes may have been made.
