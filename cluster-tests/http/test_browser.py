@@ -251,7 +251,8 @@ def attempt(browser, cluster, origin, topic, headers=None):
     cluster.run("produce", topic, stdin="secret\n")
     url = f"{'https' if cluster.security else 'http'}://{cluster.addresses[1]}/v1/topics/{topic}/records"
     browser.open(f"{origin}/")
-    reads = browser.evaluate(f"({(HERE / 'attempts.js').read_text()})({json.dumps(url)}, {json.dumps(headers or {})})")
+    reads, responses = browser.evaluate(f"({(HERE / 'attempts.js').read_text()})({json.dumps(url)}, {json.dumps(headers or {})})")
+    print(f"responses to the writes from {origin}: {responses}")
     writes = [record["value"].strip("=\r\n") for record in stored_records(cluster, topic)[1:]]
     return set(reads), set(writes)
 
