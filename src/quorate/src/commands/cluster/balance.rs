@@ -82,7 +82,7 @@ pub(crate) async fn run(global: &Global, client: &Client) -> Outcome {
         let brokers = balance.brokers.iter().map(|broker| json!({"node_id": broker.node_id, "amounts": by_name(&broker.amounts), "deviations": by_name(&broker.deviations)}));
         return output::json(&json!({
             "brokers": brokers.collect::<Vec<_>>(),
-            "pause": balance.pause_reason,
+            "pause_reason": balance.pause_reason,
             "reasons": balance.reasons,
             "moves": move_list.moves.iter().map(moves::as_json).collect::<Vec<_>>(),
         }));
