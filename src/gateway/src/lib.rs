@@ -37,7 +37,7 @@ pub use groups::offsets::MAX_OFFSETS;
 pub use groups::patterns::PatternMatches;
 pub use groups::queues::describe::QueueInspector;
 pub use groups::queues::peer_requests::QueuePeerHandler;
-pub use groups::queues::worker::{Deliveries, QueueFetch, Worker};
+pub use groups::queues::worker::{Deliveries, QueueFetch, SHORT_QUEUE_WAIT, Worker};
 pub use leaders::LeadersVersion;
 pub use logs::fetch_error;
 pub use logs::partition_set::{FetchResults, PartitionSet};

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use quorate_auth::Principal;
 use quorate_gateway::Worker;
 use quorate_net::Peer;
@@ -30,17 +29,9 @@ pub(crate) struct ShareKey {
 pub(crate) struct ShareSession {
     pub(crate) key: ShareKey,
     pub(crate) worker: Worker,
-    /// Held during a fetch, because a worker may have only one at a time.
-    pub(crate) fetch_state: tokio::sync::Mutex<ShareFetchState>,
-}
-
-/// What one fetch of a session leaves for the next.
-#[derive(Default)]
-pub(crate) struct ShareFetchState {
-    /// The wait for the worker's quota, which can last for many fetches. Resolves to whether it may get records.
-    pub(crate) quota_wait: Option<BoxFuture<'static, bool>>,
-    /// The error with which the session ends as soon as it has no locks.
-    pub(crate) limit_error: Option<RequestError>,
+    /// The error with which the session ends as soon as it has no locks. The mutex is held during a fetch, because a worker
+    /// may have only one at a time.
+    pub(crate) limit_error: tokio::sync::Mutex<Option<RequestError>>,
 }
 
 struct ShareEntry {
@@ -69,7 +60,7 @@ impl ShareSessions {
         let session = ShareSession {
             key,
             worker,
-            fetch_state: tokio::sync::Mutex::default(),
+            limit_error: tokio::sync::Mutex::default(),
         };
         self.insert(ShareEntry {
             session: Arc::new(session),

@@ -8,7 +8,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, Stream, StreamExt};
-use quorate_auth::QuotaKind;
 use quorate_gateway::{Acknowledgments, Caller, Deliveries, QueueFetch, Worker, serve_on_task};
 use quorate_proto::internal::worker_session_request::{self as request, Message as Request};
 use quorate_proto::internal::worker_session_response::{self as response, Message as Response};
@@ -26,7 +25,7 @@ use crate::messages::Messages;
 
 /// How long a fetch waits for records.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// The pause of a worker whose fetches are refused, because of its quota or for lack of memory.
+/// The pause of a worker whose fetches are refused for lack of memory.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 /// The worker's node reads every response at once, so a short buffer is enough.
 const UNREAD_RESPONSES: usize = 16;
@@ -150,16 +149,6 @@ async fn fetch_records(
     worker: &Worker,
     request: request::Fetch,
 ) -> Result<Deliveries, RequestError> {
-    if caller
-        .quotas()
-        .throttle(QuotaKind::ConsumerByteRate)
-        .await
-        .is_err()
-    {
-        sleep(REFUSED_PAUSE).await;
-        return Ok(Deliveries::default());
-    }
-
     let fetch = QueueFetch {
         max_records: request.max_records as usize,
         max_bytes: request.max_bytes as usize,
@@ -168,6 +157,8 @@ async fn fetch_records(
         } else {
             Duration::ZERO
         },
+        // The session reads acknowledgments meanwhile.
+        max_quota_wait: Duration::MAX,
         asks_one_leader: false,
     };
     match worker.fetch(caller, fetch).await {

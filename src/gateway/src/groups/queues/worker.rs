@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_auth::{Operation, Resource};
+use quorate_auth::{Operation, QuotaKind, Resource};
 use quorate_macros::boxed;
 use quorate_metadata::MetadataImage;
 use quorate_net::SharedPermit;
@@ -23,7 +23,7 @@ use quorate_types::{
     ErrorCode, GroupId, MemberId, Offset, PartitionId, RequestError, TopicName, TopicPartition,
 };
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::caller::{Caller, Groups};
 use crate::calls::TopicKey;
@@ -47,6 +47,8 @@ const MAX_ERRORS: usize = 1_000;
 const LOCAL_WORK_WAIT: Duration = Duration::from_millis(50);
 /// The shortest wait of such a fetch, because a client that asks several leaders at once would otherwise spin.
 const MIN_WAIT: Duration = Duration::from_millis(5);
+/// A wait that is long enough for the leader to read the records that it has.
+pub const SHORT_QUEUE_WAIT: Duration = Duration::from_millis(100);
 
 /// How much a worker fetches, and how long it waits for records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +59,8 @@ pub struct QueueFetch {
     pub max_bytes: usize,
     /// How long to wait if there are no records.
     pub max_wait: Duration,
+    /// How long to wait for the worker's quota. The fetch then gets no records, and the next one continues the wait (Q16).
+    pub max_quota_wait: Duration,
     /// Whether the worker asks one leader at a time. Its wait then ends when another one has records for it (Q17).
     pub asks_one_leader: bool,
 }
@@ -93,6 +97,8 @@ pub struct Worker {
     wake: Arc<Notify>,
     subscription: Mutex<WorkerSubscription>,
     other_leaders: tokio::sync::Mutex<OtherLeaders>,
+    /// The wait for the worker's quota, which can last for many fetches. Resolves to whether it may get records.
+    quota_wait: tokio::sync::Mutex<Option<BoxFuture<'static, bool>>>,
 }
 
 /// Gives back the records of a fetch that ends without sending them.
@@ -150,6 +156,7 @@ impl Groups<'_> {
             session,
             wake,
             other_leaders: other_leaders.into(),
+            quota_wait: tokio::sync::Mutex::default(),
             subscription: Mutex::new(WorkerSubscription {
                 topics: BTreeSet::new(),
                 partitions: BTreeSet::new(),
@@ -290,8 +297,28 @@ impl Worker {
         Ok((version, true))
     }
 
-    /// Locks records for the worker and returns them. The caller must first wait for its fetch quota. Only one fetch may
-    /// run at a time. If it is canceled, its records are given back without counting as delivered.
+    /// Returns whether the worker's quota allows it to get records within `max_wait`.
+    async fn wait_for_quota(&self, caller: &Caller, max_wait: Duration) -> bool {
+        let kind = QuotaKind::ConsumerByteRate;
+        let mut quota_wait = self.quota_wait.lock().await;
+        if caller.quotas().delay(kind).is_zero() {
+            *quota_wait = None;
+            return true;
+        }
+
+        let wait = quota_wait.get_or_insert_with(|| {
+            let caller = caller.clone();
+            Box::pin(async move { caller.quotas().throttle(kind).await.is_ok() })
+        });
+        let Ok(is_allowed) = timeout(max_wait, wait).await else {
+            return false;
+        };
+        *quota_wait = None;
+        is_allowed
+    }
+
+    /// Waits for the worker's quota, and then locks records for it and returns them. Only one fetch may run at a time. If it
+    /// is canceled, its records are given back without counting as delivered.
     ///
     /// # Errors
     /// Those of [`Groups::authorize`]; `TOPIC_AUTHORIZATION_FAILED` for a topic in [`Self::subscribe`];
@@ -300,9 +327,15 @@ impl Worker {
     pub async fn fetch(
         &self,
         caller: &Caller,
-        fetch: QueueFetch,
+        mut fetch: QueueFetch,
     ) -> Result<Deliveries, RequestError> {
         let mut deadline = Instant::now() + fetch.max_wait;
+        if fetch.max_records > 0 && !self.wait_for_quota(caller, fetch.max_quota_wait).await {
+            fetch.max_records = 0;
+        }
+        // The quota may have used up the wait, but the leader still needs time to read the records.
+        deadline = deadline.max(Instant::now() + fetch.max_wait.min(SHORT_QUEUE_WAIT));
+
         loop {
             let (version, is_new) = self.place(caller).await?;
             let errors = self.subscription.lock().errors.clone();

@@ -5,11 +5,10 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use quorate_auth::{Operation, QuotaKind};
-use quorate_gateway::{Caller, Deliveries, QueueFetch, Worker};
+use quorate_auth::Operation;
+use quorate_gateway::{Deliveries, QueueFetch, SHORT_QUEUE_WAIT, Worker};
 use quorate_types::{ErrorCode, MemberId, RequestError};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use crate::api::queues::acknowledgments::{
     self, RequestedPartition, RequestedPartitions, partition_id, read_partitions, read_topic_id,
@@ -19,14 +18,12 @@ use crate::api::{MessageBudget, group_id};
 use crate::reader::{Decoded, Reader};
 use crate::response::Body;
 use crate::session::Session;
-use crate::session::shares::{CLOSE_EPOCH, OPEN_EPOCH, ShareFetchState, ShareKey, ShareSession};
+use crate::session::shares::{CLOSE_EPOCH, OPEN_EPOCH, ShareKey, ShareSession};
 use crate::session::software::ClientSoftware;
 use crate::versions::ApiKey;
 
 /// The value of `ShareAcquireMode` for `share.acquire.mode=record_limit` (KIP-1206).
 const RECORD_LIMIT_MODE: i8 = 1;
-/// A wait that is long enough for the leader to read the records that it has.
-const SHORT_WAIT: Duration = Duration::from_millis(100);
 /// The most partitions that a session's first response lists although they have no news. Beyond this number, the errors of
 /// some may be missing.
 const MAX_LISTED_PARTITIONS: usize = 1_000;
@@ -86,6 +83,7 @@ fn decode_fetch<'a>(
         },
         max_bytes: usize::try_from(max_bytes).unwrap_or(0),
         max_wait: Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0)),
+        max_quota_wait: Duration::ZERO,
         asks_one_leader: is_record_limit,
     };
     // As in Kafka, the batch size has no effect in `record_limit` mode.
@@ -291,29 +289,10 @@ fn change_partitions(
     })
 }
 
-/// Returns whether the worker's quota allows it to get records by `deadline`.
-///
-/// A longer wait continues in the next fetch, because clients send no acknowledgments to a node while a fetch is open. For
-/// the same reason, responses have no throttle time (Q16).
-async fn wait_for_quota(caller: &Caller, state: &mut ShareFetchState, deadline: Instant) -> bool {
-    let kind = QuotaKind::ConsumerByteRate;
-    if caller.quotas().delay(kind).is_zero() {
-        state.quota_wait = None;
-        return true;
-    }
-
-    let wait = state.quota_wait.get_or_insert_with(|| {
-        let caller = caller.clone();
-        async move { caller.quotas().throttle(kind).await.is_ok() }.boxed()
-    });
-    let Ok(is_allowed) = timeout_at(deadline, wait).await else {
-        return false;
-    };
-    state.quota_wait = None;
-    is_allowed
-}
-
 /// Waits for the worker's quota, and then for records.
+///
+/// The request's wait limits both, because clients send no acknowledgments to a node while a fetch is open. For the same
+/// reason, responses have no throttle time (Q16).
 async fn fetch_records(
     session: &Session,
     share: &ShareSession,
@@ -326,22 +305,20 @@ async fn fetch_records(
     limits.max_wait = limits.max_wait.min(session.gateway().config().max_timeout);
     // The other leaders may not know the worker yet, and could then not report their records (Q17).
     if limits.asks_one_leader && request.epoch == OPEN_EPOCH {
-        limits.max_wait = limits.max_wait.min(SHORT_WAIT);
+        limits.max_wait = limits.max_wait.min(SHORT_QUEUE_WAIT);
     }
     let deadline = started_at + limits.max_wait;
 
-    let mut state = share.fetch_state.lock().await;
+    let mut limit_error = share.limit_error.lock().await;
     let result = async {
-        if let Some(error) = state.limit_error.take() {
+        if let Some(error) = limit_error.take() {
             return Err(error);
         }
         change_partitions(&share.worker, request, &part.forgotten)?;
-        if limits.max_records > 0 && !wait_for_quota(&session.caller, &mut state, deadline).await {
-            limits.max_records = 0;
-        }
 
         let remaining = deadline.saturating_duration_since(Instant::now());
-        limits.max_wait = limits.max_wait.min(remaining.max(SHORT_WAIT));
+        limits.max_quota_wait = remaining;
+        limits.max_wait = limits.max_wait.min(remaining.max(SHORT_QUEUE_WAIT));
         share.worker.fetch(&session.caller, limits).await
     };
     let error = match result.await {
@@ -354,7 +331,7 @@ async fn fetch_records(
         return Err(error);
     }
     // After the error, the client would drop its acknowledgments. Until it has sent them, it only gets no records (Q16).
-    state.limit_error = Some(error);
+    *limit_error = Some(error);
     let worker = &share.worker;
     worker.change_partitions(|partitions| !std::mem::take(partitions).is_empty())?;
     sleep_until(deadline).await;
