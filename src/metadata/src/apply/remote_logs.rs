@@ -19,11 +19,6 @@ use crate::image::store::state::{DeletedTopic, DeletionId, StoreAccess, TopicRem
 use crate::image::topic::Topic;
 use crate::limits::stored_size::{MAX_TOPIC_BYTES, topic_bytes};
 
-fn partitions_of(topic: &Topic) -> impl Iterator<Item = TopicPartition> + use<> {
-    let topic_id = topic.id;
-    (0..topic.partitions).map(move |number| TopicPartition::new(topic_id, PartitionId::new(number)))
-}
-
 /// Applies the change of the log entry `index` to a remote log. Returns `false` if the change is based on another state.
 fn change_log(
     log: &mut RemoteLog,
@@ -224,7 +219,9 @@ impl PendingImage<'_> {
         }
 
         if was_enabled && !new.settings.remote_storage && !new.accepts_deletion_of_remote_logs() {
-            let logs = partitions_of(new).filter_map(|id| self.image.remote_log(&id));
+            let logs = new
+                .partition_ids()
+                .filter_map(|id| self.image.remote_log(&id));
             let size = ByteSize(logs.map(|log| log.size()).sum());
             return Err(refuse(format!(
                 "remote.storage.enable: switching it off deletes the {size} that {} has in the object store; to \
@@ -250,7 +247,8 @@ impl PendingImage<'_> {
             return;
         }
 
-        let first_log = partitions_of(topic)
+        let first_log = topic
+            .partition_ids()
             .next()
             .and_then(|id| self.image.remote_log(&id));
         let folder = first_log.map(|log| log.current_run().folder.clone());
@@ -258,7 +256,7 @@ impl PendingImage<'_> {
             return;
         };
         let log = Arc::new(RemoteLog::new(folder, self.at.index));
-        for id in partitions_of(topic) {
+        for id in topic.partition_ids() {
             self.image
                 .store
                 .logs
@@ -275,10 +273,15 @@ impl PendingImage<'_> {
         }
 
         let store = &mut self.image.store;
-        let logs: Vec<_> = partitions_of(topic)
+        let logs: Vec<_> = topic
+            .partition_ids()
             .filter_map(|id| store.logs.remove(&id))
             .collect();
-        let registrations = || partitions_of(topic).filter_map(|id| self.image.partition(&id));
+        let registrations = || {
+            topic
+                .partition_ids()
+                .filter_map(|id| self.image.partition(&id))
+        };
         let leader_epochs = registrations().map(|registration| registration.leader_epoch);
         let factor = registrations()
             .next()

@@ -2,7 +2,7 @@
 //! of the images.
 
 use imbl::ordmap::DiffItem;
-use quorate_types::{NodeId, PartitionId, TopicPartition};
+use quorate_types::{NodeId, TopicPartition};
 
 use crate::image::MetadataImage;
 
@@ -35,10 +35,7 @@ impl Delta {
                 new: (_, topic), ..
             } = item
             {
-                let ids = (0..topic.partitions)
-                    .map(PartitionId::new)
-                    .map(|number| TopicPartition::new(topic.id, number));
-                delta.partitions.extend(ids);
+                delta.partitions.extend(topic.partition_ids());
             }
         }
 

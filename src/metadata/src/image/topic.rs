@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_auth::Tenant;
 use quorate_config::{REMOTE_STORAGE, TopicSettings};
-use quorate_types::{RaftIndex, TopicId, TopicName};
+use quorate_types::{PartitionId, RaftIndex, TopicId, TopicName, TopicPartition};
 
 /// A topic with its settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +32,12 @@ pub struct Topic {
 }
 
 impl Topic {
+    /// The IDs of the topic's partitions, in order.
+    pub fn partition_ids(&self) -> impl Iterator<Item = TopicPartition> + use<> {
+        let id = self.id;
+        (0..self.partitions).map(move |number| TopicPartition::new(id, PartitionId::new(number)))
+    }
+
     /// Whether the topic may have remote storage switched off, which deletes its remote logs (TS-25). Defaults alone never
     /// allow that: at least one of the two settings must be the topic's own.
     pub(crate) fn accepts_deletion_of_remote_logs(&self) -> bool {

@@ -20,7 +20,7 @@ use quorate_queue::{
     out_of_memory,
 };
 use quorate_types::{
-    ErrorCode, GroupId, MemberId, Offset, PartitionId, RequestError, TopicName, TopicPartition,
+    ErrorCode, GroupId, MemberId, Offset, RequestError, TopicName, TopicPartition,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -259,9 +259,7 @@ impl Worker {
                 .authorize(Operation::Read, Resource::topic(name.as_str()))
                 .await?;
             if let Some(topic) = image.topic_by_name(name) {
-                let ids = (0..topic.partitions)
-                    .map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
-                led.extend(ids.filter(is_led));
+                led.extend(topic.partition_ids().filter(is_led));
             }
         }
 

@@ -287,8 +287,7 @@ fn all_partitions(image: &MetadataImage, names: &BTreeSet<TopicName>) -> Vec<Top
     let topics = names.iter().filter_map(|name| image.topic_by_name(name));
     let mut partitions = Vec::new();
     for topic in topics {
-        let numbers = (0..topic.partitions).map(PartitionId::new);
-        partitions.extend(numbers.map(|number| TopicPartition::new(topic.id, number)));
+        partitions.extend(topic.partition_ids());
     }
     partitions.sort_unstable();
     partitions

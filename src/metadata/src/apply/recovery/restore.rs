@@ -162,9 +162,9 @@ fn expected_broker(node: NodeId, rack: Option<String>, level: u32) -> Broker {
 impl PendingImage<'_> {
     /// The target replicas of each partition of a topic.
     fn targets_of(&self, topic: &Topic) -> Vec<Vec<NodeId>> {
-        let ids = (0..topic.partitions)
-            .map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
-        let registrations = ids.filter_map(|id| self.image.partition(&id));
+        let registrations = topic
+            .partition_ids()
+            .filter_map(|id| self.image.partition(&id));
         registrations
             .map(|registration| registration.target().collect())
             .collect()

@@ -8,7 +8,7 @@ use quorate_metadata::{MAX_SNAPSHOT_BYTES, MetadataImage, RemoteLog, StoredClaim
 use quorate_quorum::Backup;
 use quorate_replication::{FoundLog, LocalLogs, RemoteReader, find_remote_log, latest_claim};
 use quorate_store::{ObjectStore, Store, StoreError};
-use quorate_types::{ClusterId, Offset, PartitionId, Timestamp, TopicPartition};
+use quorate_types::{ClusterId, Offset, PartitionId, Timestamp};
 
 use crate::failure::Failure;
 use crate::output;
@@ -25,9 +25,9 @@ pub(super) struct RecoveryStore(Store);
 
 /// The remote logs of a topic, by partition. Empty unless it has remote storage.
 pub(super) fn logs_of(image: &MetadataImage, topic: &Topic) -> Vec<RemoteLog> {
-    let ids =
-        (0..topic.partitions).map(|number| TopicPartition::new(topic.id, PartitionId::new(number)));
-    ids.filter_map(|id| image.remote_log(&id))
+    topic
+        .partition_ids()
+        .filter_map(|id| image.remote_log(&id))
         .map(|log| RemoteLog::clone(log))
         .collect()
 }
