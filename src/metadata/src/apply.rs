@@ -201,12 +201,6 @@ impl MetadataImage {
         self.apply_and_hash(envelope, None, at)
     }
 
-    /// Returns the outcome that a command would have on this image, without changing the image.
-    pub fn preview(&self, command: &Command) -> Outcome {
-        let mut image = self.clone();
-        PendingImage::new(&mut image, self.applied, Timestamp::default()).run(command)
-    }
-
     /// Returns the image that a command would produce.
     ///
     /// # Errors

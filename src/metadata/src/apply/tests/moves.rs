@@ -170,10 +170,8 @@ fn an_unclean_election_takes_a_copy_only_if_a_person_chooses_it() {
         partition: P0,
         node: node(3),
     };
-    assert_eq!(
-        code(cluster.image.preview(&choose)),
-        Some(ErrorCode::ElectionNotNeeded)
-    );
+    let refusal = cluster.image.preview_image(&choose).err().unwrap();
+    assert_eq!(refusal.code, ErrorCode::ElectionNotNeeded);
     cluster.fence(1);
     assert_eq!(cluster.p0().leader, None);
     assert_eq!(cluster.run(choose), Outcome::Done);
