@@ -11,7 +11,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::produce_request::Payload;
 use quorate_proto::v1::producer_client::ProducerClient;
 use quorate_record::{Batch, BatchBuilder, Compression, ProducerTag};
-use quorate_types::{ErrorCode, Offset, ProducerEpoch, ProducerId, Sequence, TopicId};
+use quorate_types::{ErrorCode, Offset, ProducerEpoch, ProducerId, Sequence, Timestamp, TopicId};
 use quorate_wire::ErrorInfo;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Response;
@@ -21,7 +21,6 @@ use crate::client::{Client, node_error, request_for_leader};
 use crate::consumer::types::TopicPartition;
 use crate::error::ClientError;
 use crate::metadata::refresh::SUSPECT_AFTER;
-use crate::producer::accumulator::now;
 use crate::producer::ids::ProducerIds;
 use crate::producer::types::ProducerRecord;
 
@@ -171,7 +170,7 @@ fn build_batch(
             )));
         }
 
-        let timestamp = record.timestamp.unwrap_or_else(now);
+        let timestamp = record.timestamp.unwrap_or_else(Timestamp::now);
         builder.push(timestamp, record.key, record.value, record.headers);
         if builder.size_estimate() > MAX_BATCH_BYTES {
             let message = "the records are larger than 64 MiB, the maximum for one append";

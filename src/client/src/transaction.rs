@@ -13,7 +13,7 @@ use quorate_proto::v1::transactions_client::TransactionsClient;
 use quorate_record::{
     BatchBuilder, Compression, ProducerTag, StickyPartitioner, partition_for_key,
 };
-use quorate_types::{Decision, Sequence, TransactionKey};
+use quorate_types::{Decision, Sequence, Timestamp, TransactionKey};
 use quorate_wire::transaction_key_from_proto;
 use tokio::runtime::Handle;
 
@@ -22,7 +22,6 @@ use crate::client::Client;
 use crate::consumer::types::TopicPartition;
 use crate::error::ClientError;
 use crate::group::{GroupConsumer, ReturnedOffsets};
-use crate::producer::accumulator::now;
 use crate::producer::types::ProducerRecord;
 
 /// The size at which the batch of a partition is sent.
@@ -288,7 +287,7 @@ impl<'a> Transaction<'a> {
             .entry(topic_partition)
             .or_insert_with(new_batch);
         batch.push(
-            record.timestamp.unwrap_or_else(now),
+            record.timestamp.unwrap_or_else(Timestamp::now),
             record.key,
             record.value,
             record.headers,

@@ -72,7 +72,7 @@ impl Accumulator {
         size: usize,
         permit: OwnedSemaphorePermit,
     ) -> (Delivery, bool) {
-        let timestamp = record.timestamp.unwrap_or_else(now);
+        let timestamp = record.timestamp.unwrap_or_else(Timestamp::now);
         let batch_bytes = self.batch_bytes.load(Ordering::Relaxed);
         let mut state = self.state.lock();
 
@@ -179,10 +179,4 @@ impl AccumulatorState {
             });
         }
     }
-}
-
-pub(crate) fn now() -> Timestamp {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    let millis = since.unwrap_or_default().as_millis();
-    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
 }

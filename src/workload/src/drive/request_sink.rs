@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_client::{Client, ClientError};
@@ -117,7 +117,7 @@ impl RequestSink {
 
     fn request(&self, partition: usize, value: &[u8]) -> v1::ProduceRequest {
         let mut batch = BatchBuilder::new(self.options.compression);
-        batch.push(now(), None, Some(value), &[]);
+        batch.push(Timestamp::now(), None, Some(value), &[]);
         let timeout = self.options.timeout.as_millis();
         v1::ProduceRequest {
             topic: self.topic.clone(),
@@ -234,10 +234,4 @@ async fn receive_responses(
 
     // Dropping the senders tells all pending records that the stream broke.
     drop(pending.lock().take());
-}
-
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    let millis = since.unwrap_or_default().as_millis();
-    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
 }
