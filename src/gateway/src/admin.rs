@@ -245,7 +245,7 @@ impl<'a> Topics<'a> {
             .map_err(|error| RequestError::new(ErrorCode::InvalidTopic, error.to_string()))?;
         if name.as_str() == METADATA_TOPIC {
             let why = format!("{name} is Kafka's name for the metadata log; choose another name");
-            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+            return Err(RequestError::invalid(why));
         }
 
         // The Create permission on the cluster covers every topic name.
@@ -332,7 +332,7 @@ impl<'a> Topics<'a> {
         let topic = topics.find(TopicKey::Name(name)).await?;
         if set.is_empty() && unset.is_empty() {
             let message = "nothing to alter; specify settings to set or unset";
-            return Err(RequestError::new(ErrorCode::InvalidRequest, message));
+            return Err(RequestError::invalid(message));
         }
 
         check_setting_names(unset.iter())?;

@@ -456,7 +456,7 @@ impl<'a> Logs<'a> {
                 "records of {name} cannot be deleted by offset because its cleanup.policy is compact; produce \
                  a tombstone for each key, or add delete to the policy"
             );
-            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+            return Err(RequestError::invalid(why));
         }
 
         if let Route::Remote(leader) = self.leader(partition)? {

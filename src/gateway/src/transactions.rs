@@ -164,13 +164,12 @@ impl<'a> Transactions<'a> {
             .authorize(operation, Resource::transactional_id(name))
             .await?;
 
-        let invalid = |why: String| RequestError::new(ErrorCode::InvalidRequest, why);
         if operation == Operation::Write && name.starts_with(NODE_PREFIX) {
-            return Err(invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "transactional ids that begin with {NODE_PREFIX} are reserved for internal use"
             )));
         }
-        TransactionalId::new(name).map_err(|error| invalid(error.to_string()))
+        TransactionalId::new(name).map_err(|error| RequestError::invalid(error.to_string()))
     }
 
     /// Builds the command that initializes a producer of this caller.

@@ -312,7 +312,7 @@ fn duplicates<K: Ord + Clone>(keys: impl IntoIterator<Item = K>) -> BTreeSet<K> 
 /// Kafka's error for a topic or another resource that a request changes more than once.
 fn duplicate_error() -> RequestError {
     let why = "the request lists it more than once";
-    RequestError::new(ErrorCode::InvalidRequest, why)
+    RequestError::invalid(why)
 }
 
 /// Translates the error of a change to a topic that was identified by name. In Kafka, a topic with an illegal name does

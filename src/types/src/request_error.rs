@@ -63,6 +63,11 @@ impl RequestError {
         }
     }
 
+    /// Creates an `INVALID_REQUEST` error.
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorCode::InvalidRequest, message)
+    }
+
     /// Whether the records of a write that has failed with this error may be in the log nevertheless.
     pub fn may_have_been_written(&self) -> bool {
         self.is_outcome_unknown

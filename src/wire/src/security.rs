@@ -9,16 +9,11 @@ use quorate_auth::{
     UserChange,
 };
 use quorate_proto::v1;
-use quorate_types::{ErrorCode, NodeId, RequestError, Timestamp};
+use quorate_types::{NodeId, RequestError, Timestamp};
 use tonic::metadata::BinaryMetadataValue;
 
 fn required<T>(value: Option<T>, field: &str) -> Result<T, RequestError> {
-    value.ok_or_else(|| {
-        RequestError::new(
-            ErrorCode::InvalidRequest,
-            format!("`{field}` is missing or not valid"),
-        )
-    })
+    value.ok_or_else(|| RequestError::invalid(format!("`{field}` is missing or not valid")))
 }
 
 /// Reads a security policy.

@@ -50,7 +50,7 @@ impl<'a> Groups<'a> {
         offsets: &[NamedOffset<'_>],
         freshness: Freshness,
     ) -> Result<CheckedCommit, RequestError> {
-        let invalid = |why: String| Err(RequestError::new(ErrorCode::InvalidRequest, why));
+        let invalid = |why: String| Err(RequestError::invalid(why));
         if offsets.is_empty() {
             return invalid("there are no offsets to commit".to_owned());
         }
@@ -137,10 +137,7 @@ impl<'a> Groups<'a> {
     ) -> Result<(TransactionOffsets, RefusedOffsets), RequestError> {
         self.authorize(Operation::Read, group.as_str()).await?;
         if offsets.iter().any(|offset| offset.offset.is_none()) {
-            return Err(RequestError::new(
-                ErrorCode::InvalidRequest,
-                "a transaction cannot delete offsets",
-            ));
+            return Err(RequestError::invalid("a transaction cannot delete offsets"));
         }
 
         let mut commit =

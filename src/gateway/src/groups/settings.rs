@@ -80,7 +80,7 @@ impl<'a> Groups<'a> {
         caller.authorize(operation, resource).await?;
         if set.is_empty() && unset.is_empty() {
             let message = "nothing to alter; specify settings to set or unset";
-            return Err(RequestError::new(ErrorCode::InvalidRequest, message));
+            return Err(RequestError::invalid(message));
         }
         check_setting_names(set.keys())?;
         check_setting_names(unset.iter())?;

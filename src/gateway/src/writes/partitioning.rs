@@ -92,8 +92,7 @@ impl Placement {
 
 /// The error for a conditional write that could go to several partitions.
 pub fn undetermined_partition() -> RequestError {
-    RequestError::new(
-        ErrorCode::InvalidRequest,
+    RequestError::invalid(
         "a conditional write must go to one partition; specify the partition, or give all records the same key",
     )
 }

@@ -298,7 +298,7 @@ fn too_many_producers() -> RequestError {
     let why = format!(
         "the partitions have more than {MAX_PRODUCERS} producers; request fewer partitions at a time"
     );
-    RequestError::new(ErrorCode::InvalidRequest, why)
+    RequestError::invalid(why)
 }
 
 /// Aborts the whole transaction, regardless of which partitions are listed. Only its producer can commit a transaction.
@@ -326,8 +326,7 @@ pub(crate) async fn write_markers(
     for (key, commits, topics) in requested_markers {
         let abort = async {
             if commits {
-                return Err(RequestError::new(
-                    ErrorCode::InvalidRequest,
+                return Err(RequestError::invalid(
                     "only its producer can commit a transaction",
                 ));
             }

@@ -107,7 +107,7 @@ async fn find(session: &Session, kind: i8, key: &str) -> Result<(NodeId, Endpoin
         }
         other => {
             let why = format!("coordinator type {other} is not supported");
-            return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+            return Err(RequestError::invalid(why));
         }
     };
 

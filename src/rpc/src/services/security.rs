@@ -207,7 +207,7 @@ impl GrpcServices {
                     let why = "this CA is in ca.crt, so nodes would still accept the certificates that it signs; \
                          remove it from ca.crt on every node first, as described under \"Replacing the CA\" in the \
                          security guide";
-                    return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+                    return Err(RequestError::invalid(why));
                 }
                 SecurityChange::Revoke(fingerprint, _) if !request.force => {
                     self.check_revocation(caller, &fingerprint.to_string())

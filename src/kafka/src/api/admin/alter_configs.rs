@@ -39,10 +39,6 @@ struct Change<'a> {
     value: Option<&'a str>,
 }
 
-fn invalid_request(why: impl Into<String>) -> RequestError {
-    RequestError::new(ErrorCode::InvalidRequest, why.into())
-}
-
 fn not_a_list() -> RequestError {
     let why = "APPEND and SUBTRACT apply only to lists; set or delete the value instead";
     RequestError::new(ErrorCode::InvalidConfig, why)
@@ -159,7 +155,7 @@ async fn alter(
     caller.authorize(Operation::AlterConfigs, resource).await?;
 
     if !duplicates(alteration.changes.iter().map(|change| change.key)).is_empty() {
-        return Err(invalid_request(
+        return Err(RequestError::invalid(
             "the request lists a setting more than once",
         ));
     }
@@ -167,11 +163,15 @@ async fn alter(
         match (change.operation, change.value) {
             (DELETE, _) | (SET | APPEND | SUBTRACT, Some(_)) => {}
             (SET | APPEND | SUBTRACT, None) => {
-                return Err(invalid_request(
+                return Err(RequestError::invalid(
                     "a value is null; use DELETE to remove a setting",
                 ));
             }
-            (other, _) => return Err(invalid_request(format!("there is no operation {other}"))),
+            (other, _) => {
+                return Err(RequestError::invalid(format!(
+                    "there is no operation {other}"
+                )));
+            }
         }
     }
 
@@ -179,7 +179,7 @@ async fn alter(
         TOPIC => alter_topic(session, alteration, mode).await,
         GROUP => alter_group(session, alteration, mode).await,
         BROKER => alter_broker(session, alteration, mode).await,
-        other => Err(invalid_request(format!(
+        other => Err(RequestError::invalid(format!(
             "resources of type {other} have no settings in Quorate"
         ))),
     }
@@ -302,7 +302,7 @@ async fn alter_broker(
     let broker = match alteration.name {
         "" => None,
         name => Some(name.parse::<NodeId>().map_err(|_| {
-            invalid_request(
+            RequestError::invalid(
                 "the resource name must be a broker id, or empty for the cluster-wide default",
             )
         })?),
@@ -335,7 +335,7 @@ async fn alter_broker(
             };
             // Kafka refuses this value for brokers. It would empty every topic, and may have been meant as "no limit".
             if setting.name == "retention.ms" && value.trim().parse() == Ok(0) {
-                return Err(invalid_request(
+                return Err(RequestError::invalid(
                     "log.retention.ms must be at least 1, or -1 for no limit",
                 ));
             }
@@ -360,7 +360,7 @@ async fn alter_broker(
             // No other setting can have been set, so there is nothing to remove.
             (None, DELETE) => {}
             (None, _) => {
-                return Err(invalid_request(
+                return Err(RequestError::invalid(
                     "only replication throttles and, for all brokers together (--entity-default), defaults for topics \
                      such as log.retention.ms can be changed through this API; set other broker settings in the \
                      node's configuration file, environment or flags",
@@ -376,7 +376,7 @@ async fn alter_broker(
     let change = replicas.alter_settings(set, unset.into_iter().collect(), mode);
     change.await.map_err(|error| match error.code {
         // Kafka returns INVALID_REQUEST both for an invalid value and for an unknown broker.
-        ErrorCode::InvalidConfig => invalid_request(error.message),
+        ErrorCode::InvalidConfig => RequestError::invalid(error.message),
         _ => error,
     })
 }

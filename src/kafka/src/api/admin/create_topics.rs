@@ -199,7 +199,7 @@ async fn create(
 fn assign(new: &mut NewTopic, assignments: &[(i32, Vec<i32>)]) -> Result<(), RequestError> {
     if new.partitions.is_some() || new.replication_factor.is_some() {
         let why = "with a manual replica assignment, the number of partitions and the replication factor must be -1";
-        return Err(RequestError::new(ErrorCode::InvalidRequest, why));
+        return Err(RequestError::invalid(why));
     }
 
     let by_partition: BTreeMap<i32, &Vec<i32>> = assignments

@@ -95,7 +95,7 @@ async fn delete(
         (None, Some(id)) => topics.delete(TopicKey::Id(id)).await,
         _ => {
             let why = "specify either the topic's name or its id";
-            Err(RequestError::new(ErrorCode::InvalidRequest, why))
+            Err(RequestError::invalid(why))
         }
     }
 }

@@ -11,7 +11,7 @@ use quorate_config::{
     GroupSetting, SettingSource, Throttle, TopicDefaults, TopicSetting, TopicValue,
 };
 use quorate_gateway::TopicKey;
-use quorate_types::{ErrorCode, GroupId, NodeId, PartitionId, RequestError, TopicPartition};
+use quorate_types::{GroupId, NodeId, PartitionId, RequestError, TopicPartition};
 
 use crate::api::{MessageBudget, text};
 use crate::errors::{self, ApiFamily};
@@ -49,7 +49,7 @@ pub(crate) fn resource_of(kind: i8, name: &str) -> Resource<'_> {
 /// # Errors
 /// `INVALID_REQUEST`, as in Kafka. In particular, the empty name does not stand for a default of all groups.
 pub(crate) fn group_of(name: &str) -> Result<GroupId, RequestError> {
-    GroupId::new(name).map_err(|why| RequestError::new(ErrorCode::InvalidRequest, why.to_string()))
+    GroupId::new(name).map_err(|why| RequestError::invalid(why.to_string()))
 }
 
 fn config_source(source: SettingSource) -> i8 {
@@ -281,14 +281,14 @@ async fn settings(
                 "this is broker {me}; send the request to broker {} instead",
                 requested.name
             );
-            Err(RequestError::new(ErrorCode::InvalidRequest, why))
+            Err(RequestError::invalid(why))
         }
         GROUP => settings_of_group(session, requested.name).await,
         // These resources have no settings in Quorate, but tools that show a whole cluster request them.
         BROKER_LOGGER | CLIENT_METRICS => Ok(Vec::new()),
         other => {
             let why = format!("there are no resources of type {other}");
-            Err(RequestError::new(ErrorCode::InvalidRequest, why))
+            Err(RequestError::invalid(why))
         }
     }
 }

@@ -17,8 +17,7 @@ fn election(kind: i8) -> Result<Election, RequestError> {
     match kind {
         0 => Ok(Election::Preferred),
         1 => Ok(Election::Unclean),
-        _ => Err(RequestError::new(
-            ErrorCode::InvalidRequest,
+        _ => Err(RequestError::invalid(
             "the election type must be 0 (preferred) or 1 (unclean)",
         )),
     }

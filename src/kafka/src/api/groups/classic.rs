@@ -109,7 +109,7 @@ fn member_id(name: &str) -> Result<Option<MemberId>, RequestError> {
 }
 
 pub(super) fn instance_id(name: Option<&str>) -> Result<Option<InstanceId>, RequestError> {
-    let invalid = |error| RequestError::new(ErrorCode::InvalidRequest, format!("{error}"));
+    let invalid = |error| RequestError::invalid(format!("{error}"));
     // An empty instance ID is treated as absent.
     name.filter(|id| !id.is_empty())
         .map(|id| InstanceId::new(id).map_err(invalid))

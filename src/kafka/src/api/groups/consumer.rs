@@ -70,10 +70,6 @@ fn decode<'a>(version: i16, request: &mut Reader<'a>) -> Decoded<HeartbeatReques
     Ok(decoded)
 }
 
-fn invalid(message: String) -> RequestError {
-    RequestError::new(ErrorCode::InvalidRequest, message)
-}
-
 impl HeartbeatRequest<'_> {
     fn member_id(&self, version: i16) -> Result<MemberId, RequestError> {
         // Only from version 1 on does a member choose its own ID (KIP-1082).
@@ -82,7 +78,7 @@ impl HeartbeatRequest<'_> {
         } else {
             MemberId::new(self.member)
         };
-        id.map_err(|error| invalid(error.to_string()))
+        id.map_err(|error| RequestError::invalid(error.to_string()))
     }
 
     fn check(&self, image: &MetadataImage) -> Result<PartialHeartbeat, RequestError> {
@@ -91,7 +87,7 @@ impl HeartbeatRequest<'_> {
             LEAVE_EPOCH => Leave::Permanent,
             STATIC_LEAVE_EPOCH => Leave::Temporary,
             epoch => {
-                return Err(invalid(format!(
+                return Err(RequestError::invalid(format!(
                     "the member epoch is {epoch}, but must be {STATIC_LEAVE_EPOCH} or more"
                 )));
             }

@@ -50,10 +50,6 @@ pub(super) fn read_partitions<'a>(request: &mut Reader<'a>) -> Decoded<Requested
     Ok(partitions)
 }
 
-fn invalid(message: &str) -> RequestError {
-    RequestError::new(ErrorCode::InvalidRequest, message)
-}
-
 fn parse_type(number: u8, may_renew: bool) -> Result<AcknowledgeType, RequestError> {
     match number {
         1 => Ok(AcknowledgeType::Accept),
@@ -61,10 +57,12 @@ fn parse_type(number: u8, may_renew: bool) -> Result<AcknowledgeType, RequestErr
         // Type 0 says that the client found no record at an offset that it was given. Every such offset has one (Q4).
         0 | 3 => Ok(AcknowledgeType::Reject),
         4 if may_renew => Ok(AcknowledgeType::Renew),
-        4 => Err(invalid(
+        4 => Err(RequestError::invalid(
             "a renewal requires version 2 of the request, with IsRenewAck set",
         )),
-        _ => Err(invalid("an acknowledge type must be from 0 to 4")),
+        _ => Err(RequestError::invalid(
+            "an acknowledge type must be from 0 to 4",
+        )),
     }
 }
 
@@ -80,14 +78,14 @@ fn parse_ranges(
             Offset::from_signed(batch.first),
             Offset::from_signed(batch.last),
         ) else {
-            return Err(invalid("an offset must not be negative"));
+            return Err(RequestError::invalid("an offset must not be negative"));
         };
         let count = (first <= last).then(|| last.since(first) + 1);
         let offsets_per_type = match (count, batch.types.len() as u64) {
             (Some(count), 1) => count,
             (Some(count), types) if types == count => 1,
             _ => {
-                return Err(invalid(
+                return Err(RequestError::invalid(
                     "a batch needs at least one offset, and one type for all of them or for each",
                 ));
             }
@@ -97,7 +95,7 @@ fn parse_ranges(
         for run in batch.types.chunk_by(u8::eq) {
             *budget = budget
                 .checked_sub(1)
-                .ok_or_else(|| invalid("the request has too many acknowledgments"))?;
+                .ok_or_else(|| RequestError::invalid("the request has too many acknowledgments"))?;
             let end = start + offsets_per_type * run.len() as u64;
             ranges.push((
                 Offset::new(start)..Offset::new(end),

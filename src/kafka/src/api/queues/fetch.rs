@@ -160,16 +160,15 @@ async fn continue_session(
     request: &ShareRequest<'_>,
     api: ApiKey,
 ) -> Result<Arc<ShareSession>, RequestError> {
-    let invalid = |message: String| RequestError::new(ErrorCode::InvalidRequest, message);
     let name = request
         .group
-        .ok_or_else(|| invalid("the group id must not be null".to_owned()))?;
+        .ok_or_else(|| RequestError::invalid("the group id must not be null"))?;
     let groups = session.caller.groups();
     groups.authorize(Operation::Read, name).await?;
     let key = ShareKey {
-        group: group_id(name).map_err(|error| invalid(error.message))?,
+        group: group_id(name).map_err(|error| RequestError::invalid(error.message))?,
         member: MemberId::new(request.member.unwrap_or_default())
-            .map_err(|error| invalid(error.to_string()))?,
+            .map_err(|error| RequestError::invalid(error.to_string()))?,
         principal: session.caller.login().principal.clone(),
     };
 
@@ -190,7 +189,7 @@ async fn continue_session(
         .any(|batches| !batches.is_empty())
     {
         let message = "the request that opens a share session must not have acknowledgments";
-        return Err(invalid(message.to_owned()));
+        return Err(RequestError::invalid(message.to_owned()));
     }
 
     if let Ok(share) = sessions.lock().advance(&key, OPEN_EPOCH) {

@@ -8,7 +8,7 @@ use kafka_protocol::messages::ShareGroupHeartbeatResponse;
 use kafka_protocol::messages::share_group_heartbeat_response::{Assignment, TopicPartitions};
 use quorate_auth::Operation;
 use quorate_group::{Leave, PartialHeartbeat};
-use quorate_types::{ErrorCode, GroupEpoch, MemberId, RequestError, TopicName};
+use quorate_types::{GroupEpoch, MemberId, RequestError, TopicName};
 
 use crate::api::groups::by_topic;
 use crate::api::groups::consumer::{LEAVE_EPOCH, MemberHeartbeat, pass_heartbeat};
@@ -56,24 +56,24 @@ async fn respond(
     session: &mut Session,
     request: WorkerHeartbeat<'_>,
 ) -> Result<ShareGroupHeartbeatResponse, RequestError> {
-    let invalid = |message: String| RequestError::new(ErrorCode::InvalidRequest, message);
     session
         .caller
         .groups()
         .authorize(Operation::Read, request.group)
         .await?;
     let group = group_id(request.group)?;
-    let member = MemberId::new(request.member).map_err(|error| invalid(error.to_string()))?;
+    let member =
+        MemberId::new(request.member).map_err(|error| RequestError::invalid(error.to_string()))?;
     let leave = match request.epoch {
         0 if request.topics.is_none() => {
-            return Err(invalid(
-                "a joining worker must specify its topics".to_owned(),
+            return Err(RequestError::invalid(
+                "a joining worker must specify its topics",
             ));
         }
         0.. => Leave::None,
         LEAVE_EPOCH => Leave::Permanent,
         epoch => {
-            return Err(invalid(format!(
+            return Err(RequestError::invalid(format!(
                 "the member epoch is {epoch}, but must be {LEAVE_EPOCH} or more"
             )));
         }

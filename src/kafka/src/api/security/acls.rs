@@ -109,15 +109,12 @@ impl<'a> AclFields<'a> {
 }
 
 fn unknown(what: &str) -> RequestError {
-    RequestError::new(
-        ErrorCode::InvalidRequest,
-        format!("ACLs have no such {what}"),
-    )
+    RequestError::invalid(format!("ACLs have no such {what}"))
 }
 
 /// Returns the ACLs that each filter matches. An ACL is reported once for every filter that matches it.
 fn find_matches(acls: &Acls, filters: &[AclFields<'_>]) -> Result<Vec<Vec<Acl>>, RequestError> {
-    let too_large = |why| Err(RequestError::new(ErrorCode::InvalidRequest, why));
+    let too_large = |why| Err(RequestError::invalid(why));
     if filters.len() > MAX_FILTERS {
         return too_large(format!("a request can have at most {MAX_FILTERS} filters"));
     }

@@ -25,10 +25,6 @@ const SPECIFIED: i8 = 2;
 /// A component of a filter: the entity type, the match type and the name.
 type QuotaFilter<'a> = (&'a str, i8, Option<&'a str>);
 
-fn invalid(why: impl Into<String>) -> RequestError {
-    RequestError::new(ErrorCode::InvalidRequest, why)
-}
-
 /// Returns the type and name of each component of an entity. A default component has no name.
 fn parts(entity: &QuotaEntity) -> impl Iterator<Item = (&'static str, Option<&str>)> {
     let all = [
@@ -47,7 +43,7 @@ fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
     let mut types = BTreeSet::new();
     for (kind, match_type, name) in filters {
         if kind.is_empty() || !types.insert(*kind) {
-            return Err(invalid(
+            return Err(RequestError::invalid(
                 "each component of a filter must have a different entity type",
             ));
         }
@@ -59,14 +55,14 @@ fn check_filters(filters: &[QuotaFilter<'_>]) -> Result<(), RequestError> {
             (*match_type, name),
             (EXACT, Some(_)) | (DEFAULT | SPECIFIED, None)
         ) {
-            return Err(invalid(
+            return Err(RequestError::invalid(
                 "a filter must specify a name for an exact match, and no name for a default or any match",
             ));
         }
     }
 
     if types.contains(IP) && types.len() > 1 {
-        return Err(invalid(
+        return Err(RequestError::invalid(
             "a filter by IP address cannot also have a user or a client id",
         ));
     }
@@ -143,13 +139,15 @@ fn parse_entity(names: &[(&str, Option<&str>)]) -> Result<QuotaEntity, RequestEr
             CLIENT_ID => &mut entity.client_id,
             IP => &mut entity.ip,
             _ => {
-                return Err(invalid(format!(
+                return Err(RequestError::invalid(format!(
                     "the entity types are {USER}, {CLIENT_ID} and {IP}"
                 )));
             }
         };
         if *part != QuotaName::Absent {
-            return Err(invalid(format!("the entity has the type {kind} twice")));
+            return Err(RequestError::invalid(format!(
+                "the entity has the type {kind} twice"
+            )));
         }
         *part = name.map_or(QuotaName::Default, |name| QuotaName::Named(name.into()));
     }
@@ -177,13 +175,17 @@ fn parse_changes(
             QuotaKind::RequestPercentage | QuotaKind::ControllerMutationRate
         );
         if is_integer && value.is_some_and(|value| value.fract() > 1e-6) {
-            return Err(invalid(format!("{key} must be a whole number")));
+            return Err(RequestError::invalid(format!(
+                "{key} must be a whole number"
+            )));
         }
         if rates
             .insert(kind, value.map(Rate::new).transpose()?)
             .is_some()
         {
-            return Err(invalid(format!("the request changes {key} twice")));
+            return Err(RequestError::invalid(format!(
+                "the request changes {key} twice"
+            )));
         }
     }
 
