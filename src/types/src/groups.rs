@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 /// Why the name of a group, member or instance is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)] // The messages describe the variants.
@@ -34,7 +36,7 @@ macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal, $max_len:ident, $load:ident) => {
         $(#[$doc])*
         #[derive(
-            Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+            Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize,
         )]
         #[serde(try_from = "String", into = "String")]
         pub struct $name(Arc<str>);
@@ -138,17 +140,7 @@ fn check(what: &'static str, name: &str, max_len: usize) -> Result<(), InvalidNa
 
 /// How a group's partitions are assigned to its members.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    PartialOrd,
-    Ord,
-    Default,
-    serde::Serialize,
-    serde::Deserialize,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize,
 )]
 pub enum Assignor {
     /// Spreads the partitions of all topics evenly. A member keeps its partitions unless balance requires a move

@@ -1,9 +1,9 @@
 //! The acknowledgment, durability and timestamp modes of producers and topics.
 
+use serde::{Deserialize, Serialize};
+
 /// When a produce request is acknowledged (R3).
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, serde::Serialize, serde::Deserialize,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Acks {
     /// When the high watermark has passed the batch: enough in-sync replicas have it.
     #[default]
@@ -16,17 +16,7 @@ pub enum Acks {
 
 /// Determines when a replica's copy of a record counts toward the high watermark.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    PartialOrd,
-    Ord,
-    serde::Serialize,
-    serde::Deserialize,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord, Serialize, Deserialize,
 )]
 pub enum Durability {
     /// Once the record is flushed to disk. The high watermark follows the replicas' flushed offsets.
@@ -38,17 +28,7 @@ pub enum Durability {
 
 /// The source of a batch's timestamps (`message.timestamp.type`).
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    PartialOrd,
-    Ord,
-    serde::Serialize,
-    serde::Deserialize,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord, Serialize, Deserialize,
 )]
 pub enum TimestampType {
     /// The producer sets them.
