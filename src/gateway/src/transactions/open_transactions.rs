@@ -68,7 +68,7 @@ impl<'a> Transactions<'a> {
             .may(Operation::Describe, resource.unwrap_or(Resource::CLUSTER))
     }
 
-    /// Lists the open transactions that the caller may describe.  Each node reports at most its oldest 10,000.
+    /// Lists the open transactions that the caller may describe. Each node reports at most its oldest 10,000.
     ///
     /// # Errors
     /// Those of [`Caller::authorize_list`](crate::Caller::authorize_list).
