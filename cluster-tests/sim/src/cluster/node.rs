@@ -35,12 +35,14 @@ pub(crate) struct Node {
     pub(crate) is_powered_off: bool,
     /// A sync failed since the process started.
     pub(crate) has_failed_sync: bool,
-    /// A start may find a log damaged, because a sync has failed or an earlier start could not read it.
+    /// A sync failed, and a log may have been marked as damaged because of it.
     pub(crate) may_have_damage_mark: bool,
     /// A bit has flipped, and no start has read the disk since.
     pub(crate) has_flipped_bit: bool,
-    /// The directory of a log that the next start cannot read.
-    pub(crate) unreadable_log: Option<String>,
+    /// A log that the next start cannot read.
+    pub(crate) unreadable_log: Option<TopicPartition>,
+    /// A log that another fault may have damaged, and that the last start could not read.
+    pub(crate) unread_damage: Option<TopicPartition>,
     /// No sync completes before this time.
     pub(crate) stalled_until: Duration,
     pub(crate) clock: NodeClock,
@@ -74,6 +76,7 @@ impl Node {
             may_have_damage_mark: false,
             has_flipped_bit: false,
             unreadable_log: None,
+            unread_damage: None,
             stalled_until: Duration::ZERO,
             clock,
             is_lost: false,

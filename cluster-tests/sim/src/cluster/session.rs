@@ -59,8 +59,6 @@ impl World {
         }
         process.epoch = Some(epoch);
 
-        let has_unreadable_log = process.has_unreadable_log;
-
         // The host clears the marks of the logs that it has. If the topic was deleted, a power loss may bring the directory
         // back with its mark.
         for DamagedReplica { partition, .. } in std::mem::take(&mut process.damaged) {
@@ -73,7 +71,7 @@ impl World {
         let state = self.node_mut(node);
         state.seen = seen;
         state.has_replaced_disk = false;
-        state.may_have_damage_mark = state.has_failed_sync || has_unreadable_log;
+        state.may_have_damage_mark = state.has_failed_sync;
         self.deliver(node, Input::Registered(epoch));
         self.continue_rolling_restart(node);
     }

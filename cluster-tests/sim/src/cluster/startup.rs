@@ -53,9 +53,14 @@ impl World {
             self.record_damage(node, replica.partition, &replica.description);
         }
         process.damaged = recovery.damaged;
-        process.has_unreadable_log = self.node_mut(node).unreadable_log.take().is_some();
-        self.node_mut(node).has_flipped_bit = false;
-        self.node_mut(node).process = Some(process);
+
+        let unreadable_log = self.node_mut(node).unreadable_log.take();
+        let unread_damage = unreadable_log.filter(|id| self.may_be_damaged(node, *id));
+        process.has_unreadable_log = unreadable_log.is_some();
+        let state = self.node_mut(node);
+        state.unread_damage = unread_damage;
+        state.has_flipped_bit = false;
+        state.process = Some(process);
 
         let counters = NodeCounters::new(process_id << 32);
         let now = self.clock_of(node);
@@ -140,7 +145,7 @@ impl World {
         if self.node(node).has_flipped_bit {
             for partition in &partitions {
                 let disk = Arc::clone(directory.dir());
-                let cx = directory.recovery_context();
+                let cx = directory.recovery_context(&partition.id);
                 if let Ok((log, report)) = PartitionLog::open(disk, &partition.path, options, cx)
                     && report.damaged.is_none()
                     && let Err(error) = read_through(&log)
@@ -151,8 +156,10 @@ impl World {
         }
 
         let state = self.node(node);
-        if let Some(path) = &state.unreadable_log {
-            state.disk.fail_reads_in(path);
+        for partition in &partitions {
+            if state.unreadable_log == Some(partition.id) {
+                state.disk.fail_reads_in(&partition.path);
+            }
         }
         let recovery = Recovery::run(directory, partitions, options, || {});
         state.disk.allow_reads();
@@ -171,12 +178,23 @@ impl World {
             monitor.damaged = true;
         }
 
-        // Each start finds the damage again until the quorum has heard of it.
-        let state = self.node(node);
-        let is_expected = state.has_flipped_bit || state.may_have_damage_mark;
-        if self.damage_marks.insert((node, id)) && !is_expected {
+        // An unreadable log gets no damage mark, so it does not excuse a report by the next start.
+        if self.node(node).unreadable_log == Some(id) {
+            return;
+        }
+        if !self.may_be_damaged(node, id) {
             let why = format!("recovery of node {node} claims damage: {why}");
             self.report_violation(Some(id), why);
         }
+        self.damage_marks.insert((node, id));
+    }
+
+    /// Whether a fault can have damaged a log. Each start finds the damage again until the quorum has heard of it.
+    fn may_be_damaged(&self, node: NodeId, id: TopicPartition) -> bool {
+        let state = self.node(node);
+        state.has_flipped_bit
+            || state.may_have_damage_mark
+            || state.unread_damage == Some(id)
+            || self.damage_marks.contains(&(node, id))
     }
 }

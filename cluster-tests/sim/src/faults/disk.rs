@@ -122,18 +122,12 @@ impl World {
     /// read it again.
     pub(crate) fn restart_with_unreadable_log(&mut self, node: NodeId) {
         let ids = self.hosted_partitions(node);
-        let id = ids.choose(&mut self.rng);
-        if let Some(replica) = id.and_then(|id| self.published(node, *id))
+        if let Some(&id) = ids.choose(&mut self.rng)
             && self.has_redundant_replicas(node)
         {
-            let path = replica.path.clone();
-            note!(self, None, "node {node} cannot read {path}");
+            note!(self, Some(id), "node {node} cannot read its log");
             self.kill(node);
-
-            let state = self.node_mut(node);
-            state.unreadable_log = Some(path);
-            // The start that can read the log no longer knows of an earlier power loss, and takes a torn write for damage.
-            state.may_have_damage_mark = true;
+            self.node_mut(node).unreadable_log = Some(id);
             self.start_later(node);
         }
     }

@@ -1,7 +1,7 @@
 //! The small files of a data directory: its identity, the number of times that a node has started on it, the mark (a
 //! file) that a clean shutdown leaves, and the list of partitions with a log in it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use quorate_types::{
@@ -230,18 +230,34 @@ pub(crate) fn write_clean_mark<D: Dir>(dir: &D, epoch: BrokerEpoch) -> io::Resul
 
 pub(crate) const BOOT: &str = "boot-id";
 
-/// The boot ID that was last recorded.
-pub(crate) fn read_boot<D: Dir>(dir: &D) -> io::Result<Option<BootId>> {
+/// The logs that a start could not read, each with whether the page cache has survived since the log was last open.
+pub(crate) type UnreadLogs = BTreeMap<TopicPartition, bool>;
+
+/// The boot ID that was last recorded, and the logs that were not opened then.
+pub(crate) fn read_boot<D: Dir>(dir: &D) -> io::Result<Option<(BootId, UnreadLogs)>> {
     let file = read_file(dir, BOOT)?;
-    Ok(file
-        .as_deref()
-        .and_then(unframe)
-        .and_then(BootId::from_slice))
+    Ok(file.as_deref().and_then(unframe).and_then(decode_boot))
 }
 
-/// Durably records the current boot ID.
-pub(crate) fn write_boot<D: Dir>(dir: &D, boot: BootId) -> io::Result<()> {
-    replace_file(dir, ".", BOOT, &frame(boot.as_bytes()))
+/// Parses what [`write_boot`] has written; `None` if it is malformed.
+pub(crate) fn decode_boot(body: &[u8]) -> Option<(BootId, UnreadLogs)> {
+    let (boot, entries) = body.split_first_chunk::<16>()?;
+    let mut unread = UnreadLogs::new();
+    for entry in entries.chunks(HOSTED_LEN + 1) {
+        let (same_boot, id) = entry.split_last()?;
+        unread.insert(decode_partition(id)?, *same_boot != 0);
+    }
+    Some((BootId::from_bytes(*boot), unread))
+}
+
+/// Durably records the current boot ID, and the logs that have not been opened.
+pub(crate) fn write_boot<D: Dir>(dir: &D, boot: BootId, unread: &UnreadLogs) -> io::Result<()> {
+    let mut body = boot.as_bytes().to_vec();
+    for (id, same_boot) in unread {
+        encode_partition(id, &mut body);
+        body.push(u8::from(*same_boot));
+    }
+    replace_file(dir, ".", BOOT, &frame(&body))
 }
 
 #[cfg(test)]

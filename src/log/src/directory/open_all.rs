@@ -15,12 +15,11 @@ impl<D: Dir> PartitionLog<D> {
     /// synced together. Calls `on_opened` after each log. The results are in the order of the paths.
     pub fn open_all(
         dir: &Arc<D>,
-        paths: Vec<String>,
+        paths: Vec<(String, RecoveryContext)>,
         options: LogOptions,
-        cx: RecoveryContext,
         on_opened: impl Fn() + Sync,
     ) -> Vec<Result<(Self, RecoveryReport), LogError>> {
-        let logs = parallel_map(paths, dir.threads(), |path| {
+        let logs = parallel_map(paths, dir.threads(), |(path, cx)| {
             let log = Self::recover(Arc::clone(dir), &path, options, cx);
             on_opened();
             log

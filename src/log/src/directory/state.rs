@@ -19,9 +19,9 @@ use tracing::warn;
 use uuid::Uuid;
 
 use crate::directory::identity::{
-    BOOT, CLEAN, HOSTED, SEEN, STARTS, begin_directory, increase_start_count, read_boot,
-    read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_boot, write_clean_mark,
-    write_hosted, write_seen,
+    BOOT, CLEAN, HOSTED, SEEN, STARTS, UnreadLogs, begin_directory, increase_start_count,
+    read_boot, read_clean_mark, read_hosted, read_seen, remove_clean_mark, write_boot,
+    write_clean_mark, write_hosted, write_seen,
 };
 use crate::error::{LogError, at};
 use crate::fs::{Dir, Entry};
@@ -55,6 +55,8 @@ pub struct DirectoryState<D: Dir> {
     start: u64,
     boot: BootId,
     same_boot: bool,
+    /// The logs to which `same_boot` and `clean_epoch` do not apply, because a start could not read them.
+    unread: Mutex<UnreadLogs>,
     clean_epoch: Option<BrokerEpoch>,
     /// See [`Self::mark_logs_opened`].
     logs_opened: AtomicBool,
@@ -99,7 +101,10 @@ impl<D: Dir> DirectoryState<D> {
         if hosted.is_none() {
             warn!("{HOSTED} is missing: assuming that no partition was lost");
         }
-        let previous_boot = read_boot(&*dir).map_err(at(BOOT))?;
+        let (same_boot, unread) = match read_boot(&*dir).map_err(at(BOOT))? {
+            Some((previous_boot, unread)) if previous_boot == boot => (true, unread),
+            _ => (false, UnreadLogs::new()),
+        };
         let clean_epoch = read_clean_mark(&*dir).map_err(at(CLEAN))?;
         // The node does not need these logs, so a folder that it cannot read must not keep it from starting.
         let recovered_logs = count_recovered_logs(&*dir).unwrap_or_else(|error| {
@@ -111,7 +116,8 @@ impl<D: Dir> DirectoryState<D> {
             dir,
             start,
             boot,
-            same_boot: previous_boot == Some(boot),
+            same_boot,
+            unread: Mutex::new(unread),
             clean_epoch,
             logs_opened: AtomicBool::new(false),
             has_failed_deletion: AtomicBool::new(false),
@@ -169,25 +175,38 @@ impl<D: Dir> DirectoryState<D> {
         write_seen(&*self.dir, index).map_err(at(SEEN))
     }
 
-    /// The information about the previous run that recovery needs.
-    pub fn recovery_context(&self) -> RecoveryContext {
+    /// What recovery needs to know about the last run that had this partition's log open.
+    pub fn recovery_context(&self, id: &TopicPartition) -> RecoveryContext {
+        if let Some(&same_boot) = self.unread.lock().get(id) {
+            return RecoveryContext {
+                same_boot,
+                was_clean: false,
+            };
+        }
+
         RecoveryContext {
             same_boot: self.same_boot || self.has_failed_deletion.load(Ordering::Acquire),
             was_clean: self.clean_epoch.is_some() && !self.logs_opened.load(Ordering::Acquire),
         }
     }
 
-    /// Durably records that all logs have been recovered and synced during this boot, and removes the `clean-shutdown`
-    /// file (R9). Must be called before the first append. If the process dies before this call, the next process sees
-    /// the same [`RecoveryContext`] as this one did.
+    /// Durably records that all logs except the `unreadable` ones have been recovered and synced during this boot, and
+    /// removes the `clean-shutdown` file (R9). Must be called before the first append. If the process dies before this
+    /// call, the next process sees the same [`RecoveryContext`] as this one did.
     ///
     /// # Errors
     /// A disk error.
-    pub fn mark_logs_opened(&self) -> Result<(), LogError> {
+    pub fn mark_logs_opened(&self, unreadable: &[TopicPartition]) -> Result<(), LogError> {
         self.logs_opened.store(true, Ordering::Release);
-        if !self.same_boot {
-            write_boot(&*self.dir, self.boot).map_err(at(BOOT))?;
+
+        let entry = |id: &TopicPartition| (*id, self.recovery_context(id).same_boot);
+        let new_unread = unreadable.iter().map(entry).collect();
+        let mut unread = self.unread.lock();
+        if !self.same_boot || new_unread != *unread {
+            write_boot(&*self.dir, self.boot, &new_unread).map_err(at(BOOT))?;
+            *unread = new_unread;
         }
+
         remove_clean_mark(&*self.dir).map_err(at(CLEAN))
     }
 
@@ -221,18 +240,29 @@ impl<D: Dir> DirectoryState<D> {
         self.hosted.lock().clone()
     }
 
-    /// Durably records that these partitions have a log here. If such a log is missing later, its replica is reported
-    /// as damaged (R9). Must be called before any of their replicas on this node becomes a leader or follower.
+    /// Durably records that these partitions have a log here, which this process has opened. If such a log is missing
+    /// later, its replica is reported as damaged (R9). Must be called before any of their replicas on this node becomes
+    /// a leader or follower.
     ///
     /// # Errors
-    /// A disk error, in which case none of them is recorded.
+    /// A disk error, in which case none of the logs may be used.
     pub fn note_hosted(
         &self,
         ids: impl IntoIterator<Item = TopicPartition>,
     ) -> Result<(), LogError> {
         let mut hosted = self.hosted.lock();
+        let mut unread = self.unread.lock();
         let mut new_hosted = hosted.clone();
-        new_hosted.extend(ids);
+        let mut new_unread = unread.clone();
+        for id in ids {
+            new_hosted.insert(id);
+            new_unread.remove(&id);
+        }
+
+        if new_unread != *unread {
+            write_boot(&*self.dir, self.boot, &new_unread).map_err(at(BOOT))?;
+            *unread = new_unread;
+        }
         if new_hosted != *hosted {
             // Make the logs' directories durable before the list that mentions them.
             self.dir.sync_dir(LOGS).map_err(at(LOGS))?;
@@ -414,6 +444,35 @@ mod tests {
         assert!(directory_state.partitions().unwrap().is_empty());
         let left = dir.list(LOGS).unwrap();
         assert!(left.iter().all(|entry| deleted_at(&entry.name).is_some()));
+    }
+
+    /// Recovery would take a torn write for damage, and the lost end of a compacted segment for a gap.
+    #[test]
+    fn a_power_loss_is_remembered_for_a_log_until_it_has_been_opened() {
+        let root = tempfile::tempdir().unwrap();
+        let dir = Arc::new(TestDir::new(root.path()));
+        DirectoryState::begin(&*dir).unwrap();
+        let start =
+            |boot| DirectoryState::open(Arc::clone(&dir), BootId::from_bytes([boot; 16])).unwrap();
+        let id =
+            |number| TopicPartition::new(TopicId::from_bytes([5; 16]), PartitionId::new(number));
+        let same_boot =
+            |boot| [0, 1].map(|number| start(boot).recovery_context(&id(number)).same_boot);
+        start(1).mark_logs_opened(&[]).unwrap();
+
+        start(2).mark_logs_opened(&[id(0)]).unwrap();
+        assert_eq!(same_boot(2), [false, true]);
+        start(2).mark_logs_opened(&[id(0), id(1)]).unwrap();
+        assert_eq!(same_boot(2), [false, true]);
+        assert_eq!(same_boot(3), [false, false]);
+
+        // A clean shutdown has not synced the logs that it never opened.
+        start(2).mark_clean_shutdown(BrokerEpoch::new(7)).unwrap();
+        assert!(!start(2).recovery_context(&id(1)).was_clean);
+        assert!(start(2).recovery_context(&id(2)).was_clean);
+
+        start(2).note_hosted([id(0)]).unwrap();
+        assert_eq!(same_boot(2), [true, true]);
     }
 
     #[test]

@@ -12,6 +12,10 @@ use tempfile::TempDir;
 use crate::test_log::{AFTER_KILL, append, flush, open, options, segment};
 use crate::{DataDirectory, Dir, OsDir, PartitionLog};
 
+fn partition() -> TopicPartition {
+    TopicPartition::new(TopicId::from_bytes([4; 16]), PartitionId::new(2))
+}
+
 #[test]
 fn a_directory_of_an_older_build_is_refused_and_left_unchanged() {
     let root = TempDir::new().unwrap();
@@ -47,7 +51,7 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
             .to_string()
             .contains("another process")
     );
-    first.state().mark_logs_opened().unwrap();
+    first.state().mark_logs_opened(&[]).unwrap();
     first.mark_clean_shutdown(BrokerEpoch::new(77)).unwrap();
     let directory = first.directory_id();
     drop(first);
@@ -65,8 +69,8 @@ fn a_directory_counts_starts_and_refuses_other_nodes_and_processes() {
         second.clean_shutdown_epoch().map(|epoch| epoch.get()),
         Some(77)
     );
-    assert!(second.state().recovery_context().same_boot);
-    second.state().mark_logs_opened().unwrap();
+    assert!(second.state().recovery_context(&partition()).same_boot);
+    second.state().mark_logs_opened(&[]).unwrap();
     drop(second);
     assert_eq!(open(1).unwrap().clean_shutdown_epoch(), None);
 }
@@ -90,7 +94,7 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     let root = TempDir::new().unwrap();
     let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO).unwrap();
     let first = start();
-    first.state().mark_logs_opened().unwrap();
+    first.state().mark_logs_opened(&[]).unwrap();
     let epoch = BrokerEpoch::new(7);
     first.mark_clean_shutdown(epoch).unwrap();
     drop(first);
@@ -102,7 +106,8 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     drop(log);
     // The machine has rebooted since, and the unsynced data came back as zeros.
     let other = BootId::from_bytes([1; 16]);
-    crate::directory::identity::write_boot(&OsDir::new(root.path()), other).unwrap();
+    crate::directory::identity::write_boot(&OsDir::new(root.path()), other, &Default::default())
+        .unwrap();
     let mut bytes = fs::read(segment(&root, 0)).unwrap();
     let whole = bytes.len() - torn;
     bytes[whole..].fill(0);
@@ -110,18 +115,18 @@ fn an_unfinished_start_leaves_the_state_unchanged() {
     drop(start());
     let second = start();
     assert_eq!(second.clean_shutdown_epoch(), Some(epoch));
-    let (log, report) = open(&root, second.state().recovery_context());
+    let (log, report) = open(&root, second.state().recovery_context(&partition()));
     assert_eq!((report.damaged, log.log_end()), (None, Offset::new(1)));
-    second.state().mark_logs_opened().unwrap();
+    second.state().mark_logs_opened(&[]).unwrap();
     drop(second);
     let third = start();
-    assert!(third.state().recovery_context().same_boot);
+    assert!(third.state().recovery_context(&partition()).same_boot);
     assert_eq!(third.clean_shutdown_epoch(), None);
 }
 
 #[test]
 fn a_damaged_state_file_is_named_and_prevents_the_start() {
-    let id = TopicPartition::new(TopicId::from_bytes([4; 16]), PartitionId::new(2));
+    let id = partition();
     for name in ["start-count", "seen-index", "hosted"] {
         let root = TempDir::new().unwrap();
         let start = || DataDirectory::open(root.path(), NodeId::new(1), Duration::ZERO);

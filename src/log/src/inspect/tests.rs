@@ -88,7 +88,7 @@ fn data(root: &Path, ended: Ended) -> String {
     };
     let dir = Arc::clone(&directory.dir());
     let (mut log, _) = PartitionLog::open(dir, &path, options, cx).unwrap();
-    directory.state().mark_logs_opened().unwrap();
+    directory.state().mark_logs_opened(&[]).unwrap();
     fill(&mut log, ended);
     if ended == Ended::Closed {
         log.close().unwrap();

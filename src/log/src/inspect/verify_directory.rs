@@ -9,7 +9,7 @@ use quorate_types::{
 
 use crate::directory::LOCK;
 use crate::directory::identity::{
-    BOOT, CLEAN, HOSTED, META, Meta, MetaError, SEEN, STARTS, decode_hosted,
+    BOOT, CLEAN, HOSTED, META, Meta, MetaError, SEEN, STARTS, decode_boot, decode_hosted,
 };
 use crate::directory::state::{LOGS, RECOVERED, deleted_at, parse_name};
 use crate::error::{LogError, at};
@@ -93,12 +93,6 @@ pub fn verify_directory<D: Dir>(
     facts.seen = read_framed(SEEN, 8, "The node does not start")
         .and_then(to_u64)
         .map(RaftIndex::new);
-    facts.boot = read_framed(
-        BOOT,
-        16,
-        "The next start assumes that the machine has rebooted",
-    )
-    .and_then(|body| BootId::from_slice(&body));
     read_framed(
         SCRUBBED,
         SCRUBBED_LEN,
@@ -111,7 +105,11 @@ pub fn verify_directory<D: Dir>(
         "Any records in the journal cannot be restored",
     );
 
-    let hosted = read_or_report(dir, HOSTED, findings).map(|file| check_hosted(&file, findings));
+    let consequence = "The next start assumes that the machine has rebooted";
+    facts.boot = read_decoded(dir, BOOT, decode_boot, consequence, findings).map(|(boot, _)| boot);
+
+    let consequence = "The node does not start";
+    let hosted = read_decoded(dir, HOSTED, decode_hosted, consequence, findings);
     let partitions = check_entries(dir, findings)?;
     for partition in hosted.unwrap_or_default().difference(&partitions) {
         let message = format!(
@@ -123,14 +121,22 @@ pub fn verify_directory<D: Dir>(
     Ok(facts)
 }
 
-fn check_hosted(file: &[u8], findings: &mut Findings) -> BTreeSet<TopicPartition> {
-    let hosted = unframe(file).and_then(decode_hosted);
-    hosted.unwrap_or_else(|| {
-        let (position, why) = frame_defect(file).unwrap_or((4, "its length is wrong".to_owned()));
-        let message = format!("{why}. The node does not start");
-        findings.add(Severity::Corruption, HOSTED, position, None, message);
-        BTreeSet::new()
-    })
+/// Reads a file of variable length, and reports it with this consequence if it is damaged.
+fn read_decoded<D: Dir, T>(
+    dir: &D,
+    name: &str,
+    decode: fn(&[u8]) -> Option<T>,
+    consequence: &str,
+    findings: &mut Findings,
+) -> Option<T> {
+    let file = read_or_report(dir, name, findings)?;
+    let content = unframe(&file).and_then(decode);
+    if content.is_none() {
+        let (position, why) = frame_defect(&file).unwrap_or((4, "its length is wrong".to_owned()));
+        let message = format!("{why}. {consequence}");
+        findings.add(Severity::Corruption, name, position, None, message);
+    }
+    content
 }
 
 fn read_meta(bytes: &[u8]) -> Result<Meta, MetaError> {

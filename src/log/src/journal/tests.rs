@@ -51,7 +51,7 @@ impl TestNode {
             )
         };
         let (logs, reports) = (0..3).map(|partition| open(partition).unwrap()).unzip();
-        directory.state().mark_logs_opened().unwrap();
+        directory.state().mark_logs_opened(&[]).unwrap();
         Self {
             root: root.path().to_owned(),
             directory,

@@ -48,10 +48,8 @@ impl<D: Dir> DiskJob<D> {
                 DiskJobDone::Stepped(partition, Box::new(replica), actions)
             }
             Self::Open(logs, options) => {
-                let with_path = |(id, name)| (id, directory.partition_path(&name, &id));
-                let (ids, paths): (Vec<_>, Vec<_>) = logs.into_iter().map(with_path).unzip();
-                let logs = open_new(directory, &ids, paths, options);
-                DiskJobDone::Opened(ids, logs)
+                let ids = logs.iter().map(|(id, _)| *id).collect();
+                DiskJobDone::Opened(ids, open_new(directory, &logs, options))
             }
             Self::Delete(ids, logs) => {
                 for log in logs {
@@ -104,15 +102,23 @@ fn handle_event<D: Dir>(replica: &mut Replica<D>, event: Event, clocks: Clocks) 
 /// new one (R9).
 fn open_new<D: Dir>(
     directory: &DirectoryState<D>,
-    ids: &[TopicPartition],
-    paths: Vec<String>,
+    partitions: &[(TopicPartition, TopicName)],
     options: LogOptions,
 ) -> Result<Vec<OpenResult<D>>, LogError> {
-    let cx = directory.recovery_context();
-    let logs = PartitionLog::open_all(directory.dir(), paths, options, cx, || {});
-    assert_eq!(logs.len(), ids.len(), "every new log must have a result");
+    let paths = partitions.iter().map(|(id, name)| {
+        (
+            directory.partition_path(name, id),
+            directory.recovery_context(id),
+        )
+    });
+    let logs = PartitionLog::open_all(directory.dir(), paths.collect(), options, || {});
+    assert_eq!(
+        logs.len(),
+        partitions.len(),
+        "every new log must have a result"
+    );
 
-    let open_logs = ids.iter().zip(&logs).filter(|(_, log)| log.is_ok());
-    directory.note_hosted(open_logs.map(|(id, _)| *id))?;
+    let open_logs = partitions.iter().zip(&logs).filter(|(_, log)| log.is_ok());
+    directory.note_hosted(open_logs.map(|((id, _), _)| *id))?;
     Ok(logs)
 }

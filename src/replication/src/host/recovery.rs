@@ -51,10 +51,13 @@ impl<D: Dir> Recovery<D> {
         options: LogOptions,
         on_opened: impl Fn() + Sync,
     ) -> Result<Self, LogError> {
-        let paths = partitions.iter().map(|partition| partition.path.clone());
-        let cx = directory.recovery_context();
-        let results =
-            PartitionLog::open_all(directory.dir(), paths.collect(), options, cx, on_opened);
+        let paths = partitions.iter().map(|partition| {
+            (
+                partition.path.clone(),
+                directory.recovery_context(&partition.id),
+            )
+        });
+        let results = PartitionLog::open_all(directory.dir(), paths.collect(), options, on_opened);
         assert_eq!(
             results.len(),
             partitions.len(),
@@ -67,6 +70,7 @@ impl<D: Dir> Recovery<D> {
         };
         let mut lost_ids = directory.hosted();
         let mut open_ids = Vec::new();
+        let mut unreadable_ids = Vec::new();
         for (FoundPartition { topic, id, .. }, result) in partitions.into_iter().zip(results) {
             lost_ids.remove(&id);
             let (log, report) = match result {
@@ -74,6 +78,7 @@ impl<D: Dir> Recovery<D> {
                     error!(%topic, partition = %id.partition, %error, "cannot read the replica's log");
                     let why = error.to_string();
                     recovery.add_damaged(id, RecoveredLog::Unreadable(why.clone()), None, &why);
+                    unreadable_ids.push(id);
                     continue;
                 }
                 result => result?,
@@ -90,7 +95,7 @@ impl<D: Dir> Recovery<D> {
         }
 
         directory.note_hosted(open_ids)?;
-        directory.mark_logs_opened()?;
+        directory.mark_logs_opened(&unreadable_ids)?;
         for id in lost_ids {
             error!(partition = %id, "replica is damaged: its directory is gone");
             recovery.add_damaged(id, RecoveredLog::Lost, None, "its directory is gone");
