@@ -4,16 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_log::{
-    Dir, DirectoryState, LogError, LogOptions, PartitionLog, RecoveryReport, clear_damage_mark,
-};
+use quorate_log::{Dir, DirectoryState, LogError, LogOptions, PartitionLog, clear_damage_mark};
 use quorate_types::{TopicName, TopicPartition};
 use tracing::{error, error_span, warn};
 
 use crate::events::{Action, Clocks, Context, Event, NoStreams};
+use crate::host::recovery::{OpenResult, open_hosted};
 use crate::replica::Replica;
-
-pub(super) type OpenResult<D> = Result<(PartitionLog<D>, RecoveryReport), LogError>;
 
 /// Work that blocks on the disk. Jobs may run concurrently and in any order.
 pub enum DiskJob<D: Dir> {
@@ -49,7 +46,10 @@ impl<D: Dir> DiskJob<D> {
             }
             Self::Open(logs, options) => {
                 let ids = logs.iter().map(|(id, _)| *id).collect();
-                DiskJobDone::Opened(ids, open_new(directory, &logs, options))
+                let paths = logs
+                    .iter()
+                    .map(|(id, name)| (*id, directory.partition_path(name, id)));
+                DiskJobDone::Opened(ids, open_hosted(directory, paths, options, || {}))
             }
             Self::Delete(ids, logs) => {
                 for log in logs {
@@ -95,30 +95,4 @@ fn handle_event<D: Dir>(replica: &mut Replica<D>, event: Event, clocks: Clocks) 
     let mut actions = Vec::new();
     replica.handle(&cx, event, &mut actions);
     actions
-}
-
-/// Opens logs, and durably adds them to the list of hosted logs before their replicas lead or follow. If a log's
-/// directory disappears later, the next start then knows that records were lost, and does not mistake the replica for a
-/// new one (R9).
-fn open_new<D: Dir>(
-    directory: &DirectoryState<D>,
-    partitions: &[(TopicPartition, TopicName)],
-    options: LogOptions,
-) -> Result<Vec<OpenResult<D>>, LogError> {
-    let paths = partitions.iter().map(|(id, name)| {
-        (
-            directory.partition_path(name, id),
-            directory.recovery_context(id),
-        )
-    });
-    let logs = PartitionLog::open_all(directory.dir(), paths.collect(), options, || {});
-    assert_eq!(
-        logs.len(),
-        partitions.len(),
-        "every new log must have a result"
-    );
-
-    let open_logs = partitions.iter().zip(&logs).filter(|(_, log)| log.is_ok());
-    directory.note_hosted(open_logs.map(|((id, _), _)| *id))?;
-    Ok(logs)
 }

@@ -12,8 +12,8 @@ use tracing::{error, info};
 
 use crate::events::Event;
 use crate::host::ReplicaHost;
-use crate::host::disk_jobs::{DiskJob, OpenResult};
-use crate::host::recovery::RecoveredLog;
+use crate::host::disk_jobs::DiskJob;
+use crate::host::recovery::{OpenResult, RecoveredLog};
 use crate::host::shell::{Output, Shell};
 use crate::hosting::{Hosting, HostingAction, OpenFailure};
 use crate::replica::Replica;

@@ -1,12 +1,16 @@
 //! Opens a node's logs at startup, and decides which of its replicas are damaged (R9).
 
-use quorate_log::{Dir, DirectoryState, FoundPartition, LogError, LogOptions, PartitionLog};
+use quorate_log::{
+    Dir, DirectoryState, FoundPartition, LogError, LogOptions, PartitionLog, RecoveryReport,
+};
 use quorate_metadata::DamagedReplica;
 use quorate_types::{Offset, TopicPartition};
 use tracing::error;
 
 /// The broker's registration lists every damaged replica, but describes the damage for at most this many.
 const MAX_EXPLAINED: usize = 100;
+
+pub(super) type OpenResult<D> = Result<(PartitionLog<D>, RecoveryReport), LogError>;
 
 /// What recovery has found of one replica.
 pub enum RecoveredLog<D: Dir> {
@@ -39,6 +43,25 @@ fn is_damaged_file(error: &LogError) -> bool {
     }
 }
 
+/// Opens logs, and durably adds them to the list of hosted logs before their replicas lead or follow. If a log's
+/// directory disappears later, the next start then knows that records were lost, and does not mistake the replica for a
+/// new one (R9).
+pub(super) fn open_hosted<D: Dir>(
+    directory: &DirectoryState<D>,
+    paths: impl Iterator<Item = (TopicPartition, String)>,
+    options: LogOptions,
+    on_opened: impl Fn() + Sync,
+) -> Result<Vec<OpenResult<D>>, LogError> {
+    let with_context = |(id, path)| (id, (path, directory.recovery_context(&id)));
+    let (ids, paths): (Vec<TopicPartition>, Vec<_>) = paths.map(with_context).unzip();
+    let logs = PartitionLog::open_all(directory.dir(), paths, options, on_opened);
+    assert_eq!(logs.len(), ids.len(), "every log must have a result");
+
+    let open_logs = ids.iter().zip(&logs).filter(|(_, log)| log.is_ok());
+    directory.note_hosted(open_logs.map(|(id, _)| *id))?;
+    Ok(logs)
+}
+
 impl<D: Dir> Recovery<D> {
     /// Opens `partitions`, which must be all that are in the directory. Blocks on the disk, and calls `on_opened` after
     /// each log.
@@ -51,25 +74,16 @@ impl<D: Dir> Recovery<D> {
         options: LogOptions,
         on_opened: impl Fn() + Sync,
     ) -> Result<Self, LogError> {
-        let paths = partitions.iter().map(|partition| {
-            (
-                partition.path.clone(),
-                directory.recovery_context(&partition.id),
-            )
-        });
-        let results = PartitionLog::open_all(directory.dir(), paths.collect(), options, on_opened);
-        assert_eq!(
-            results.len(),
-            partitions.len(),
-            "every log on disk must have a recovery result"
-        );
+        let paths = partitions
+            .iter()
+            .map(|partition| (partition.id, partition.path.clone()));
+        let results = open_hosted(directory, paths, options, on_opened)?;
 
         let mut recovery = Self {
             logs: Vec::new(),
             damaged: Vec::new(),
         };
         let mut lost_ids = directory.hosted();
-        let mut open_ids = Vec::new();
         let mut unreadable_ids = Vec::new();
         for (FoundPartition { topic, id, .. }, result) in partitions.into_iter().zip(results) {
             lost_ids.remove(&id);
@@ -84,7 +98,6 @@ impl<D: Dir> Recovery<D> {
                 result => result?,
             };
 
-            open_ids.push(id);
             match &report.damaged {
                 None => recovery.logs.push((id, RecoveredLog::Intact(log))),
                 Some(why) => {
@@ -94,7 +107,6 @@ impl<D: Dir> Recovery<D> {
             }
         }
 
-        directory.note_hosted(open_ids)?;
         directory.mark_logs_opened(&unreadable_ids)?;
         for id in lost_ids {
             error!(partition = %id, "replica is damaged: its directory is gone");
