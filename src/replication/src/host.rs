@@ -41,7 +41,7 @@ use crate::events::{
     Action, ConfirmedImage, Context, Event, Peer, ProduceError, Produced, RequestId, Timing,
 };
 use crate::host::deadlines::Deadlines;
-use crate::host::deferred_events::{DeferredEvents, brings_records, is_view};
+use crate::host::deferred_events::{DeferredEvents, StreamChange, brings_records, is_view};
 use crate::host::options::HostOptions;
 use crate::host::shell::{HostStreams, Input, Output, Shell};
 use crate::host::slot::{Absence, Slot};
@@ -180,7 +180,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 from,
                 message,
             } => self.on_follower_message(shell, stream, from, message),
-            Input::LeaderStreamOpened(leader) => self.on_leader_stream_opened(shell, leader),
+            Input::LeaderStreamOpened(leader) => {
+                self.beats.on_opened(Peer::Leader(leader));
+                self.on_stream_change(shell, StreamChange::LeaderOpened(leader));
+            }
             Input::LeaderStreamClosed(leader) => self.on_leader_stream_closed(shell, leader),
             Input::FromLeader { from, message } => self.on_leader_message(shell, from, message),
         }
@@ -196,7 +199,10 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         self.pass_deferred_events(shell);
         self.settle(shell);
         shell.perform(Output::SubmitFlushes);
-        self.answer_beats(shell);
+        for (leader, answer) in self.beat_answers.drain(..) {
+            let image = self.hosting.image();
+            shell.perform(Output::ToLeader(leader, ToLeader::Beat(answer), image));
+        }
 
         // Check the deadlines in every turn, because a timer never fires while inputs keep arriving.
         let now = shell.now();
@@ -359,7 +365,8 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 shell.perform(Output::ToFollower(stream, ToFollower::Replica(message)));
             }
             Action::ToLeader { leader, message } => {
-                self.send_to_leader(shell, leader, ToLeader::Replica(message));
+                let message = ToLeader::Replica(message);
+                shell.perform(Output::ToLeader(leader, message, self.image()));
             }
             Action::Propose { id, command } => {
                 shell.perform(Output::Propose(partition, id, command));

@@ -67,11 +67,6 @@ impl<D: Dir, P> ReplicaHost<D, P> {
         }
     }
 
-    pub(super) fn on_leader_stream_opened(&mut self, shell: &mut impl Shell<D, P>, leader: NodeId) {
-        self.beats.on_opened(Peer::Leader(leader));
-        self.on_stream_change(shell, StreamChange::LeaderOpened(leader));
-    }
-
     pub(super) fn on_leader_stream_closed(&mut self, shell: &mut impl Shell<D, P>, leader: NodeId) {
         self.on_stream_change(shell, StreamChange::LeaderClosed(leader));
         self.beats.on_closed(Peer::Leader(leader));
@@ -96,20 +91,5 @@ impl<D: Dir, P> ReplicaHost<D, P> {
                 self.beat_answers.push((from, answer));
             }
         }
-    }
-
-    pub(super) fn answer_beats(&mut self, shell: &mut impl Shell<D, P>) {
-        for (leader, answer) in std::mem::take(&mut self.beat_answers) {
-            self.send_to_leader(shell, leader, ToLeader::Beat(answer));
-        }
-    }
-
-    pub(super) fn send_to_leader(
-        &self,
-        shell: &mut impl Shell<D, P>,
-        leader: NodeId,
-        message: ToLeader,
-    ) {
-        shell.perform(Output::ToLeader(leader, message, self.image()));
     }
 }
