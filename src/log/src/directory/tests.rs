@@ -188,6 +188,7 @@ fn only_deleted_partitions_are_removed_in_the_background() {
     }
     directory.remove_deleted_after(Duration::ZERO);
     directory.state().mark_deleted(&[id(0)].into()).unwrap();
+    directory.on_deleted();
     let names = || directory.dir().list("logs").unwrap();
     let until = std::time::Instant::now() + Duration::from_secs(10);
     while names().len() > 1 && std::time::Instant::now() < until {
