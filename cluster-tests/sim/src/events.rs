@@ -11,7 +11,7 @@ use quorate_replication::{ReadTicket, RequestId, StreamId, ToFollower, ToLeader}
 use quorate_types::{Incarnation, NodeId, Term, TopicId, TopicPartition};
 
 use super::groups::GroupEvent;
-use super::queues::QueueEvent;
+use super::queues::state::QueueEvent;
 use super::remote::task::RemoteEvent;
 use super::transactions::TransactionEvent;
 use crate::checks::observation::UnconfirmedAnswer;

@@ -3,83 +3,27 @@
 //! Each node runs the production `Dispatcher` on its replicas' logs. These modules stand in for `gateway`, which runs the
 //! dispatcher's jobs and serves the workers. Where that awaits a result, they pass a closure that continues the work.
 
+pub(crate) mod continuation;
 mod dead_letters;
 mod host;
 pub(crate) mod plan;
 mod reads;
 mod sessions;
 mod starts;
+pub(crate) mod state;
 mod workers;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_metadata::{Command, Outcome};
-use quorate_replication::RequestId;
-use quorate_types::{GroupId, MemberId, NodeId};
+use quorate_types::NodeId;
 
 use crate::cluster::node::ProposalPurpose;
 use crate::environment::clock::ms;
 use crate::events::SimEvent;
-use crate::invariants::queues::QueueOracle;
-use crate::plan::Plan;
-use crate::queues::host::QueueHost;
-use crate::queues::plan::QueuePlan;
-use crate::queues::workers::Worker;
+use crate::queues::continuation::Continuation;
+use crate::queues::state::{QueueEvent, QueueRun};
 use crate::world::World;
-
-/// The work that follows a result.
-pub(crate) type Continuation<T> = Box<dyn FnOnce(&mut World, T)>;
-
-pub(crate) struct QueueEvent {
-    /// The node and the ID of its process, unless a worker or an operator acts.
-    pub(crate) process: Option<(NodeId, u64)>,
-    pub(crate) action: Box<dyn FnOnce(&mut World)>,
-}
-
-/// The state of a run that has a queue.
-pub(crate) struct QueueRun {
-    pub(crate) plan: QueuePlan,
-    pub(crate) oracle: QueueOracle,
-    hosts: BTreeMap<NodeId, QueueHost>,
-    workers: BTreeMap<MemberId, Worker>,
-    /// No worker fetches before this time.
-    break_ends_at: Duration,
-    /// The writes of dead letters that wait for their replica, which says whether they succeeded.
-    letter_writes: BTreeMap<RequestId, Continuation<bool>>,
-    last_number: u64,
-}
-
-pub(crate) fn queue_id() -> GroupId {
-    GroupId::new("queue").expect("the name is valid")
-}
-
-impl QueueRun {
-    /// Returns `None` unless the seed's run has a queue. Adapts the plan to it.
-    pub(crate) fn draw(seed: u64, plan: &mut Plan) -> Option<Box<Self>> {
-        let plan = QueuePlan::draw(seed, plan)?;
-        Some(Box::new(Self {
-            oracle: QueueOracle::new(plan),
-            plan,
-            hosts: BTreeMap::new(),
-            workers: BTreeMap::new(),
-            break_ends_at: Duration::ZERO,
-            letter_writes: BTreeMap::new(),
-            last_number: 0,
-        }))
-    }
-
-    /// Drops the dispatcher of a process that has ended.
-    pub(crate) fn end_process(&mut self, node: NodeId, now: Duration) {
-        self.hosts.remove(&node);
-        self.oracle.locks.on_process_ended(node, now);
-    }
-
-    fn next_number(&mut self) -> u64 {
-        self.last_number += 1;
-        self.last_number
-    }
-}
 
 impl World {
     pub(crate) fn queue_run(&mut self) -> &mut QueueRun {
@@ -87,7 +31,7 @@ impl World {
     }
 
     pub(crate) fn handle_queue_event(&mut self, event: QueueEvent) {
-        (event.action)(self);
+        event.action.run(self, ());
         self.made_progress = false;
         self.report_queue_violation();
     }
@@ -96,7 +40,7 @@ impl World {
     fn after(&mut self, wait: Duration, action: impl FnOnce(&mut Self) + 'static) {
         let event = QueueEvent {
             process: None,
-            action: Box::new(action),
+            action: Continuation::new(|world, ()| action(world)),
         };
         self.schedule(wait, SimEvent::Queue(event));
     }
@@ -106,7 +50,7 @@ impl World {
         if let Some(process) = self.process(node) {
             let event = QueueEvent {
                 process: Some((node, process.process_id)),
-                action: Box::new(action),
+                action: Continuation::new(|world, ()| action(world)),
             };
             self.schedule(wait, SimEvent::Queue(event));
         }
@@ -140,6 +84,7 @@ impl World {
         command: Command,
         then: impl FnOnce(&mut Self, Option<Outcome>) + 'static,
     ) {
-        self.propose(node, ProposalPurpose::Queue(Box::new(then)), None, command);
+        let purpose = ProposalPurpose::Queue(Continuation::new(then));
+        self.propose(node, purpose, None, command);
     }
 }

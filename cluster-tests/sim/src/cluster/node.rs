@@ -19,7 +19,7 @@ use crate::environment::clock::NodeClock;
 use crate::environment::disk::{NodeDisk, SimDisk};
 use crate::events::SimEvent;
 use crate::groups::{GroupHost, GroupProposal};
-use crate::queues::Continuation;
+use crate::queues::continuation::Continuation;
 use crate::remote::task::TaskCallId;
 
 pub(crate) struct Node {

@@ -377,7 +377,7 @@ impl World {
             Some(ProposalPurpose::Groups(proposal)) => {
                 self.groups_proposal_done(node, proposal, Some(&outcome))
             }
-            Some(ProposalPurpose::Queue(then)) => then(self, Some(outcome)),
+            Some(ProposalPurpose::Queue(then)) => then.run(self, Some(outcome)),
             Some(ProposalPurpose::RemoteLog(call)) => {
                 self.remote_proposal_done(call, Some(&outcome))
             }
@@ -427,7 +427,7 @@ impl World {
                 self.groups_proposal_done(node, proposal, None)
             }
             Some(ProposalPurpose::RemoteLog(call)) => self.remote_proposal_done(call, None),
-            Some(ProposalPurpose::Queue(then)) => then(self, None),
+            Some(ProposalPurpose::Queue(then)) => then.run(self, None),
             Some(ProposalPurpose::Controller(term, about)) => {
                 self.controller_proposal_done(node, term, about)
             }

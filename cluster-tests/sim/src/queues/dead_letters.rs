@@ -15,7 +15,7 @@ use quorate_types::{Acks, NodeId, Sequence, TopicPartition, TransactionKey, Tran
 use rand::Rng;
 
 use crate::environment::clock::{ms, true_time, us};
-use crate::queues::Continuation;
+use crate::queues::continuation::Continuation;
 use crate::queues::reads::ChunkResult;
 use crate::trace::{note, short_name};
 use crate::world::World;
@@ -100,7 +100,7 @@ impl World {
             }
             Err(_) => world.fail_letters(&transaction),
         };
-        self.get_chunk(node, source, offset, Box::new(add));
+        self.get_chunk(node, source, offset, Continuation::new(add));
     }
 
     /// Proposes a step of a transaction, and continues if it has succeeded.
@@ -179,7 +179,7 @@ impl World {
         let request = RequestId(self.clients.next_request);
         self.queue_run()
             .letter_writes
-            .insert(request, Box::new(then));
+            .insert(request, Continuation::new(then));
         self.with_fresh_image(leader, move |world| {
             let produce = Produce {
                 id: request,

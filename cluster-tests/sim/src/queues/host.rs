@@ -6,78 +6,24 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_metadata::{MetadataImage, Outcome};
 use quorate_queue::{
-    Answer, AnswerId, ChunkCache, Dispatcher, Job, JobResult, LogWatch, LogWatcher, NodeState,
-    Notice, ReadKind, other_leaders,
+    Answer, AnswerId, Dispatcher, Job, JobResult, NodeState, Notice, ReadKind, other_leaders,
 };
-use quorate_replication::{ReadHistory, ReadView};
-use quorate_types::{LeaderEpoch, MemberId, NodeId, Offset, TopicPartition};
+use quorate_types::{MemberId, NodeId, TopicPartition};
 use rand::Rng;
 
 use crate::environment::clock::{ms, us};
 use crate::environment::network::Traffic;
 use crate::invariants::queues::QueueOracle;
-use crate::queues::plan::{CLOCK_RATE, queue_cluster_time, queue_time};
-use crate::queues::sessions::OpenSession;
-use crate::queues::{Continuation, queue_id};
+use crate::queues::continuation::Continuation;
+use crate::queues::plan::{CLOCK_RATE, queue_cluster_time, queue_id, queue_time};
+use crate::queues::state::{PublishedLogs, QueueHost};
 use crate::trace::note;
 use crate::world::World;
 
 /// How long a round of reservations waits for the other leaders.
 const ROUND_TIMEOUT: Duration = ms(100);
-
-/// The number of a replica, and what it has published.
-type PublishedLog = (u64, ReadView, ReadHistory);
-
-/// A copy of what a node's replicas have published.
-#[derive(Clone, Default)]
-struct PublishedLogs(Arc<Mutex<BTreeMap<TopicPartition, PublishedLog>>>);
-
-struct WatchedLog {
-    logs: PublishedLogs,
-    id: TopicPartition,
-    replica: u64,
-}
-
-impl LogWatcher for PublishedLogs {
-    fn watch(&self, id: &TopicPartition) -> Option<Box<dyn LogWatch>> {
-        let replica = self.0.lock().get(id)?.0;
-        Some(Box::new(WatchedLog {
-            logs: self.clone(),
-            id: *id,
-            replica,
-        }))
-    }
-}
-
-impl LogWatch for WatchedLog {
-    fn view(&self) -> ReadView {
-        match self.logs.0.lock().get(&self.id) {
-            Some((replica, view, _)) if *replica == self.replica => *view,
-            _ => ReadView::default(),
-        }
-    }
-
-    fn common_end(&self, epoch: LeaderEpoch) -> Offset {
-        let logs = self.logs.0.lock();
-        let (_, view, history) = &logs[&self.id];
-        view.common_end(history, epoch)
-    }
-}
-
-/// The queue's state in one process.
-pub(super) struct QueueHost {
-    dispatcher: Dispatcher,
-    pub(super) chunks: Arc<Mutex<ChunkCache>>,
-    logs: PublishedLogs,
-    changed_logs: BTreeSet<TopicPartition>,
-    /// When the driver runs next, in simulated time.
-    wakes_at: Option<Duration>,
-    pub(super) sessions: BTreeMap<MemberId, OpenSession>,
-    answers: BTreeMap<AnswerId, Continuation<Answer>>,
-}
 
 /// A round of reservations that has not ended.
 struct Round {
@@ -167,7 +113,7 @@ impl World {
                 Notice::NewWork(_) => {}
                 Notice::Answer(id, answer) => self.after_on(node, Duration::ZERO, move |world| {
                     if let Some(then) = world.queue_host(node).answers.remove(&id) {
-                        then(world, answer);
+                        then.run(world, answer);
                     }
                 }),
                 Notice::Discarded(id, offsets, cause) => {
@@ -193,7 +139,9 @@ impl World {
         id: AnswerId,
         then: impl FnOnce(&mut Self, Answer) + 'static,
     ) {
-        self.queue_host(node).answers.insert(id, Box::new(then));
+        self.queue_host(node)
+            .answers
+            .insert(id, Continuation::new(then));
     }
 
     /// Tells a node's driver that the image has changed, or the log of `id`.
@@ -249,7 +197,7 @@ impl World {
                 let end = move |world: &mut Self, result| {
                     world.end_queue_job(node, JobResult::Read(job, result));
                 };
-                read(self, node, source, offset, Box::new(end));
+                read(self, node, source, offset, Continuation::new(end));
             }
             Job::FindStart(job) => self.find_start(node, job),
             Job::WriteDeadLetters(job) => self.write_dead_letters(node, job),

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use quorate_queue::BacklogLimits;
 use quorate_record::RecordHeader;
-use quorate_types::{ClusterTime, DELIVER_AT_HEADER, Timestamp};
+use quorate_types::{ClusterTime, DELIVER_AT_HEADER, GroupId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use crate::environment::clock::{has_wrong_clock, ms, true_time};
 use crate::plan::{Fault, PermanentFault, Plan};
-use crate::remote::state::has_remote_logs;
 
 /// The seeds whose runs have a queue.
 pub(crate) const QUEUE_SEEDS: Range<u64> = 3_000_000_000..4_000_000_000;
@@ -21,6 +20,15 @@ pub(crate) const QUEUE_SEEDS: Range<u64> = 3_000_000_000..4_000_000_000;
 pub(crate) const CLOCK_RATE: u32 = 10;
 
 pub(crate) const DEAD_LETTER_TOPIC: &str = "dead";
+
+pub(crate) fn queue_id() -> GroupId {
+    GroupId::new("queue").expect("the name is valid")
+}
+
+/// Whether a seed's run has both a queue and remote logs.
+pub(crate) fn has_queue_on_remote_logs(seed: u64) -> bool {
+    QUEUE_SEEDS.contains(&seed) && seed % 11 < 4
+}
 
 /// What a worker does with a poison record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +92,7 @@ impl QueuePlan {
         plan.step_factor = 4;
         plan.max_fault_gap = [60, 150, 300][rng.random_range(0..3)];
         plan.max_pause_us = 12_000;
-        if has_remote_logs(seed) {
+        if has_queue_on_remote_logs(seed) {
             // Such runs have faults of their own, and records take long to leave the disks.
             plan.step_factor = 6;
             plan.max_fault_gap = 400;

@@ -9,7 +9,7 @@ use quorate_replication::{Event, FetchError, ReadView, Readable, RemoteData};
 use quorate_types::{Isolation, NodeId, Offset};
 use rand::Rng;
 
-use crate::queues::Continuation;
+use crate::queues::continuation::Continuation;
 use crate::remote::task::BlockLoad;
 use crate::world::World;
 
@@ -32,15 +32,15 @@ impl World {
 
         let cached = cache.lock().get(source, offset);
         if let Some(chunk) = cached {
-            return then(self, Ok(chunk));
+            return then.run(self, Ok(chunk));
         }
         let insert = move |world: &mut Self, result: ChunkResult| {
             if let Ok(chunk) = &result {
                 cache.lock().insert(Arc::clone(chunk));
             }
-            then(world, result);
+            then.run(world, result);
         };
-        self.read_chunk(node, source, offset, Box::new(insert));
+        self.read_chunk(node, source, offset, Continuation::new(insert));
     }
 
     /// Reads a chunk that starts at `offset`.
@@ -60,19 +60,19 @@ impl World {
                     let position = source.position(offset, 0);
                     world.load_block_then(node, id, position, log, move |world, load| {
                         let result = world.read_block(node, source, load);
-                        then(world, result);
+                        then.run(world, result);
                     });
                 }
                 (Ok((view, end)), _) if !view.is_remote(offset) => {
                     let result = world.read_local(node, source, offset, end);
-                    then(world, result);
+                    then.run(world, result);
                 }
-                (Ok(_), _) => then(world, Err(FetchError::OffsetNotAvailable)),
+                (Ok(_), _) => then.run(world, Err(FetchError::OffsetNotAvailable)),
                 (Err(FetchError::OutOfRange { log_start, .. }), _) if offset < log_start => {
                     let chunk = Chunk::without_records(source, offset..log_start);
-                    then(world, Ok(Arc::new(chunk)));
+                    then.run(world, Ok(Arc::new(chunk)));
                 }
-                (Err(error), _) => then(world, Err(error)),
+                (Err(error), _) => then.run(world, Err(error)),
             }
         });
     }

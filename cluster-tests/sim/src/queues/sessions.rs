@@ -12,17 +12,12 @@ use quorate_types::{MemberId, NodeId, TopicName, TopicPartition};
 use rand::Rng;
 
 use crate::invariants::queues::{DeliveredRecord, LockId};
-use crate::queues::plan::DEAD_LETTER_TOPIC;
-use crate::queues::queue_id;
+use crate::queues::continuation::Continuation;
+use crate::queues::plan::{DEAD_LETTER_TOPIC, queue_id};
 use crate::queues::reads::ChunkResult;
+use crate::queues::state::OpenSession;
 use crate::trace::note;
 use crate::world::World;
-
-pub(super) struct OpenSession {
-    id: WorkerSession,
-    /// The number of the fetch that waits for records, and the layout version for which it has chosen its partitions.
-    waiting_fetch: Option<(u64, u64)>,
-}
 
 /// The response to a fetch, while its records are being read.
 struct Response {
@@ -181,7 +176,7 @@ impl World {
             }
             world.assemble(response);
         };
-        self.get_chunk(node, source, offset, Box::new(add));
+        self.get_chunk(node, source, offset, Continuation::new(add));
     }
 
     fn complete_queue_fetch(&mut self, response: Response) {

@@ -19,8 +19,8 @@ use quorate_types::{Assignor, MemberId, NodeId, Offset, TopicName, TopicPartitio
 use rand::Rng;
 
 use crate::environment::clock::ms;
-use crate::queues::plan::{DEAD_LETTER_TOPIC, KeyOrder};
-use crate::queues::{Continuation, queue_id};
+use crate::queues::continuation::Continuation;
+use crate::queues::plan::{DEAD_LETTER_TOPIC, KeyOrder, queue_id};
 use crate::trace::note;
 use crate::world::World;
 
@@ -213,7 +213,7 @@ impl World {
         let slot = Rc::clone(&response);
         if self.can_call(node, leader) {
             let respond = move |_: &mut Self, result| slot.set(Some(result));
-            self.list_offset(leader, source, position, Box::new(respond));
+            self.list_offset(leader, source, position, Continuation::new(respond));
         }
         // The wait is short, so that starts are often deferred.
         let wait = ms(self.rng.random_range(1..6));
@@ -238,18 +238,18 @@ impl World {
     ) {
         self.soon_on(node, move |world| {
             let Some(replica) = world.published(node, source.partition) else {
-                return then(world, Err(FetchError::NotLeader));
+                return then.run(world, Err(FetchError::NotLeader));
             };
             let view = replica.view;
             if let Err(error) = view.check_leading(Some(source.leader_epoch)) {
-                return then(world, Err(error));
+                return then.run(world, Err(error));
             }
 
             let isolation = source.isolation;
             let listed = move |record| Ok(view.listed(position, isolation, record)?.offset);
             let failure = || FetchError::Storage("the lookup has failed".to_owned());
             match TimeLookup::new(view, &replica.reader, position, isolation) {
-                None => then(world, listed(None)),
+                None => then.run(world, listed(None)),
                 Some(_) if view.remote_end.is_some() => {
                     world.look_up_then(
                         node,
@@ -258,13 +258,13 @@ impl World {
                         isolation,
                         move |world, lookup| {
                             let lookup = lookup.ok_or_else(failure);
-                            then(world, lookup.and_then(|lookup| listed(lookup.result)));
+                            then.run(world, lookup.and_then(|lookup| listed(lookup.result)));
                         },
                     );
                 }
                 Some(lookup) => {
                     let record = lookup.run().unwrap_or_else(|_| Err(failure()));
-                    then(world, record.and_then(listed));
+                    then.run(world, record.and_then(listed));
                 }
             }
         });
@@ -279,9 +279,14 @@ impl World {
                     end.and_then(|end| first?.or(end).ok_or(FetchError::OffsetNotAvailable));
                 world.end_queue_job(node, JobResult::Start(job, result));
             };
-            world.list_offset(node, source, position, Box::new(finish));
+            world.list_offset(node, source, position, Continuation::new(finish));
         };
-        self.list_offset(node, source, OffsetPosition::Latest, Box::new(search));
+        self.list_offset(
+            node,
+            source,
+            OffsetPosition::Latest,
+            Continuation::new(search),
+        );
     }
 
     /// Adds members to the group, and starts the workers. Leaders do not check which members they are (Q1).

@@ -11,34 +11,13 @@ use rand::Rng;
 
 use crate::environment::clock::{ms, us};
 use crate::invariants::queues::DeliveredRecord;
-use crate::queues::plan::PoisonEffect;
-use crate::queues::queue_id;
+use crate::queues::plan::{PoisonEffect, queue_id};
+use crate::queues::state::{Worker, WorkerKind};
 use crate::trace::note;
 use crate::world::World;
 
 /// How long a worker waits before it looks for work again.
 const IDLE_TIME: Duration = ms(3);
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WorkerKind {
-    /// Fetches from all nodes when it has no records.
-    AllLeaders,
-    /// Fetches from all nodes, even while it has records.
-    Prefetching,
-    OneLeader,
-    /// Keeps one record while the plan has a stuck worker.
-    Stuck,
-}
-
-pub(super) struct Worker {
-    kind: WorkerKind,
-    max_records: usize,
-    /// The nodes at which a fetch is running, each with the ID of its process.
-    fetches: BTreeMap<NodeId, u64>,
-    last_node: u32,
-    /// The records that it has not finished, each with the ID of the process that has sent it.
-    records: VecDeque<(DeliveredRecord, u64)>,
-}
 
 impl World {
     pub(super) fn start_workers(&mut self) {

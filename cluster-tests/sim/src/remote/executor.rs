@@ -145,7 +145,7 @@ impl World {
             match task.poll() {
                 Poll::Pending => {}
                 Poll::Ready(TaskOutput::None) => return,
-                Poll::Ready(TaskOutput::Continue(then)) => return then(self, ()),
+                Poll::Ready(TaskOutput::Continue(then)) => return then.run(self, ()),
                 Poll::Ready(TaskOutput::Loaded(load)) => {
                     return self.complete_fetch(task.owner, *load);
                 }

@@ -17,6 +17,7 @@ use crate::checks::observation::{ConsumerRead, StepEvent};
 use crate::environment::clock::{ms, true_time, us};
 use crate::invariants::remote::i52_consistent_reads as reads;
 use crate::invariants::remote::i54_liveness::working_leaders;
+use crate::queues::continuation::Continuation;
 use crate::remote::committed_log::BatchOutcome;
 use crate::remote::host::SimHost;
 use crate::remote::task::{BlockLoad, Lookup, RemoteEvent, TaskOutput, TaskOwner};
@@ -217,7 +218,7 @@ impl World {
     ) {
         self.spawn(node, id, |host| async move {
             let load = load_block(host, position, log).await;
-            TaskOutput::Continue(Box::new(|world, ()| then(world, load)))
+            TaskOutput::Continue(Continuation::new(|world, ()| then(world, load)))
         });
     }
 
@@ -232,7 +233,7 @@ impl World {
     ) {
         self.spawn(node, id, |host| async move {
             let lookup = look_up(host, position, isolation).await;
-            TaskOutput::Continue(Box::new(|world, ()| then(world, lookup)))
+            TaskOutput::Continue(Continuation::new(|world, ()| then(world, lookup)))
         });
     }
 

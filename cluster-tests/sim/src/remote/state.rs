@@ -12,7 +12,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::environment::clock::ms;
 use crate::plan::Plan;
-use crate::queues::plan::QUEUE_SEEDS;
+use crate::queues::plan::has_queue_on_remote_logs;
 use crate::remote::committed_log::CommittedLog;
 use crate::remote::store::SimStore;
 use crate::remote::task::Task;
@@ -22,7 +22,7 @@ pub(crate) const REMOTE_SEEDS: Range<u64> = 5_000_000_000..6_000_000_000;
 
 /// Whether a seed's run has remote logs. Some of those with a queue do too.
 pub(crate) fn has_remote_logs(seed: u64) -> bool {
-    REMOTE_SEEDS.contains(&seed) || (QUEUE_SEEDS.contains(&seed) && seed % 11 < 4)
+    REMOTE_SEEDS.contains(&seed) || has_queue_on_remote_logs(seed)
 }
 
 /// Each limit of a topic and its values. No local limit exceeds a total one, which would be refused.

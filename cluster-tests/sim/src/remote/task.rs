@@ -18,7 +18,7 @@ use quorate_replication::{
 };
 use quorate_types::{ClusterTime, LeaderEpoch, NodeId, Offset, TopicPartition};
 
-use crate::queues::Continuation;
+use crate::queues::continuation::Continuation;
 use crate::remote::store::{StoreRequest, StoreResponse};
 
 pub(crate) enum RemoteEvent {

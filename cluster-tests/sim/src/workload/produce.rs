@@ -354,7 +354,7 @@ impl World {
         result: Result<Produced, ProduceError>,
     ) {
         if let Some(then) = self.take_letter_write(id) {
-            return then(self, result.is_ok());
+            return then.run(self, result.is_ok());
         }
         if self.transaction_write_answered(id, &result) {
             return;

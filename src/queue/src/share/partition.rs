@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use imbl::OrdMap;
 use quorate_metadata::{
-    CommittedOffset, CommittedPosition, DeadCause, OpenRecord, QueueBase, QueueCounts,
+    CommittedOffset, CommittedPosition, DeadCause, OpenRecord, QueueBase, QueueCounts, QueueUpdate,
 };
 use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
@@ -20,7 +20,6 @@ use crate::share::attempts::{
 };
 use crate::share::backlog::Backlog;
 use crate::share::locks::Locks;
-use crate::share::partition::updates::PendingUpdate;
 use crate::share::reads::{BacklogLimits, QueueRead};
 use crate::status::{QueueStatus, UNREAD, waiting_reason};
 
@@ -127,6 +126,17 @@ pub enum DiscardCause {
     GivenUp(DeadCause),
     /// Retention or compaction has removed it.
     Deleted,
+}
+
+/// An update that the image does not show yet.
+#[derive(Debug)]
+struct PendingUpdate {
+    update: QueueUpdate,
+    /// The open records after it.
+    open: OrdMap<Offset, OpenRecord>,
+    since: Duration,
+    /// Whether it is part of a transaction, and so must never be proposed by itself (Q10).
+    has_dead_letters: bool,
 }
 
 /// The state of one queue in one partition. It is valid for as long as the node leads the partition.

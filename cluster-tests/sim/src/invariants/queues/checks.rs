@@ -8,8 +8,7 @@ use quorate_types::{NodeId, Offset, TopicPartition};
 
 use crate::environment::clock::{ms, true_time};
 use crate::invariants::{AppliedEntry, Violation};
-use crate::queues::plan::DEAD_LETTER_TOPIC;
-use crate::queues::queue_id;
+use crate::queues::plan::{DEAD_LETTER_TOPIC, queue_id};
 use crate::world::World;
 
 /// The workers must finish all records within this time after the faults have ended.

@@ -30,8 +30,7 @@ pub(crate) use crate::invariants::queues::locks::LockId;
 use crate::invariants::queues::locks::Locks;
 use crate::invariants::queues::records::{PartitionRecords, RecordId};
 use crate::invariants::{AppliedEntry, Violation};
-use crate::queues::plan::{KeyOrder, QueuePlan, queue_time};
-use crate::queues::queue_id;
+use crate::queues::plan::{KeyOrder, QueuePlan, queue_id, queue_time};
 
 /// A record as a worker receives it.
 #[derive(Debug, Clone, Copy)]

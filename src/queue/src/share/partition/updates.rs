@@ -5,24 +5,10 @@
 
 use std::time::Duration;
 
-use imbl::OrdMap;
-use quorate_metadata::{
-    CommittedOffset, OpenRecord, OpenRecordChanges, QueueBase, QueueUpdate, QueueUpdateId,
-};
+use quorate_metadata::{CommittedOffset, OpenRecordChanges, QueueBase, QueueUpdate, QueueUpdateId};
 use quorate_types::{LeaderEpoch, Offset};
 
-use crate::share::partition::SharePartition;
-
-/// An update that the image does not show yet.
-#[derive(Debug)]
-pub(super) struct PendingUpdate {
-    update: QueueUpdate,
-    /// The open records after it.
-    open: OrdMap<Offset, OpenRecord>,
-    pub(super) since: Duration,
-    /// Whether it is part of a transaction, and so must never be proposed by itself (Q10).
-    has_dead_letters: bool,
-}
+use crate::share::partition::{PendingUpdate, SharePartition};
 
 impl SharePartition {
     /// The update to propose, if there is one. It stays the same until the image shows it or it is abandoned, and must be
