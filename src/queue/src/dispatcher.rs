@@ -5,6 +5,8 @@ mod describe;
 mod partition;
 pub(crate) mod queue;
 mod shared;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -585,28 +585,35 @@ fn a_refused_update_ends_no_lock_and_stops_the_reads_until_one_is_stored() {
 }
 
 #[test]
-fn dead_letters_that_commit_after_they_were_abandoned_end_no_lock_and_are_not_repeated() {
-    let settings = QueueSettings {
-        has_dead_letters: true,
-        has_key_order: true,
-        ..QueueSettings::default()
-    };
-    let mut test = TestQueue::new(settings, [7, 8, 7, 9]);
-    assert_eq!(test.fetch(1, 10), [0, 1, 3]);
-    test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
-    let queue = &mut test.queue;
-    let late = queue.update_with_dead_letters(test.now, 90, &[Offset::ZERO]);
+fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
+    for commits in [false, true] {
+        let settings = QueueSettings {
+            has_dead_letters: true,
+            has_key_order: true,
+            ..QueueSettings::default()
+        };
+        let mut test = TestQueue::new(settings, [7, 8, 7, 9]);
+        assert_eq!(test.fetch(1, 10), [0, 1, 3]);
+        test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
+        let queue = &mut test.queue;
+        let late = queue.update_with_dead_letters(test.now, 90, &[Offset::ZERO]);
 
-    test.queue.abandon_update();
-    assert_eq!(test.queue.dead_records().count(), 1);
-    let ticket = test.acknowledge(1, 1..2, AcknowledgeType::Accept).unwrap();
-    test.queue.update(test.now, 91).unwrap();
+        test.queue.abandon_update();
+        assert_eq!(test.queue.dead_records().count(), 1);
+        let ticket = test.acknowledge(1, 1..2, AcknowledgeType::Accept).unwrap();
+        test.queue.update(test.now, 91).unwrap();
 
-    test.show(&late.unwrap());
-    assert_eq!(test.queue.dead_records().count(), 0);
-    assert!(!test.queue.is_stored(ticket));
-    assert_eq!(test.store().unwrap().open.removed, [offsets(1..2)]);
-    assert!(test.queue.is_stored(ticket));
-    assert_eq!(test.fetch(2, 10), [2]);
-    assert!(test.acknowledge(1, 3..4, AcknowledgeType::Accept).is_ok());
+        if commits {
+            test.show(&late.unwrap());
+        }
+        assert!(!test.queue.is_stored(ticket));
+        test.store().unwrap();
+        assert!(test.queue.is_stored(ticket));
+
+        let stored: Vec<_> = test.stored_open.keys().map(|offset| offset.get()).collect();
+        assert_eq!(stored, if commits { [2, 3] } else { [0, 3] });
+        assert_eq!(test.queue.dead_records().count(), usize::from(!commits));
+        assert_eq!(test.fetch(2, 10), Vec::from_iter(commits.then_some(2)));
+        assert!(test.acknowledge(1, 3..4, AcknowledgeType::Accept).is_ok());
+    }
 }
