@@ -2,7 +2,7 @@
 
 mod updates;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -157,8 +157,8 @@ pub struct SharePartition {
     stored_next: Offset,
     stored_open: OrdMap<Offset, OpenRecord>,
     pending: Option<PendingUpdate>,
-    /// The leader epochs of the updates that were made for `base`. One that was abandoned may still be applied.
-    update_epochs: BTreeSet<LeaderEpoch>,
+    /// The number of the first update for `base` in each leader epoch. One that was abandoned may still be applied.
+    first_updates: BTreeMap<LeaderEpoch, u64>,
     /// Whether one of those updates has dead letters.
     may_have_dead_letters: bool,
     /// Whether there are outcomes that neither the image nor the pending update has.
@@ -220,7 +220,7 @@ impl SharePartition {
             stored_next: state.map_or(next, |state| state.next),
             stored_open,
             pending: None,
-            update_epochs: BTreeSet::new(),
+            first_updates: BTreeMap::new(),
             may_have_dead_letters: false,
             has_outcomes: false,
             is_refused: false,

@@ -65,7 +65,7 @@ impl TestQueue {
             has_lease: true,
             company: Company::Alone,
             time_of: ClusterTime::exactly,
-            updates: 0,
+            updates: 100,
             stored_open: OrdMap::new(),
         };
         assert!(test.fetch(0, 1).is_empty());
@@ -132,12 +132,12 @@ impl TestQueue {
     fn store(&mut self) -> Option<QueueUpdate> {
         self.updates += 1;
         let update = self.queue.update(self.now, self.updates)?.clone();
-        self.show(&update);
+        assert!(self.show(&update));
         Some(update)
     }
 
-    /// Applies an update to the stored state, and shows the result in the image.
-    fn show(&mut self, update: &QueueUpdate) {
+    /// Applies an update to the stored state, and shows the result in the image. Returns whether the queue stays loaded.
+    fn show(&mut self, update: &QueueUpdate) -> bool {
         let each = |range: &Range<Offset>| (range.start.get()..range.end.get()).map(Offset::new);
         for offset in update.open.removed.iter().flat_map(each) {
             self.stored_open.remove(&offset);
@@ -165,7 +165,7 @@ impl TestQueue {
             deferred: None,
             expired: None,
         };
-        assert!(self.queue.on_image(Some(&committed)));
+        self.queue.on_image(Some(&committed))
     }
 }
 
@@ -604,7 +604,7 @@ fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
         test.queue.update(test.now, 91).unwrap();
 
         if commits {
-            test.show(&late.unwrap());
+            assert!(test.show(&late.unwrap()));
         }
         assert!(!test.queue.is_stored(ticket));
         test.store().unwrap();
@@ -616,4 +616,15 @@ fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
         assert_eq!(test.fetch(2, 10), Vec::from_iter(commits.then_some(2)));
         assert!(test.acknowledge(1, 3..4, AcknowledgeType::Accept).is_ok());
     }
+}
+
+#[test]
+fn an_update_of_an_earlier_load_does_not_pass_for_an_abandoned_one() {
+    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    test.fetch(1, 1);
+    test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
+
+    let mut earlier = test.queue.update(test.now, 90).unwrap().clone();
+    earlier.id.number = 80;
+    assert!(!test.show(&earlier));
 }

@@ -12,8 +12,8 @@ use crate::share::partition::{PendingUpdate, SharePartition};
 
 impl SharePartition {
     /// The update to propose, if there is one. It stays the same until the image shows it or it is abandoned, and must be
-    /// proposed again if its outcome is unknown. A new update gets `number`, which must not have been used in this leader
-    /// epoch.
+    /// proposed again if its outcome is unknown. A new update gets `number`, which must exceed all that were used in this
+    /// leader epoch.
     pub fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
         if self.pending.is_none() && self.has_changes() {
             self.make_update(now, number, &[]);
@@ -42,7 +42,9 @@ impl SharePartition {
     fn make_update(&mut self, now: Duration, number: u64, dead: &[Offset]) -> &QueueUpdate {
         self.has_outcomes = false;
         self.made_updates += 1;
-        self.update_epochs.insert(self.leader_epoch);
+        self.first_updates
+            .entry(self.leader_epoch)
+            .or_insert(number);
         self.backlog.on_update_made();
 
         let open = self.backlog.open_after_finishing(dead);
@@ -109,14 +111,19 @@ impl SharePartition {
         if base == self.base {
             return true;
         }
+        // An earlier load in the same leader epoch may have left an update behind.
+        let is_own = |id: QueueUpdateId| {
+            let first = self.first_updates.get(&id.leader_epoch);
+            first.is_some_and(|first| id.number >= *first)
+        };
         let state = match committed.and_then(|committed| committed.queue.as_ref()) {
-            Some(state) if self.update_epochs.contains(&state.update.leader_epoch) => state,
+            Some(state) if is_own(state.update) => state,
             _ => return false,
         };
 
         self.base = base;
         self.stored_next = state.next;
-        self.update_epochs.clear();
+        self.first_updates.clear();
         self.is_refused = false;
         match self.pending.take() {
             Some(pending) if pending.update.id == state.update => {
