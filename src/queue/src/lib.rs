@@ -35,5 +35,7 @@ pub use share::partition::{
     LeaderLog, QueueContext, SharePartition, WorkerSession,
 };
 pub use share::reads::{BacklogLimits, QueueRead, QueueRecord};
-pub use starts::{LookupFailure, StartPlan, StartStep, known_position, partitions_to_start};
+pub use starts::{
+    LookupFailure, StartError, StartPlan, StartStep, known_position, partitions_to_start,
+};
 pub use status::{QueueProblem, QueueProblemKind, QueueStatus};

@@ -15,8 +15,16 @@ use quorate_types::{
     is_injected,
 };
 
-/// If a leader does not respond, timestamps have to show which of its records are new. A producer's clock may be this far behind.
-const CLOCK_MARGIN: Duration = Duration::from_secs(60);
+/// Why a queue cannot start yet without the risk of skipping records. Its worker must try to join again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum StartError {
+    /// The start depends on the time, and a clock that is ahead would skip records for good.
+    #[error("the clocks of the nodes do not agree")]
+    TimeUnknown,
+    /// Only timestamps could tell which of this leader's records are new, and producers choose those.
+    #[error("the leader of partition {0} is not responding")]
+    Unanswered(PartitionId),
+}
 
 /// Why the lookup of an offset has no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,23 +65,30 @@ pub struct StartPlan {
 }
 
 impl StartPlan {
-    /// Returns `None` if `start` needs the time and the clocks disagree. One that is ahead would skip records for good.
-    pub fn new(start: QueueStart, cluster_time: ClusterTime) -> Option<Self> {
+    /// Plans the lookups for a value of `share.auto.offset.reset`.
+    ///
+    /// # Errors
+    /// If `start` needs the time and the clocks disagree.
+    pub fn new(start: QueueStart, cluster_time: ClusterTime) -> Result<Self, StartError> {
+        let now = cluster_time.agreed().ok_or(StartError::TimeUnknown);
         let since = match start {
-            QueueStart::ByDuration(age) => Some(time_before(cluster_time.agreed()?, age)),
+            QueueStart::ByDuration(age) => Some(time_before(now?, age)),
             QueueStart::Earliest | QueueStart::Latest => None,
         };
-        Some(Self { start, since })
+        Ok(Self { start, since })
     }
 
-    /// The step that follows the lookups with these `results`. `now` is the node's best estimate of the time.
+    /// The step that follows the lookups with these `results`.
+    ///
+    /// # Errors
+    /// If the end of the log is unknown, and no deferred start would cover all later records.
     pub fn next_step(
         &self,
         image: &MetadataImage,
         id: TopicPartition,
-        now: Timestamp,
+        cluster_time: ClusterTime,
         results: &[Result<Option<Offset>, LookupFailure>],
-    ) -> StartStep {
+    ) -> Result<StartStep, StartError> {
         let deferred = |failure: LookupFailure, since| {
             let remote_log = image.remote_log(&id);
             Some(DeferredStart {
@@ -84,24 +99,25 @@ impl StartPlan {
         };
 
         let (position, deferred) = match (self.start, results, self.since) {
-            (QueueStart::Earliest, [], _) => return StartStep::LookUp(OffsetPosition::Earliest),
+            (QueueStart::Earliest, [], _) => {
+                return Ok(StartStep::LookUp(OffsetPosition::Earliest));
+            }
             (QueueStart::Earliest, [Ok(Some(log_start))], _) => ((*log_start).into(), None),
             (QueueStart::Earliest, ..) => (CommittedPosition::Earliest, None),
             // The end is read first, so that no record can arrive between the two lookups and be skipped.
-            (_, [], _) => return StartStep::LookUp(OffsetPosition::Latest),
-            (_, [Err(failure @ LookupFailure::Unanswered(_)), ..], since) => {
-                let recently = time_before(now, CLOCK_MARGIN);
-                let since = since.map_or(recently, |since| since.min(recently));
-                (CommittedPosition::Latest, deferred(*failure, Some(since)))
+            (_, [], _) => return Ok(StartStep::LookUp(OffsetPosition::Latest)),
+            (_, [Err(LookupFailure::Unanswered(_)), ..], _) => {
+                return Err(StartError::Unanswered(id.partition));
             }
             // A replaced leader may still append in its old epoch, and be elected again with those records.
-            (_, [Err(failure), ..], since) => (
-                CommittedPosition::Latest,
-                deferred(*failure, since.or(Some(now))),
-            ),
+            (_, [Err(failure), ..], since) => {
+                let since = since.or(cluster_time.undisputed());
+                let since = since.ok_or(StartError::TimeUnknown)?;
+                (CommittedPosition::Latest, deferred(*failure, Some(since)))
+            }
             (_, [Ok(end)], None) => (end.unwrap_or_default().into(), None),
             (_, [Ok(_)], Some(since)) => {
-                return StartStep::LookUp(OffsetPosition::Timestamp(since));
+                return Ok(StartStep::LookUp(OffsetPosition::Timestamp(since)));
             }
             (_, [Ok(end), Ok(first_recent), ..], _) => {
                 let end = end.unwrap_or_default();
@@ -114,11 +130,11 @@ impl StartPlan {
                 (end.unwrap_or_default().into(), deferred(*failure, since))
             }
         };
-        StartStep::Done(PartitionStart {
+        Ok(StartStep::Done(PartitionStart {
             partition: id.partition,
             position,
             deferred,
-        })
+        }))
     }
 }
 
@@ -171,17 +187,35 @@ mod tests {
 
     use super::*;
 
+    const EPOCH: LeaderEpoch = LeaderEpoch::new(6);
+    const NOW: Timestamp = Timestamp::from_millis(1_000);
+
+    fn step_after(failure: LookupFailure, time: ClusterTime) -> Result<StartStep, StartError> {
+        let plan = StartPlan::new(QueueStart::Latest, time).unwrap();
+        let id = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
+        plan.next_step(&MetadataImage::new(), id, time, &[Err(failure)])
+    }
+
     #[test]
     fn a_start_without_a_leader_covers_what_a_replaced_one_appends_later() {
-        let plan = StartPlan::new(QueueStart::Latest, ClusterTime::Unknown).unwrap();
-        let id = TopicPartition::new(TopicId::from_bytes([1; 16]), PartitionId::ZERO);
-        let now = Timestamp::from_millis(1_000);
-        let results = [Err(LookupFailure::NoLeader(LeaderEpoch::new(6)))];
-
-        let StartStep::Done(start) = plan.next_step(&MetadataImage::new(), id, now, &results)
-        else {
+        let step = step_after(LookupFailure::NoLeader(EPOCH), ClusterTime::exactly(NOW));
+        let Ok(StartStep::Done(start)) = step else {
             panic!("there is no leader to ask");
         };
-        assert_eq!(start.deferred.unwrap().since, Some(now));
+        assert_eq!(start.deferred.unwrap().since, Some(NOW));
+    }
+
+    #[test]
+    fn a_start_is_not_deferred_by_a_clock_that_may_be_ahead() {
+        for time in [ClusterTime::Unknown, ClusterTime::Disputed(NOW)] {
+            let step = step_after(LookupFailure::NoLeader(EPOCH), time);
+            assert_eq!(step, Err(StartError::TimeUnknown));
+        }
+    }
+
+    #[test]
+    fn a_start_is_not_deferred_while_a_leader_accepts_records() {
+        let step = step_after(LookupFailure::Unanswered(EPOCH), ClusterTime::exactly(NOW));
+        assert_eq!(step, Err(StartError::Unanswered(PartitionId::ZERO)));
     }
 }

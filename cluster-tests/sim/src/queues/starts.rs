@@ -128,7 +128,7 @@ impl World {
         self.with_fresh_image(node, move |world| {
             let image = world.running_image(node);
             let start = image.group_settings(&queue_id()).queue_start;
-            let Some(plan) = StartPlan::new(start, world.cluster_time(node)) else {
+            let Ok(plan) = StartPlan::new(start, world.cluster_time(node)) else {
                 return;
             };
 
@@ -169,14 +169,15 @@ impl World {
             });
         };
 
-        let wall = self.node(node).clock.wall(self.now);
-        let now = self.cluster_time(node).latest().unwrap_or(wall);
+        let time = self.cluster_time(node);
         match search
             .plan
-            .next_step(&search.image, id, now, &search.results)
+            .next_step(&search.image, id, time, &search.results)
         {
-            StartStep::LookUp(position) => self.ask_leader(search, id, position),
-            StartStep::Done(start) => {
+            // The worker tries to join again.
+            Err(_) => {}
+            Ok(StartStep::LookUp(position)) => self.ask_leader(search, id, position),
+            Ok(StartStep::Done(start)) => {
                 search.topics[index].partitions.push(start);
                 search.remaining.pop();
                 search.results.clear();
@@ -215,8 +216,8 @@ impl World {
             let respond = move |_: &mut Self, result| slot.set(Some(result));
             self.list_offset(leader, source, position, Continuation::new(respond));
         }
-        // The wait is short, so that starts are often deferred.
-        let wait = ms(self.rng.random_range(1..6));
+        // The wait is short, so that some lookups fail.
+        let wait = ms(self.rng.random_range(1..12));
         self.after_on(node, wait, move |world| {
             search.results.push(match response.take() {
                 Some(Ok(offset)) => Ok(offset),

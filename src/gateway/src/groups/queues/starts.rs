@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use quorate_auth::{Login, Operation, Resource};
 use quorate_broker::OffsetPosition;
@@ -12,7 +12,7 @@ use quorate_config::QueueStart;
 use quorate_group::{Heartbeat, Leave};
 use quorate_macros::boxed;
 use quorate_metadata::{Command, MetadataImage, PartitionStart, StartQueue, TopicStart};
-use quorate_queue::{LookupFailure, StartPlan, StartStep, partitions_to_start};
+use quorate_queue::{LookupFailure, StartError, StartPlan, StartStep, partitions_to_start};
 use quorate_types::{
     ErrorCode, GroupEpoch, GroupId, Isolation, NodeId, Offset, RequestError, TopicName,
     TopicPartition,
@@ -63,29 +63,31 @@ impl StartFinder {
         image: &MetadataImage,
         group: &GroupId,
         name: &TopicName,
-    ) -> TopicStart {
+    ) -> Result<TopicStart, StartError> {
         let Some(topic) = image.topic_by_name(name) else {
-            return TopicStart::unseen(name.clone());
+            return Ok(TopicStart::unseen(name.clone()));
         };
 
         let ids = partitions_to_start(image, group, topic);
         let lookups = stream::iter(ids).map(|id| self.partition_start(image, id));
-        TopicStart {
+        Ok(TopicStart {
             name: name.clone(),
             expected: Some((topic.id, topic.partitions)),
-            partitions: lookups.buffer_unordered(MAX_LOOKUPS).collect().await,
-        }
+            partitions: lookups.buffer_unordered(MAX_LOOKUPS).try_collect().await?,
+        })
     }
 
-    async fn partition_start(&self, image: &MetadataImage, id: TopicPartition) -> PartitionStart {
+    async fn partition_start(
+        &self,
+        image: &MetadataImage,
+        id: TopicPartition,
+    ) -> Result<PartitionStart, StartError> {
         let mut results = Vec::new();
         loop {
-            match self
-                .plan
-                .next_step(image, id, self.node.gateway.time(), &results)
-            {
+            let time = self.node.gateway.broker().cluster_time();
+            match self.plan.next_step(image, id, time, &results)? {
                 StartStep::LookUp(position) => results.push(self.look_up(id, position).await),
-                StartStep::Done(start) => return start,
+                StartStep::Done(start) => return Ok(start),
             }
         }
     }
@@ -145,7 +147,7 @@ impl<'a> Groups<'a> {
     ///
     /// # Errors
     /// Those of [`Self::authorize`]; `TOPIC_AUTHORIZATION_FAILED`; `GROUP_MAX_SIZE_REACHED`; `COORDINATOR_NOT_AVAILABLE` if
-    /// the quorum does not respond, or if `by_duration` needs the time and the clocks disagree.
+    /// the quorum or a leader does not respond, or if the start needs the time and the clocks disagree.
     #[boxed('a)]
     pub async fn start_queue(
         self,
@@ -214,6 +216,7 @@ impl<'a> Groups<'a> {
                 && let Some(name) = missing.next()
             {
                 let topic = finder.topic_start(&image, group, name).await;
+                let topic = topic.map_err(|error| unavailable(&error.to_string()))?;
                 bytes += topic.size();
                 command.topics.push(topic);
             }
@@ -239,7 +242,7 @@ impl<'a> Groups<'a> {
         let settings = image.group_settings(group);
         let start = start.unwrap_or(settings.queue_start);
         let plan = StartPlan::new(start, self.gateway.broker().cluster_time());
-        let plan = plan.ok_or_else(|| unavailable("the clocks of the nodes do not agree"))?;
+        let plan = plan.map_err(|error| unavailable(&error.to_string()))?;
 
         Ok(StartFinder {
             node: self.gateway.caller(Login::node()).forwarding(),
