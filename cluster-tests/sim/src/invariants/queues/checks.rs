@@ -101,8 +101,19 @@ impl World {
         let view = replica.view;
         if Some(epoch) > partition.log_epoch {
             let old_epoch = partition.log_epoch.replace(epoch);
+            if let Some(old_epoch) = old_epoch {
+                partition.on_log_replaced(old_epoch);
+            }
             if old_epoch < partition.unclean_epoch {
-                partition.forget_lost_records(old_epoch);
+                let image = self.quorum.latest();
+                let offsets = image.offsets(&queue_id());
+                let state = offsets.get(&id).and_then(|it| it.queue.as_ref());
+                // The epochs that show a loss to be undone leave the disk with their records.
+                let losses = match image.partition(&id) {
+                    Some(registration) if self.remote.is_none() => &registration.losses[..],
+                    _ => &[],
+                };
+                partition.exempt_lost_records(state.map(|state| state.next), losses);
             }
             partition.log.split_off(&view.local_start);
         }

@@ -5,7 +5,8 @@
 //!
 //! - that the records which a read lacks were rightly removed or aborted. I13, I15, I22, I27 and I52 cover that;
 //! - the content of dead letters, and delivery counts;
-//! - that a record is delivered which one unclean election has lost, and another one has brought back;
+//! - that a lost record is delivered after an unclean election has brought it back, in the cases that Q3 names. Runs with
+//!   remote logs assume that it has left the disk;
 //! - I41, I44 and I45 across an unclean election, which may move the queue back.
 
 mod checks;

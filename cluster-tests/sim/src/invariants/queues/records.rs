@@ -4,20 +4,32 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_metadata::{KeyHash, QueueState};
+use quorate_metadata::{DataLoss, KeyHash, QueueState};
 use quorate_record::Batch;
 use quorate_types::{LeaderEpoch, Offset};
 
 /// A record's offset and the epoch of its batch. Unlike the offset alone, this is never used again.
 pub(super) type RecordId = (Offset, LeaderEpoch);
 
+/// Whether a record was in the last log that a new leader has replaced.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Presence {
+    /// No such log has had it.
+    #[default]
+    Never,
+    Present,
+    /// The log of this leader epoch was the first to lack it.
+    LostIn(LeaderEpoch),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct RecordState {
     pub(super) key: Option<KeyHash>,
     /// Whether the queue must deliver it, because it cannot lie below the start (I59).
     pub(super) is_owed: bool,
-    /// Whether a leader's log has lost it to retention, compaction or an unclean election, or has it as aborted.
+    /// Whether a leader's log has lost it to retention or compaction or has it as aborted, or Q3 exempts it.
     pub(super) is_removed: bool,
+    presence: Presence,
     /// Whether a leader has accepted it or given it up, with a committed letter if the queue has those.
     pub(super) is_finished: bool,
     /// Whether an image has shown it as done.
@@ -89,11 +101,28 @@ impl PartitionRecords {
         }
     }
 
-    /// Exempts the records that the log of `epoch`, which is being replaced, has lost. They may come back (Q3).
-    pub(super) fn forget_lost_records(&mut self, epoch: Option<LeaderEpoch>) {
+    /// Notes which records the log of `epoch` lacks, before the next leader's log replaces it.
+    pub(super) fn on_log_replaced(&mut self, epoch: LeaderEpoch) {
         for ((offset, record_epoch), record) in &mut self.records {
-            let is_lost = self.log.get(offset) != Some(record_epoch);
-            record.is_removed |= is_lost && Some(*record_epoch) < epoch;
+            if self.log.get(offset) == Some(record_epoch) {
+                record.presence = Presence::Present;
+            } else if record.presence == Presence::Present {
+                record.presence = Presence::LostIn(epoch);
+            }
+        }
+    }
+
+    /// Exempts the lost records that the queue may skip if an unclean election brings them back (Q3): those below `next`,
+    /// unless the election that lost them has an entry in `losses` that reaches down to them.
+    pub(super) fn exempt_lost_records(&mut self, next: Option<Offset>, losses: &[DataLoss]) {
+        for (&(offset, _), record) in &mut self.records {
+            let is_passed = next.is_none_or(|next| offset < next);
+            let is_reported = losses
+                .iter()
+                .any(|loss| record.presence == Presence::LostIn(loss.epoch) && loss.from <= offset);
+            // Without a stored state, a queue does not look for losses that were undone.
+            let moves_back = is_reported && next.is_some();
+            record.is_removed |= record.presence != Presence::Present && is_passed && !moves_back;
         }
     }
 
