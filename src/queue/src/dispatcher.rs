@@ -229,7 +229,7 @@ impl Dispatcher {
             self.with_queue(&id, |queue, shared| {
                 let old = std::mem::replace(&mut queue.config, QueueConfig::new(&image, &id));
                 let new = &queue.config;
-                if old.is_queue != new.is_queue || old.group_settings != new.group_settings {
+                if old.is_queue != new.is_queue || old.settings != new.settings {
                     return queue.refresh_all(shared);
                 }
                 let changed: Vec<_> = old.offsets.diff(&new.offsets).map(changed_key).collect();

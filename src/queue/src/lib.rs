@@ -13,7 +13,6 @@ mod dispatcher;
 mod jobs;
 mod logs;
 mod reservations;
-mod settings;
 mod share;
 mod starts;
 mod status;
@@ -28,7 +27,6 @@ pub use dispatcher::{Dispatcher, NodeState};
 pub use jobs::{Answer, AnswerId, Job, JobResult, Notice, ReadJob, ReadKind, StartJob};
 pub use logs::{LoadId, LogWatch, LogWatcher};
 pub use reservations::other_leaders;
-pub use settings::{QueueSettings, ReleaseBackoff};
 pub use share::attempts::{Company, SessionEnd};
 pub use share::partition::{
     AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, Demand, DiscardCause,

@@ -184,7 +184,7 @@ impl QueuePartition {
         // A consumer's offset may be above the last stable offset, and must not move back.
         let end = match start {
             CommittedPosition::Offset(_) => view.high_watermark,
-            _ => view.readable_end(config.group_settings.isolation),
+            _ => view.readable_end(config.settings.isolation),
         };
         let leader_log = LeaderLog {
             partition: self.id,
@@ -251,7 +251,7 @@ impl QueuePartition {
             return Some(CommittedPosition::Earliest);
         }
 
-        match config.group_settings.queue_start {
+        match config.settings.queue_start {
             QueueStart::Earliest => Some(CommittedPosition::Earliest),
             QueueStart::Latest => Some(CommittedPosition::Latest),
             QueueStart::ByDuration(age) => {
@@ -657,7 +657,7 @@ impl QueuePartition {
             return None;
         }
         let (Some(topic), Some(_)) = (
-            &config.group_settings.dead_letter_topic,
+            &config.settings.dead_letter_topic,
             loaded.share.dead_records().next(),
         ) else {
             self.dead_letter_failure = None;
@@ -686,7 +686,7 @@ impl QueuePartition {
             load: loaded.id.clone(),
             source: loaded.source(config),
             topic: topic.clone(),
-            copies_records: config.group_settings.copies_dead_records,
+            copies_records: config.settings.copies_dead_records,
             user: config.dead_letter_user.clone(),
             records,
             tenant: self.memory.tenant().clone(),
@@ -731,7 +731,7 @@ impl QueuePartition {
         worker_name: impl Fn(WorkerSession) -> String,
     ) -> Option<QueueStatus> {
         let loaded = self.loaded.as_ref()?;
-        let log = loaded.view.log_start..loaded.view.lag_end(config.group_settings.isolation);
+        let log = loaded.view.log_start..loaded.view.lag_end(config.settings.isolation);
         Some(
             loaded
                 .share

@@ -16,7 +16,6 @@ use crate::chunks::ChunkCache;
 use crate::dead_letters::dead_reason;
 use crate::jobs::{Answer, AnswerId, Job, Notice, ReadKind};
 use crate::logs::LogWatcher;
-use crate::settings::QueueSettings;
 use crate::share::partition::DiscardCause;
 use crate::share::reads::BacklogLimits;
 
@@ -59,20 +58,17 @@ pub(crate) struct QueueConfig {
     pub(crate) id: GroupId,
     /// Whether the group exists and is a queue. Otherwise its sessions get no records (Q1).
     pub(crate) is_queue: bool,
-    pub(crate) group_settings: GroupSettings,
+    pub(crate) settings: GroupSettings,
     pub(crate) dead_letter_user: Option<AclIdentity>,
-    pub(crate) settings: QueueSettings,
     pub(crate) offsets: Offsets,
 }
 
 impl QueueConfig {
     pub(crate) fn new(image: &MetadataImage, id: &GroupId) -> Self {
-        let group_settings = image.group_settings(id);
         Self {
             id: id.clone(),
             is_queue: image.group(id).is_some_and(|group| group.is_queue),
-            settings: QueueSettings::from(&group_settings),
-            group_settings,
+            settings: image.group_settings(id),
             dead_letter_user: image.dead_letter_user(id).cloned(),
             offsets: image.offsets(id),
         }
@@ -185,7 +181,7 @@ impl SharedState {
         };
         let notice = Notice::Discarded(id, offset..offset.next(), DiscardCause::GivenUp(cause));
         self.notices.push(notice);
-        if config.settings.has_dead_letters {
+        if config.settings.dead_letter_topic.is_some() {
             return;
         }
 

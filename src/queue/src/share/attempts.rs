@@ -3,6 +3,9 @@
 //! A worker that crashes, hangs or closes does so with all of its records. Such an end therefore never gives up a record
 //! unless the worker had no other.
 
+use std::time::Duration;
+
+use quorate_config::{BackoffMode, GroupSettings};
 use quorate_metadata::OpenRecord;
 
 /// With each delivery that brings a record closer to being a suspect, the groups that contain it shrink by this factor.
@@ -48,6 +51,23 @@ pub(super) enum Verdict {
     GiveUp,
 }
 
+/// How long a record waits after this many failures, counted from 1 (KIP-1395).
+pub(super) fn backoff(settings: &GroupSettings, failures: u16) -> Duration {
+    match settings.backoff_mode {
+        BackoffMode::Off => Duration::ZERO,
+        BackoffMode::Fixed => settings.backoff,
+        BackoffMode::Exponential => {
+            let factor = 2_u32.saturating_pow(failures.saturating_sub(1).into());
+            let wait = settings.backoff.saturating_mul(factor);
+            wait.min(settings.max_backoff)
+        }
+    }
+}
+
+fn delivery_limit(settings: &GroupSettings) -> u16 {
+    u16::try_from(settings.delivery_limit).unwrap_or(u16::MAX)
+}
+
 /// The number of deliveries after which a record is a suspect, so that its last two attempts are made alone.
 fn suspect_after(delivery_limit: u16) -> u16 {
     delivery_limit.saturating_sub(2).max(1)
@@ -55,11 +75,11 @@ fn suspect_after(delivery_limit: u16) -> u16 {
 
 /// The most records of a partition that may be delivered together with this one, which is not a suspect. Smaller groups
 /// leave fewer good records to become suspects along with a poison record.
-pub(super) fn max_group_size(record: &OpenRecord, delivery_limit: u16) -> usize {
+pub(super) fn max_group_size(record: &OpenRecord, settings: &GroupSettings) -> usize {
     if record.deliveries == 0 {
         return usize::MAX;
     }
-    let steps = suspect_after(delivery_limit).saturating_sub(record.deliveries);
+    let steps = suspect_after(delivery_limit(settings)).saturating_sub(record.deliveries);
     GROUP_SIZE_FACTOR.saturating_pow(steps.into())
 }
 
@@ -68,8 +88,9 @@ pub(super) fn count_delivery(
     record: &mut OpenRecord,
     end: DeliveryEnd,
     company: Company,
-    delivery_limit: u16,
+    settings: &GroupSettings,
 ) -> Verdict {
+    let delivery_limit = delivery_limit(settings);
     let has_spare_attempt =
         !record.is_suspect && record.failures.saturating_add(1) < delivery_limit;
     record.deliveries = record.deliveries.saturating_add(1);

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use imbl::OrdMap;
+use quorate_config::GroupSettings;
 use quorate_metadata::{
     CommittedOffset, CommittedPosition, DeadCause, OpenRecord, QueueBase, QueueCounts, QueueUpdate,
 };
@@ -14,9 +15,8 @@ use quorate_types::{
     Bug, ClusterTime, GroupId, LeaderEpoch, Offset, Timestamp, TopicPartition, is_injected,
 };
 
-use crate::settings::QueueSettings;
 use crate::share::attempts::{
-    Company, DeliveryEnd, SessionEnd, Verdict, count_delivery, max_group_size,
+    Company, DeliveryEnd, SessionEnd, Verdict, backoff, count_delivery, max_group_size,
 };
 use crate::share::backlog::Backlog;
 use crate::share::locks::Locks;
@@ -41,7 +41,7 @@ pub struct QueueContext<'a> {
     /// The node's wall clock, which never makes a record due.
     pub wall: Timestamp,
     /// The group's current settings.
-    pub settings: &'a QueueSettings,
+    pub settings: &'a GroupSettings,
     /// Whether the node holds its lease (M29).
     pub has_lease: bool,
     /// The end of the records that can be read. On a new leader, it may be below records that are open (R10).
@@ -306,7 +306,7 @@ impl SharePartition {
         }
 
         let settings = cx.settings;
-        let lock_share = (settings.max_locks / demand.workers.max(1)).max(1);
+        let lock_share = (settings.max_locks as usize / demand.workers.max(1)).max(1);
         let mut count = demand
             .max_records
             .min(lock_share.saturating_sub(self.locks.count_of(demand.session)))
@@ -316,7 +316,7 @@ impl SharePartition {
         let mut offsets = Vec::new();
         for &offset in self.backlog.ready().range(..cx.readable_end) {
             let record = &self.backlog.open()[&offset];
-            count = count.min(max_group_size(record, settings.delivery_limit));
+            count = count.min(max_group_size(record, settings));
             if offsets.len() >= count {
                 break;
             }
@@ -355,7 +355,7 @@ impl SharePartition {
         cx: &QueueContext<'_>,
     ) -> impl Iterator<Item = Offset> + use<'_> {
         let count = if self.may_deliver(cx) {
-            cx.settings.max_locks.saturating_sub(self.locks.len())
+            (cx.settings.max_locks as usize).saturating_sub(self.locks.len())
         } else {
             0
         };
@@ -379,9 +379,9 @@ impl SharePartition {
     }
 
     /// The locks that are left for records that are not suspects. Those would otherwise take every lock that ends.
-    pub fn free_locks(&self, settings: &QueueSettings) -> usize {
+    pub fn free_locks(&self, settings: &GroupSettings) -> usize {
         let taken = self.locks.len() + self.backlog.ready_suspects().len();
-        settings.max_locks.saturating_sub(taken)
+        (settings.max_locks as usize).saturating_sub(taken)
     }
 
     /// Locks a ready record, and returns it with the number of this delivery.
@@ -500,7 +500,7 @@ impl SharePartition {
         }
         self.release_due(cx);
 
-        if !cx.settings.has_dead_letters {
+        if cx.settings.dead_letter_topic.is_none() {
             while let Some(&offset) = self.backlog.dead().first() {
                 self.finish(offset);
             }
@@ -548,7 +548,7 @@ impl SharePartition {
         mut record: OpenRecord,
         cause: DeadCause,
     ) {
-        if cx.settings.has_dead_letters {
+        if cx.settings.dead_letter_topic.is_some() {
             record.due = None;
             record.dead = Some(cause);
             self.locks.remove(offset);
@@ -575,9 +575,9 @@ impl SharePartition {
             Company::Shared
         };
         let mut record = self.backlog.open()[&offset];
-        let delay = match count_delivery(&mut record, end, company, cx.settings.delivery_limit) {
+        let delay = match count_delivery(&mut record, end, company, cx.settings) {
             Verdict::Return => Duration::ZERO,
-            Verdict::Retry(failures) => delay.unwrap_or(cx.settings.backoff.after(failures)),
+            Verdict::Retry(failures) => delay.unwrap_or(backoff(cx.settings, failures)),
             Verdict::GiveUp => return self.give_up(cx, offset, record, DeadCause::DeliveryLimit),
         };
 

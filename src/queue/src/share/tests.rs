@@ -5,18 +5,19 @@ use std::ops::Range;
 use std::time::Duration;
 
 use imbl::OrdMap;
+use quorate_config::{BackoffMode, GroupSettings};
 use quorate_metadata::{
     CommittedOffset, CommittedPosition, DeadCause, KeyHash, OpenRecord, QueueState, QueueUpdate,
 };
 use quorate_types::{
     ClusterTime, GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, Timestamp, TopicId,
-    TopicPartition,
+    TopicName, TopicPartition,
 };
 
 use crate::{
     AcknowledgeError, AcknowledgeTicket, AcknowledgeType, BacklogLimits, Company, Demand,
-    DiscardCause, LeaderLog, QueueContext, QueueRead, QueueRecord, QueueSettings, ReleaseBackoff,
-    SessionEnd, SharePartition, WorkerSession,
+    DiscardCause, LeaderLog, QueueContext, QueueRead, QueueRecord, SessionEnd, SharePartition,
+    WorkerSession,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct TestQueue {
     queue: SharePartition,
     log: Vec<QueueRecord>,
-    settings: QueueSettings,
+    settings: GroupSettings,
     now: Duration,
     workers: usize,
     has_lease: bool,
@@ -42,7 +43,7 @@ fn offsets(range: Range<u64>) -> Range<Offset> {
 
 impl TestQueue {
     /// A queue whose start is stored, over a log with these keys.
-    fn new(settings: QueueSettings, keys: impl IntoIterator<Item = u64>) -> Self {
+    fn new(settings: GroupSettings, keys: impl IntoIterator<Item = u64>) -> Self {
         let record = |(offset, key): (u64, u64)| QueueRecord {
             offset: Offset::new(offset),
             key: Some(KeyHash::of(&key.to_be_bytes())),
@@ -171,7 +172,7 @@ impl TestQueue {
 
 #[test]
 fn handing_out_stores_nothing_and_an_outcome_is_answered_once_it_is_stored() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..1_000);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..1_000);
     assert_eq!(test.fetch(1, 500).len(), 500);
     assert_eq!(test.store(), None);
 
@@ -195,7 +196,7 @@ fn handing_out_stores_nothing_and_an_outcome_is_answered_once_it_is_stored() {
 
 #[test]
 fn a_hundred_greedy_workers_all_get_records() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..10_000);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..10_000);
     test.workers = 100;
     for session in 0..100 {
         assert_eq!(test.fetch(session, 500).len(), 20);
@@ -205,7 +206,7 @@ fn a_hundred_greedy_workers_all_get_records() {
 
 #[test]
 fn invalid_acknowledgments_change_nothing() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..10);
     test.fetch(1, 2);
     test.fetch(2, 1);
     let accept = AcknowledgeType::Accept;
@@ -236,9 +237,9 @@ fn a_record_that_ends_its_workers_is_given_up_alone() {
         (SessionEnd::Closed, 5, 8),
         (SessionEnd::Closed, 1, 6),
     ] {
-        let settings = QueueSettings {
+        let settings = GroupSettings {
             delivery_limit,
-            ..QueueSettings::default()
+            ..GroupSettings::default()
         };
         let mut test = TestQueue::new(settings, 0..500);
         let mut accepted = 0;
@@ -273,7 +274,7 @@ fn a_record_that_ends_its_workers_is_given_up_alone() {
 
 #[test]
 fn a_worker_that_may_have_other_records_never_ends_a_records_attempts() {
-    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    let mut test = TestQueue::new(GroupSettings::default(), [0]);
     test.company = Company::Shared;
     for session in 0..30 {
         assert_eq!(test.fetch(session, 1), [0]);
@@ -297,7 +298,7 @@ fn a_worker_that_may_have_other_records_never_ends_a_records_attempts() {
 
 #[test]
 fn workers_that_close_leave_a_record_all_of_its_attempts() {
-    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    let mut test = TestQueue::new(GroupSettings::default(), [0]);
     for session in 0..7 {
         assert_eq!(test.fetch(session, 1), [0]);
         test.end_session(session, SessionEnd::Closed);
@@ -313,12 +314,11 @@ fn workers_that_close_leave_a_record_all_of_its_attempts() {
 
 #[test]
 fn the_backoff_doubles_up_to_its_maximum() {
-    let settings = QueueSettings {
-        backoff: ReleaseBackoff::Exponential {
-            initial: SECOND * 2,
-            max: SECOND * 5,
-        },
-        ..QueueSettings::default()
+    let settings = GroupSettings {
+        backoff_mode: BackoffMode::Exponential,
+        backoff: SECOND * 2,
+        max_backoff: SECOND * 5,
+        ..GroupSettings::default()
     };
     let mut test = TestQueue::new(settings, [0]);
     for seconds in [2, 4, 5] {
@@ -336,7 +336,7 @@ fn the_backoff_doubles_up_to_its_maximum() {
 
 #[test]
 fn without_an_agreed_time_a_delayed_record_waits_and_a_backoff_ends_on_time() {
-    let mut test = TestQueue::new(QueueSettings::default(), [0, 1]);
+    let mut test = TestQueue::new(GroupSettings::default(), [0, 1]);
     test.log[1].deliver_at = Some(Timestamp::from_millis(1_000));
     test.time_of = |_| ClusterTime::Disputed(Timestamp::from_millis(86_400_000));
     assert_eq!(test.fetch(1, 2), [0]);
@@ -356,7 +356,7 @@ fn without_an_agreed_time_a_delayed_record_waits_and_a_backoff_ends_on_time() {
 
 #[test]
 fn a_record_that_was_never_sent_does_not_count_as_delivered() {
-    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    let mut test = TestQueue::new(GroupSettings::default(), [0]);
     for session in 0..10 {
         assert_eq!(test.fetch(session, 1), [0]);
         test.queue
@@ -367,9 +367,9 @@ fn a_record_that_was_never_sent_does_not_count_as_delivered() {
 
 #[test]
 fn a_stuck_key_holds_back_only_its_own_records() {
-    let settings = QueueSettings {
+    let settings = GroupSettings {
         has_key_order: true,
-        ..QueueSettings::default()
+        ..GroupSettings::default()
     };
     let keys = (0..50_000).map(|offset| if offset % 10 == 0 { 0 } else { offset });
     let mut test = TestQueue::new(settings, keys);
@@ -394,9 +394,9 @@ fn a_stuck_key_holds_back_only_its_own_records() {
 
 #[test]
 fn without_key_order_new_records_pass_a_stuck_key_even_at_the_next_leader() {
-    let settings = QueueSettings {
+    let settings = GroupSettings {
         has_key_order: true,
-        ..QueueSettings::default()
+        ..GroupSettings::default()
     };
     let mut test = TestQueue::new(settings, [7; 6]);
     let log = std::mem::take(&mut test.log);
@@ -450,7 +450,7 @@ fn without_key_order_new_records_pass_a_stuck_key_even_at_the_next_leader() {
 
 #[test]
 fn a_record_that_is_deleted_while_a_worker_has_it_keeps_its_lock() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..2);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..2);
     assert_eq!(test.fetch(1, 2), [0, 1]);
     test.acknowledge(1, 1..2, AcknowledgeType::Release(None))
         .unwrap();
@@ -492,7 +492,7 @@ fn a_queue_does_not_skip_records_that_have_replaced_those_which_a_consumer_had_r
 
 #[test]
 fn a_leader_that_may_have_been_replaced_hands_out_nothing() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..10);
     test.has_lease = false;
     assert!(test.fetch(1, 1).is_empty());
 
@@ -511,10 +511,10 @@ fn a_leader_that_may_have_been_replaced_hands_out_nothing() {
 
 #[test]
 fn a_dead_record_holds_back_its_key_until_its_letter_is_committed() {
-    let settings = QueueSettings {
+    let settings = GroupSettings {
         has_key_order: true,
-        has_dead_letters: true,
-        ..QueueSettings::default()
+        dead_letter_topic: TopicName::new("dead").ok(),
+        ..GroupSettings::default()
     };
     let mut test = TestQueue::new(settings, [7, 7, 8]);
     assert_eq!(test.fetch(1, 10), [0, 2]);
@@ -552,23 +552,23 @@ fn a_dead_record_holds_back_its_key_until_its_letter_is_committed() {
 
 #[test]
 fn dead_records_are_dropped_when_the_dead_letter_topic_is_unset() {
-    let settings = QueueSettings {
-        has_dead_letters: true,
-        ..QueueSettings::default()
+    let settings = GroupSettings {
+        dead_letter_topic: TopicName::new("dead").ok(),
+        ..GroupSettings::default()
     };
     let mut test = TestQueue::new(settings, [7]);
     test.fetch(1, 1);
     test.acknowledge(1, 0..1, AcknowledgeType::Reject).unwrap();
     test.store().unwrap();
 
-    test.settings.has_dead_letters = false;
+    test.settings.dead_letter_topic = None;
     test.with(|queue, cx, _| queue.tick(cx));
     assert_eq!(test.store().unwrap().open.removed, [offsets(0..1)]);
 }
 
 #[test]
 fn a_refused_update_ends_no_lock_and_stops_the_reads_until_one_is_stored() {
-    let mut test = TestQueue::new(QueueSettings::default(), 0..10);
+    let mut test = TestQueue::new(GroupSettings::default(), 0..10);
     assert_eq!(test.fetch(1, 3), [0, 1, 2]);
     let first = test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
     test.queue.update(test.now, 90).unwrap();
@@ -587,10 +587,10 @@ fn a_refused_update_ends_no_lock_and_stops_the_reads_until_one_is_stored() {
 #[test]
 fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
     for commits in [false, true] {
-        let settings = QueueSettings {
-            has_dead_letters: true,
+        let settings = GroupSettings {
+            dead_letter_topic: TopicName::new("dead").ok(),
             has_key_order: true,
-            ..QueueSettings::default()
+            ..GroupSettings::default()
         };
         let mut test = TestQueue::new(settings, [7, 8, 7, 9]);
         assert_eq!(test.fetch(1, 10), [0, 1, 3]);
@@ -620,7 +620,7 @@ fn locks_outlast_a_dead_letter_transaction_whose_outcome_is_unknown() {
 
 #[test]
 fn an_update_of_an_earlier_load_does_not_pass_for_an_abandoned_one() {
-    let mut test = TestQueue::new(QueueSettings::default(), [0]);
+    let mut test = TestQueue::new(GroupSettings::default(), [0]);
     test.fetch(1, 1);
     test.acknowledge(1, 0..1, AcknowledgeType::Accept).unwrap();
 

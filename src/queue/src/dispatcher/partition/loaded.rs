@@ -97,7 +97,7 @@ impl LoadedQueue {
             wall: shared.wall,
             settings: &config.settings,
             has_lease: shared.has_lease,
-            readable_end: self.view.readable_end(config.group_settings.isolation),
+            readable_end: self.view.readable_end(config.settings.isolation),
         }
     }
 
@@ -271,7 +271,7 @@ pub(super) fn source(
     Source {
         partition,
         leader_epoch,
-        isolation: config.group_settings.isolation,
+        isolation: config.settings.isolation,
     }
 }
 

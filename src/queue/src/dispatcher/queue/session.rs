@@ -285,7 +285,7 @@ impl Session<'_> {
         }
 
         let mut kinds = item.ranges.iter().map(|(_, kind)| *kind);
-        if !self.queue.config.group_settings.allows_renewal
+        if !self.queue.config.settings.allows_renewal
             && kinds.any(|kind| kind == AcknowledgeType::Renew)
         {
             let message = "locks cannot be renewed, because the queue has share.renew.acknowledge.enable=false";
