@@ -173,7 +173,7 @@ impl Dispatcher {
         access: impl FnOnce(&mut Queue, &mut SharedState) -> T,
     ) -> Option<T> {
         let queue = self.queues.get_mut(id)?;
-        // A suspect's lock may expire in the same step as the confirmation that it was alone.
+        // This comes first, because a suspect's lock may end, or a late confirmation arrive, after the last one has run out.
         queue.end_unconfirmed_isolations(&self.shared);
         let result = access(queue, &mut self.shared);
         queue.update_reservations(&mut self.shared);
@@ -263,28 +263,21 @@ impl Dispatcher {
     /// Does the work whose time has come.
     pub fn run_timers(&mut self) {
         let now = self.shared.now;
-        let due = self.shared.timers.iter().take_while(|(at, _)| *at <= now);
-        for (group, id) in due.map(|(_, key)| key.clone()).collect::<Vec<_>>() {
-            self.with_queue(&group, |queue, shared| queue.refresh(shared, id));
-        }
-
-        let timers = self.shared.reservation_timers.iter();
-        let due = timers.take_while(|(at, _)| *at <= now);
-        for group in due.map(|(_, group)| group.clone()).collect::<Vec<_>>() {
-            self.with_queue(&group, Queue::update_reservations);
+        let due = self.shared.timers.iter().take_while(|(at, ..)| *at <= now);
+        for (_, group, id) in due.cloned().collect::<Vec<_>>() {
+            self.with_queue(&group, |queue, shared| match id {
+                Some(id) => queue.refresh(shared, id),
+                None => queue.update_reservations(shared),
+            });
         }
     }
 
     /// When [`Self::run_timers`] next has something to do, by the monotonic clock.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let timer = self.shared.timers.first().map(|(at, _)| *at);
-        let reservation_timer = self.shared.reservation_timers.first().map(|(at, _)| *at);
+        let timer = self.shared.timers.first().map(|(at, ..)| *at);
         let lease_check =
             (!self.shared.has_lease).then_some(self.shared.now + LEASE_CHECK_INTERVAL);
-        [timer, reservation_timer, lease_check]
-            .into_iter()
-            .flatten()
-            .min()
+        timer.into_iter().chain(lease_check).min()
     }
 
     /// Whether no queue has state on this node. The dispatcher then needs no timers, images or results of jobs.

@@ -29,8 +29,8 @@ pub use logs::{LoadId, LogWatch, LogWatcher};
 pub use reservations::other_leaders;
 pub use share::attempts::{Company, SessionEnd};
 pub use share::partition::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Acquisition, Demand, DiscardCause,
-    LeaderLog, QueueContext, SharePartition, WorkerSession,
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, DiscardCause, LeaderLog,
+    QueueContext, SharePartition, WorkerSession,
 };
 pub use share::reads::{BacklogLimits, QueueRead, QueueRecord};
 pub use starts::{

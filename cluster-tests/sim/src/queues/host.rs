@@ -17,7 +17,7 @@ use crate::environment::clock::{ms, us};
 use crate::environment::network::Traffic;
 use crate::invariants::queues::QueueOracle;
 use crate::queues::continuation::Continuation;
-use crate::queues::plan::{CLOCK_RATE, queue_cluster_time, queue_id, queue_time};
+use crate::queues::plan::{CLOCK_RATE, queue_id, queue_time};
 use crate::queues::state::{PublishedLogs, QueueHost};
 use crate::trace::note;
 use crate::world::World;
@@ -66,7 +66,7 @@ impl World {
         NodeState {
             has_lease: self.has_lease(node),
             now: self.clock_of(node) * CLOCK_RATE,
-            cluster_time: queue_cluster_time(self.cluster_time(node)),
+            cluster_time: self.cluster_time(node).map(queue_time),
             wall: queue_time(self.node(node).clock.wall(self.now)),
             image: self.running_image(node),
         }

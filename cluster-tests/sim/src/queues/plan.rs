@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_queue::BacklogLimits;
 use quorate_record::RecordHeader;
-use quorate_types::{ClusterTime, DELIVER_AT_HEADER, GroupId, Timestamp};
+use quorate_types::{DELIVER_AT_HEADER, GroupId, Timestamp};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -194,19 +194,6 @@ impl QueuePlan {
 pub(crate) fn queue_time(time: Timestamp) -> Timestamp {
     let start = true_time(Duration::ZERO).millis();
     Timestamp::from_millis(start + (time.millis() - start) * i64::from(CLOCK_RATE))
-}
-
-/// The cluster time as a dispatcher sees it.
-pub(super) fn queue_cluster_time(time: ClusterTime) -> ClusterTime {
-    match time {
-        ClusterTime::Unknown => ClusterTime::Unknown,
-        ClusterTime::Disputed(time) => ClusterTime::Disputed(queue_time(time)),
-        ClusterTime::Estimated(time) => ClusterTime::Estimated(queue_time(time)),
-        ClusterTime::Agreed { earliest, latest } => ClusterTime::Agreed {
-            earliest: queue_time(earliest),
-            latest: queue_time(latest),
-        },
-    }
 }
 
 /// Sometimes returns the header that delays a record (Q9).

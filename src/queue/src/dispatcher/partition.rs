@@ -25,7 +25,6 @@ use crate::dispatcher::partition::loaded::{
 use crate::dispatcher::shared::{QueueConfig, SharedState};
 use crate::jobs::{Answer, AnswerId, Job, ReadJob, ReadKind, StartJob};
 use crate::logs::{LoadId, LogWatch};
-use crate::reservations::MAX_RESERVATIONS;
 use crate::share::attempts::{Company, SessionEnd};
 use crate::share::partition::{
     AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, LeaderLog, SharePartition,
@@ -62,7 +61,7 @@ pub(crate) struct QueuePartition {
     /// Why the last dead-letter transaction failed, and when to try again.
     dead_letter_failure: Option<(DeadLetterError, Duration)>,
     /// The partition's entry in [`SharedState::timers`].
-    timer: Option<Duration>,
+    pub(crate) timer: Option<Duration>,
 }
 
 /// Whether the report of an unclean election may still move the queue back, which would end its locks (Q3).
@@ -338,7 +337,7 @@ impl QueuePartition {
         loaded.read_new_records(shared, config, wanted, reading);
 
         let cx = loaded.context(shared, config);
-        let records = loaded.share.acquire(&cx, demand).records;
+        let records = loaded.share.acquire(&cx, demand);
         let source = loaded.source(config);
         (!records.is_empty()).then_some(Grant { source, records })
     }
@@ -353,17 +352,22 @@ impl QueuePartition {
     ) -> Option<Grant> {
         let loaded = self.loaded.as_mut()?;
         let cx = loaded.context(shared, config);
-        let records = loaded.share.acquire_suspect(&cx, session, company)?.records;
+        let records = vec![loaded.share.acquire_suspect(&cx, session, company)?];
         let source = loaded.source(config);
         Some(Grant { source, records })
     }
 
-    /// The number of suspects that can be delivered now, up to [`MAX_RESERVATIONS`].
-    pub(crate) fn deliverable_suspects(&self, shared: &SharedState, config: &QueueConfig) -> usize {
-        self.loaded.as_ref().map_or(0, |loaded| {
-            let cx = loaded.context(shared, config);
-            let suspects = loaded.share.deliverable_suspects(&cx);
-            suspects.take(MAX_RESERVATIONS).count()
+    /// The suspects that can be delivered now, in ascending order.
+    pub(crate) fn deliverable_suspects(
+        &self,
+        shared: &SharedState,
+        config: &QueueConfig,
+    ) -> impl Iterator<Item = Offset> {
+        let loaded = self.loaded.iter();
+        loaded.flat_map(move |loaded| {
+            loaded
+                .share
+                .deliverable_suspects(&loaded.context(shared, config))
         })
     }
 
@@ -372,32 +376,14 @@ impl QueuePartition {
         self.loaded.as_ref().map(|loaded| &loaded.share)
     }
 
-    /// The suspect that would be delivered now.
-    pub(crate) fn next_suspect(
-        &self,
-        shared: &SharedState,
-        config: &QueueConfig,
-    ) -> Option<Offset> {
-        let loaded = self.loaded.as_ref()?;
-        let cx = loaded.context(shared, config);
-        loaded.share.deliverable_suspects(&cx).next()
-    }
-
-    pub(crate) fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
-        let loaded = self.loaded.as_mut();
-        loaded.map_or_else(Vec::new, |loaded| loaded.share.take_expired_locks())
-    }
-
-    pub(crate) fn end_isolation(&mut self, offset: Offset) {
-        if let Some(loaded) = &mut self.loaded {
-            loaded.share.end_isolation(offset);
-        }
+    pub(crate) fn share_mut(&mut self) -> Option<&mut SharePartition> {
+        self.loaded.as_mut().map(|loaded| &mut loaded.share)
     }
 
     pub(crate) fn return_unsent(&mut self, session: WorkerSession, offsets: &[Offset]) {
-        if let Some(loaded) = &mut self.loaded {
+        if let Some(share) = self.share_mut() {
             for &offset in offsets {
-                loaded.share.return_unsent(session, offset);
+                share.return_unsent(session, offset);
             }
         }
     }
@@ -642,7 +628,7 @@ impl QueuePartition {
             ];
             deadline = deadlines.into_iter().flatten().min();
         }
-        self.set_timer(shared, config, deadline);
+        shared.set_timer(&config.id, Some(self.id), &mut self.timer, deadline);
     }
 
     /// Starts or continues a dead-letter transaction. Returns the time of the next attempt if it has to wait.
@@ -692,24 +678,6 @@ impl QueuePartition {
             tenant: self.memory.tenant().clone(),
         }));
         None
-    }
-
-    pub(crate) fn set_timer(
-        &mut self,
-        shared: &mut SharedState,
-        config: &QueueConfig,
-        deadline: Option<Duration>,
-    ) {
-        if self.timer == deadline {
-            return;
-        }
-        let key = (config.id.clone(), self.id);
-        if let Some(old) = std::mem::replace(&mut self.timer, deadline) {
-            shared.timers.remove(&(old, key.clone()));
-        }
-        shared
-            .timers
-            .extend(deadline.map(|deadline| (deadline, key)));
     }
 
     /// Whether the state can be dropped without losing a lock or an outcome.

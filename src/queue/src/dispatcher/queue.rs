@@ -25,6 +25,7 @@ use crate::status::QueueStatus;
 /// The most records that a session gets in its first fetch if there are other workers. The limit doubles with each fetch
 /// that returns records. Otherwise the first few of many starting workers would take all locks.
 const FIRST_FETCH_RECORDS: usize = 16;
+
 struct SessionState {
     member: MemberId,
     partitions: BTreeSet<TopicPartition>,
@@ -59,7 +60,7 @@ pub(crate) struct Queue {
     /// The partitions in which suspects wait for a worker (Q14).
     with_suspects: BTreeSet<TopicPartition>,
     reservations: Reservations,
-    /// The queue's entry in [`SharedState::reservation_timers`].
+    /// The queue's entry in [`SharedState::timers`].
     reservation_timer: Option<Duration>,
 }
 
@@ -85,7 +86,6 @@ impl Queue {
             waiting: VecDeque::new(),
             members: MemberSessions::default(),
             with_suspects: BTreeSet::new(),
-
             reservations: Reservations::new(me),
             reservation_timer: None,
         }
@@ -144,7 +144,10 @@ impl Queue {
             return;
         };
         partition.schedule(shared, &self.config);
-        for (session, offset) in partition.take_expired_locks() {
+        let expired = partition
+            .share_mut()
+            .map(SharePartition::take_expired_locks);
+        for (session, offset) in expired.unwrap_or_default() {
             if let Some(state) = self.sessions.get_mut(&session)
                 && state.overdue.len() < 2
             {
@@ -171,7 +174,7 @@ impl Queue {
         }
 
         if partition.is_unused() {
-            partition.set_timer(shared, &self.config, None);
+            shared.set_timer(&self.config.id, Some(id), &mut partition.timer, None);
             partition.unload(shared);
             self.partitions.remove(&id);
             if let Some(groups) = shared.queues_of.get_mut(&id) {

@@ -91,12 +91,12 @@ pub(crate) struct SharedState {
     pub(crate) queues_of: BTreeMap<TopicPartition, BTreeSet<GroupId>>,
     pub(crate) session_memory: SharedLimit,
     pub(crate) unfinished_records: SharedLimit,
-    pub(crate) timers: BTreeSet<(Duration, QueueKey)>,
+    /// The timers of partitions, and without a partition those of reservations.
+    pub(crate) timers: BTreeSet<(Duration, GroupId, Option<TopicPartition>)>,
     /// The partitions that have an update to propose, in the order in which they got it.
     pub(crate) updates: VecDeque<QueueKey>,
     pub(crate) jobs: Vec<Job>,
     pub(crate) notices: Vec<Notice>,
-    pub(crate) reservation_timers: BTreeSet<(Duration, GroupId)>,
     dropped: BTreeMap<QueueKey, DroppedRecords>,
     read_failures: BTreeMap<(QueueKey, ReadKind), ReadFailure>,
     last_number: u64,
@@ -127,8 +127,6 @@ impl SharedState {
             updates: VecDeque::new(),
             jobs: Vec::new(),
             notices: Vec::new(),
-            reservation_timers: BTreeSet::new(),
-
             dropped: BTreeMap::new(),
             read_failures: BTreeMap::new(),
             last_number: 0,
@@ -140,6 +138,24 @@ impl SharedState {
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
+    }
+
+    /// Moves `timer` and its entry in [`Self::timers`] to `deadline`.
+    pub(crate) fn set_timer(
+        &mut self,
+        group: &GroupId,
+        id: Option<TopicPartition>,
+        timer: &mut Option<Duration>,
+        deadline: Option<Duration>,
+    ) {
+        if *timer == deadline {
+            return;
+        }
+        if let Some(old) = std::mem::replace(timer, deadline) {
+            self.timers.remove(&(old, group.clone(), id));
+        }
+        self.timers
+            .extend(deadline.map(|at| (at, group.clone(), id)));
     }
 
     pub(crate) fn answer(&mut self, id: AnswerId, answer: Answer) {

@@ -81,13 +81,6 @@ pub struct Demand {
     pub waiting: usize,
 }
 
-/// The records that a worker has been given.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Acquisition {
-    /// Their offsets in ascending order, each with the number of this delivery, counted from 1.
-    pub records: Vec<(Offset, u16)>,
-}
-
 /// The outcome that a worker reports for a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AcknowledgeType {
@@ -299,10 +292,11 @@ impl SharePartition {
     }
 
     /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5). They are never suspects.
-    pub fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Acquisition {
+    /// Returns their offsets, each with the number of this delivery, counted from 1.
+    pub fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Vec<(Offset, u16)> {
         self.tick(cx);
         if !self.may_deliver(cx) {
-            return Acquisition::default();
+            return Vec::new();
         }
 
         let settings = cx.settings;
@@ -326,9 +320,7 @@ impl SharePartition {
         let records = offsets
             .into_iter()
             .map(|offset| self.lock(cx, demand.session, offset));
-        Acquisition {
-            records: records.collect(),
-        }
+        records.collect()
     }
 
     /// Locks the first suspect for a worker that has been reserved (Q14).
@@ -337,16 +329,14 @@ impl SharePartition {
         cx: &QueueContext<'_>,
         session: WorkerSession,
         company: Company,
-    ) -> Option<Acquisition> {
+    ) -> Option<(Offset, u16)> {
         self.tick(cx);
         let offset = self.deliverable_suspects(cx).next()?;
         let record = self.lock(cx, session, offset);
         if company == Company::Alone {
             self.locks.mark_alone(offset);
         }
-        Some(Acquisition {
-            records: vec![record],
-        })
+        Some(record)
     }
 
     /// The suspects that can be delivered now, in ascending order.

@@ -102,16 +102,12 @@ impl TestQueue {
             waiting: 1,
         };
         let company = self.company;
-        let acquisition = self.with(|queue, cx, read| {
+        let records = self.with(|queue, cx, read| {
             queue.read_new_records(cx, read, max_records, BacklogLimits::default());
             let suspect = queue.acquire_suspect(cx, demand.session, company);
-            suspect.unwrap_or_else(|| queue.acquire(cx, demand))
+            suspect.map_or_else(|| queue.acquire(cx, demand), |record| vec![record])
         });
-        acquisition
-            .records
-            .iter()
-            .map(|(offset, _)| offset.get())
-            .collect()
+        records.iter().map(|(offset, _)| offset.get()).collect()
     }
 
     fn acknowledge(

@@ -120,7 +120,6 @@ impl Session<'_> {
     /// Ends the session, and with it the deliveries that it has not acknowledged (Q6).
     pub fn close(mut self) {
         self.cancel_fetch();
-        self.queue.end_unconfirmed_isolations(self.shared);
         let state = self
             .queue
             .sessions

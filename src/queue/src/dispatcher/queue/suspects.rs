@@ -47,13 +47,7 @@ impl Queue {
             shared.jobs.push(Job::Reserve(group.clone(), workers));
         }
         let deadline = self.reservations.next_deadline();
-        if deadline != self.reservation_timer {
-            if let Some(old) = std::mem::replace(&mut self.reservation_timer, deadline) {
-                shared.reservation_timers.remove(&(old, group.clone()));
-            }
-            let timer = deadline.map(|deadline| (deadline, group.clone()));
-            shared.reservation_timers.extend(timer);
-        }
+        shared.set_timer(group, None, &mut self.reservation_timer, deadline);
     }
 
     /// Gives suspects to the reserved workers that are idle, and reserves or releases workers to match the suspects.
@@ -88,11 +82,16 @@ impl Queue {
 
     /// Reserves waiting workers for the suspects that remain when the `promising` workers have taken one each.
     fn reserve_workers(&mut self, shared: &SharedState, promising: usize) {
-        let counts = self.with_suspects.iter().take(MAX_RESERVATIONS);
-        let counts =
-            counts.map(|id| self.partitions[id].deliverable_suspects(shared, &self.config));
+        let suspects = self
+            .with_suspects
+            .iter()
+            .take(MAX_RESERVATIONS)
+            .flat_map(|id| {
+                let suspects = self.partitions[id].deliverable_suspects(shared, &self.config);
+                suspects.take(MAX_RESERVATIONS)
+            });
         let room = MAX_RESERVATIONS - self.reservations.own().count();
-        let mut missing = counts.sum::<usize>().saturating_sub(promising).min(room);
+        let mut missing = suspects.count().saturating_sub(promising).min(room);
 
         for session in &self.waiting {
             if missing == 0 {
@@ -144,7 +143,10 @@ impl Queue {
     ) -> Option<(TopicPartition, Offset)> {
         let partitions = &self.sessions[&session].partitions;
         let mut ids = self.with_suspects.intersection(partitions);
-        ids.find_map(|id| Some((*id, self.partitions[id].next_suspect(shared, &self.config)?)))
+        ids.find_map(|id| {
+            let mut suspects = self.partitions[id].deliverable_suspects(shared, &self.config);
+            Some((*id, suspects.next()?))
+        })
     }
 
     /// The suspect that a worker has now.
@@ -175,8 +177,9 @@ impl Queue {
             self.reservations.on_used(&member, shared.now);
             if !self.reservations.is_confirmed(&member, shared.now)
                 && let Some(partition) = self.partitions.get_mut(&id)
+                && let Some(share) = partition.share_mut()
             {
-                partition.end_isolation(offset);
+                share.end_isolation(offset);
             }
         }
     }
@@ -200,8 +203,6 @@ impl Queue {
         shared: &mut SharedState,
         busy: Option<&BTreeSet<MemberId>>,
     ) {
-        // A late confirmation does not cover the time since the last one has run out.
-        self.end_unconfirmed_isolations(shared);
         for member in self.reservations.on_round_ended(busy, shared.now) {
             // The fetch returns without records, so that the worker must ask again.
             for session in self.members.sessions_of(&member) {
