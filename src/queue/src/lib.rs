@@ -27,12 +27,9 @@ pub use dispatcher::{Dispatcher, NodeState};
 pub use jobs::{Answer, AnswerId, Job, JobResult, Notice, ReadJob, ReadKind, StartJob};
 pub use logs::{LoadId, LogWatch, LogWatcher};
 pub use reservations::other_leaders;
-pub use share::attempts::{Company, SessionEnd};
-pub use share::partition::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, DiscardCause, LeaderLog,
-    QueueContext, SharePartition, WorkerSession,
-};
-pub use share::reads::{BacklogLimits, QueueRead, QueueRecord};
+pub use share::attempts::SessionEnd;
+pub use share::partition::{AcknowledgeType, DiscardCause, WorkerSession};
+pub use share::reads::BacklogLimits;
 pub use starts::{
     LookupFailure, StartError, StartPlan, StartStep, known_position, partitions_to_start,
 };

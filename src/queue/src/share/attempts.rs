@@ -25,7 +25,7 @@ pub enum SessionEnd {
 
 /// Whether a worker is known to have no other record of the queue, on any node (Q14).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Company {
+pub(crate) enum Company {
     /// It has no other record.
     Alone,
     /// It may have others.

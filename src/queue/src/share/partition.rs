@@ -33,19 +33,19 @@ const TIME_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The inputs on which a [`SharePartition`] bases its decisions.
 #[derive(Debug, Clone, Copy)]
-pub struct QueueContext<'a> {
+pub(crate) struct QueueContext<'a> {
     /// The monotonic clock, which locks use.
-    pub now: Duration,
+    pub(crate) now: Duration,
     /// The cluster time (R15), which delays use, because they outlast the leader.
-    pub cluster_time: ClusterTime,
+    pub(crate) cluster_time: ClusterTime,
     /// The node's wall clock, which never makes a record due.
-    pub wall: Timestamp,
+    pub(crate) wall: Timestamp,
     /// The group's current settings.
-    pub settings: &'a GroupSettings,
+    pub(crate) settings: &'a GroupSettings,
     /// Whether the node holds its lease (M29).
-    pub has_lease: bool,
+    pub(crate) has_lease: bool,
     /// The end of the records that can be read. On a new leader, it may be below records that are open (R10).
-    pub readable_end: Offset,
+    pub(crate) readable_end: Offset,
 }
 
 impl QueueContext<'_> {
@@ -56,29 +56,29 @@ impl QueueContext<'_> {
 }
 
 /// What a leader knows about its log when it loads a queue.
-pub struct LeaderLog<'a> {
+pub(crate) struct LeaderLog<'a> {
     /// The partition.
-    pub partition: TopicPartition,
+    pub(crate) partition: TopicPartition,
     /// The leader's epoch.
-    pub leader_epoch: LeaderEpoch,
+    pub(crate) leader_epoch: LeaderEpoch,
     /// From the log start to the latest readable offset. Unless the image has a queue state, the caller must wait until
     /// that offset is known (R10).
-    pub bounds: Range<Offset>,
+    pub(crate) bounds: Range<Offset>,
     /// The offset from which the log may differ from that of the leader of an epoch.
-    pub end_of_epoch: &'a dyn Fn(LeaderEpoch) -> Offset,
+    pub(crate) end_of_epoch: &'a dyn Fn(LeaderEpoch) -> Offset,
 }
 
 /// A worker's request for records.
 #[derive(Debug, Clone, Copy)]
-pub struct Demand {
+pub(crate) struct Demand {
     /// The worker's session.
-    pub session: WorkerSession,
+    pub(crate) session: WorkerSession,
     /// The most records that it wants.
-    pub max_records: usize,
+    pub(crate) max_records: usize,
     /// The sessions that fetch from this partition, including this one. They share the locks.
-    pub workers: usize,
+    pub(crate) workers: usize,
     /// Those of them that are waiting for records now. They share the records that are ready.
-    pub waiting: usize,
+    pub(crate) waiting: usize,
 }
 
 /// The outcome that a worker reports for a record.
@@ -96,7 +96,7 @@ pub enum AcknowledgeType {
 
 /// Why a list of acknowledgments was refused as a whole. Kafka's code for both is `INVALID_RECORD_STATE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum AcknowledgeError {
+pub(crate) enum AcknowledgeError {
     /// The session has no lock on this record.
     #[error(
         "this worker has no lock on the record at offset {0}: the lock has expired, or the record was already \
@@ -110,7 +110,7 @@ pub enum AcknowledgeError {
 
 /// Tells when acknowledgments may be answered. See [`SharePartition::is_stored`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AcknowledgeTicket(u64);
+pub(crate) struct AcknowledgeTicket(u64);
 
 /// Why a record will not be delivered again although no worker has accepted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,7 +136,7 @@ struct PendingUpdate {
 ///
 /// Handing out records stores nothing. An outcome changes this state at once, and is stored by the next update.
 #[derive(Debug)]
-pub struct SharePartition {
+pub(crate) struct SharePartition {
     group: GroupId,
     partition: TopicPartition,
     leader_epoch: LeaderEpoch,
@@ -171,7 +171,7 @@ pub struct SharePartition {
 
 impl SharePartition {
     /// Loads the group's committed offset (Q3). Without one, or if its start is deferred (Q15), the queue starts at `reset`.
-    pub fn load(
+    pub(crate) fn load(
         group: GroupId,
         committed: Option<&CommittedOffset>,
         reset: CommittedPosition,
@@ -229,25 +229,25 @@ impl SharePartition {
 
     /// Whether the image has a queue state. Otherwise the next leader might start above records that this one has
     /// delivered (Q3).
-    pub fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         matches!(self.base, QueueBase::Version(_)) || is_injected(Bug::UnstoredQueueStart)
     }
 
     /// The offset at which to read new records for [`Self::read_new_records`], unless the backlog is full.
-    pub fn next_offset(&self, limits: BacklogLimits) -> Option<Offset> {
+    pub(crate) fn next_offset(&self, limits: BacklogLimits) -> Option<Offset> {
         // Without new records, the state shrinks until the metadata has room for it (Q11).
         let has_room = !self.is_refused && !self.backlog.is_full(limits);
         (self.has_started() && has_room).then(|| self.backlog.next())
     }
 
     /// The offset at which to read for [`Self::on_read`] while held-back records are still being found (Q8).
-    pub fn rescan_offset(&self) -> Option<Offset> {
+    pub(crate) fn rescan_offset(&self) -> Option<Offset> {
         self.backlog.rescan_offset()
     }
 
     /// Takes new records from `read` until `wanted` records are ready, which should be as many as the waiting workers
     /// want (Q4). Does nothing unless the read covers [`Self::next_offset`].
-    pub fn read_new_records(
+    pub(crate) fn read_new_records(
         &mut self,
         cx: &QueueContext<'_>,
         read: &QueueRead<'_>,
@@ -264,7 +264,7 @@ impl SharePartition {
     /// Learns from any read: continues the rescan, and finishes the open records that are no longer in the log, unless
     /// they are locked. For an acquired record that turns out to be gone, call [`Self::return_unsent`] first. Pass the
     /// offsets below the log start as a read without records.
-    pub fn on_read(&mut self, read: &QueueRead<'_>) {
+    pub(crate) fn on_read(&mut self, read: &QueueRead<'_>) {
         self.backlog.rescan(read);
         self.backlog.take_back(read.range.clone());
 
@@ -281,19 +281,19 @@ impl SharePartition {
 
     /// Stops delivering the ready records in a range until [a read](Self::on_read) has covered them (Q4). For acquired
     /// ones, call [`Self::return_unsent`] first.
-    pub fn set_aside(&mut self, range: Range<Offset>) {
+    pub(crate) fn set_aside(&mut self, range: Range<Offset>) {
         self.backlog.set_aside(range);
     }
 
     /// The first record at or above `from` that is set aside, or else the first of all.
-    pub fn next_set_aside(&self, from: Offset) -> Option<Offset> {
+    pub(crate) fn next_set_aside(&self, from: Offset) -> Option<Offset> {
         let offsets = self.backlog.unreadable();
         offsets.range(from..).next().or(offsets.first()).copied()
     }
 
     /// Locks records for a worker, lowest offsets first, and at most its fair share of them (Q5). They are never suspects.
     /// Returns their offsets, each with the number of this delivery, counted from 1.
-    pub fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Vec<(Offset, u16)> {
+    pub(crate) fn acquire(&mut self, cx: &QueueContext<'_>, demand: Demand) -> Vec<(Offset, u16)> {
         self.tick(cx);
         if !self.may_deliver(cx) {
             return Vec::new();
@@ -324,7 +324,7 @@ impl SharePartition {
     }
 
     /// Locks the first suspect for a worker that has been reserved (Q14).
-    pub fn acquire_suspect(
+    pub(crate) fn acquire_suspect(
         &mut self,
         cx: &QueueContext<'_>,
         session: WorkerSession,
@@ -340,7 +340,7 @@ impl SharePartition {
     }
 
     /// The suspects that can be delivered now, in ascending order.
-    pub fn deliverable_suspects(
+    pub(crate) fn deliverable_suspects(
         &self,
         cx: &QueueContext<'_>,
     ) -> impl Iterator<Item = Offset> + use<'_> {
@@ -354,12 +354,12 @@ impl SharePartition {
     }
 
     /// Whether any suspect waits for a worker.
-    pub fn has_ready_suspects(&self) -> bool {
+    pub(crate) fn has_ready_suspects(&self) -> bool {
         !self.backlog.ready_suspects().is_empty()
     }
 
     /// Notes that the worker that has this suspect may now have other records too.
-    pub fn end_isolation(&mut self, offset: Offset) {
+    pub(crate) fn end_isolation(&mut self, offset: Offset) {
         self.locks.mark_shared(offset);
     }
 
@@ -369,7 +369,7 @@ impl SharePartition {
     }
 
     /// The locks that are left for records that are not suspects. Those would otherwise take every lock that ends.
-    pub fn free_locks(&self, settings: &GroupSettings) -> usize {
+    pub(crate) fn free_locks(&self, settings: &GroupSettings) -> usize {
         let taken = self.locks.len() + self.backlog.ready_suspects().len();
         (settings.max_locks as usize).saturating_sub(taken)
     }
@@ -389,17 +389,17 @@ impl SharePartition {
     }
 
     /// The session that has the lock of a record.
-    pub fn holder(&self, offset: Offset) -> Option<WorkerSession> {
+    pub(crate) fn holder(&self, offset: Offset) -> Option<WorkerSession> {
         self.locks.holder(offset)
     }
 
     /// Whether a session has any lock.
-    pub fn has_locks(&self, session: WorkerSession) -> bool {
+    pub(crate) fn has_locks(&self, session: WorkerSession) -> bool {
         self.locks.count_of(session) > 0
     }
 
     /// Takes back a record that was acquired but never sent to the worker. That does not count as a delivery.
-    pub fn return_unsent(&mut self, session: WorkerSession, offset: Offset) {
+    pub(crate) fn return_unsent(&mut self, session: WorkerSession, offset: Offset) {
         if self.locks.holder(offset) == Some(session) {
             self.locks.remove(offset);
             self.backlog.schedule(offset);
@@ -411,7 +411,7 @@ impl SharePartition {
     ///
     /// # Errors
     /// [`AcknowledgeError`], in which case none of them counts.
-    pub fn acknowledge(
+    pub(crate) fn acknowledge(
         &mut self,
         cx: &QueueContext<'_>,
         session: WorkerSession,
@@ -462,12 +462,17 @@ impl SharePartition {
     }
 
     /// Whether the image shows the outcomes for which this partition has returned `ticket`.
-    pub fn is_stored(&self, ticket: AcknowledgeTicket) -> bool {
+    pub(crate) fn is_stored(&self, ticket: AcknowledgeTicket) -> bool {
         ticket.0 <= self.stored_updates
     }
 
     /// Ends a session's locks (Q6).
-    pub fn end_session(&mut self, cx: &QueueContext<'_>, session: WorkerSession, end: SessionEnd) {
+    pub(crate) fn end_session(
+        &mut self,
+        cx: &QueueContext<'_>,
+        session: WorkerSession,
+        end: SessionEnd,
+    ) {
         let end = match end {
             SessionEnd::Closed => DeliveryEnd::Closed,
             SessionEnd::Lost => DeliveryEnd::Abandoned,
@@ -479,7 +484,7 @@ impl SharePartition {
 
     /// Ends the locks that have expired, and makes the delayed records ready that are due. Drops the dead records if the
     /// queue no longer has a dead-letter topic.
-    pub fn tick(&mut self, cx: &QueueContext<'_>) {
+    pub(crate) fn tick(&mut self, cx: &QueueContext<'_>) {
         while let Some((expires_at, offset)) = self.locks.next_expiry()
             && expires_at <= cx.now
         {
@@ -511,7 +516,7 @@ impl SharePartition {
     }
 
     /// When [`Self::tick`] next has something to do, by the monotonic clock. `None` for an idle partition.
-    pub fn next_deadline(&self, cx: &QueueContext<'_>) -> Option<Duration> {
+    pub(crate) fn next_deadline(&self, cx: &QueueContext<'_>) -> Option<Duration> {
         let expiry = self.locks.next_expiry().map(|(expires_at, _)| expires_at);
         let due = self.backlog.next_due().map(|due| {
             let Some(time) = cx.cluster_time.agreed() else {
@@ -592,13 +597,13 @@ impl SharePartition {
     }
 
     /// The records that were given up or found deleted since the last call. The caller must take them regularly.
-    pub fn take_discarded(&mut self) -> Vec<(Offset, DiscardCause)> {
+    pub(crate) fn take_discarded(&mut self) -> Vec<(Offset, DiscardCause)> {
         std::mem::take(&mut self.discarded)
     }
 
     /// The locks that have expired since the last call. Their workers may still be busy with these records (Q14). The
     /// caller must take them regularly.
-    pub fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
+    pub(crate) fn take_expired_locks(&mut self) -> Vec<(WorkerSession, Offset)> {
         std::mem::take(&mut self.expired_locks)
     }
 
@@ -615,34 +620,34 @@ impl SharePartition {
     }
 
     /// The records that wait to be written to the dead-letter topic, in ascending order (Q10).
-    pub fn dead_records(&self) -> impl Iterator<Item = (Offset, OpenRecord)> {
+    pub(crate) fn dead_records(&self) -> impl Iterator<Item = (Offset, OpenRecord)> {
         let dead = self.backlog.dead().iter();
         dead.map(|offset| (*offset, self.backlog.open()[offset]))
     }
 
     /// The number of records that can be delivered now, without the suspects.
-    pub fn ready_count(&self) -> usize {
+    pub(crate) fn ready_count(&self) -> usize {
         self.backlog.ready().len()
     }
 
     /// The number of records that workers have.
-    pub fn lock_count(&self) -> usize {
+    pub(crate) fn lock_count(&self) -> usize {
         self.locks.len()
     }
 
     /// The number of open records, and the number of held-back records in memory.
-    pub fn backlog_size(&self) -> (usize, usize) {
+    pub(crate) fn backlog_size(&self) -> (usize, usize) {
         (self.backlog.open().len(), self.backlog.held_count())
     }
 
     /// The number of records that have been finished since the queue was loaded.
-    pub fn finished_count(&self) -> u64 {
+    pub(crate) fn finished_count(&self) -> u64 {
         self.finished
     }
 
     /// Describes the queue for people. `log` reaches from the log start to the end of the last record, and `worker_name`
     /// returns the member ID of a session.
-    pub fn status(
+    pub(crate) fn status(
         &self,
         cx: &QueueContext<'_>,
         log: Range<Offset>,

@@ -10,22 +10,22 @@ const MAX_HELD_RECORDS: usize = 1_000_000;
 
 /// A record that can be delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QueueRecord {
+pub(crate) struct QueueRecord {
     /// Its offset.
-    pub offset: Offset,
+    pub(crate) offset: Offset,
     /// The hash of its key, if it has one.
-    pub key: Option<KeyHash>,
+    pub(crate) key: Option<KeyHash>,
     /// The cluster time before which it must not be delivered (Q9).
-    pub deliver_at: Option<Timestamp>,
+    pub(crate) deliver_at: Option<Timestamp>,
 }
 
 /// The result of reading a part of the log below the high watermark.
 #[derive(Debug, Clone)]
-pub struct QueueRead<'a> {
+pub(crate) struct QueueRead<'a> {
     /// The offsets that the read covers. One without a record is a gap, a marker, aborted, or below the log start.
-    pub range: Range<Offset>,
+    pub(crate) range: Range<Offset>,
     /// All records in that range, in ascending order.
-    pub records: &'a [QueueRecord],
+    pub(crate) records: &'a [QueueRecord],
 }
 
 impl QueueRead<'_> {

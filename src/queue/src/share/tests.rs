@@ -14,11 +14,12 @@ use quorate_types::{
     TopicName, TopicPartition,
 };
 
-use crate::{
-    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, BacklogLimits, Company, Demand,
-    DiscardCause, LeaderLog, QueueContext, QueueRead, QueueRecord, SessionEnd, SharePartition,
-    WorkerSession,
+use crate::share::attempts::{Company, SessionEnd};
+use crate::share::partition::{
+    AcknowledgeError, AcknowledgeTicket, AcknowledgeType, Demand, DiscardCause, LeaderLog,
+    QueueContext, SharePartition, WorkerSession,
 };
+use crate::share::reads::{BacklogLimits, QueueRead, QueueRecord};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -14,7 +14,7 @@ impl SharePartition {
     /// The update to propose, if there is one. It stays the same until the image shows it or it is abandoned, and must be
     /// proposed again if its outcome is unknown. A new update gets `number`, which must exceed all that were used in this
     /// leader epoch.
-    pub fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
+    pub(crate) fn update(&mut self, now: Duration, number: u64) -> Option<&QueueUpdate> {
         if self.pending.is_none() && self.has_changes() {
             self.make_update(now, number, &[]);
         }
@@ -24,7 +24,7 @@ impl SharePartition {
 
     /// The update with which a transaction must commit that has written the letters of these dead records (Q10). They stay
     /// dead until the image shows it. Returns `None` while another update is pending, or if a record is no longer dead.
-    pub fn update_with_dead_letters(
+    pub(crate) fn update_with_dead_letters(
         &mut self,
         now: Duration,
         number: u64,
@@ -70,35 +70,35 @@ impl SharePartition {
     }
 
     /// Whether there are changes that no update has yet.
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         // Skipped offsets need no update for safety, but the group would seem to lag forever without one.
         let has_skipped = self.backlog.open().is_empty() && self.backlog.next() != self.stored_next;
         self.has_outcomes || has_skipped || !matches!(self.base, QueueBase::Version(_))
     }
 
     /// Whether there are changes that the image does not show, and that the quorum has not refused.
-    pub fn is_storing(&self) -> bool {
+    pub(crate) fn is_storing(&self) -> bool {
         !self.is_refused && (self.pending.is_some() || self.has_changes())
     }
 
     /// The ID of the update that the image does not show yet, if there is one.
-    pub fn pending_update(&self) -> Option<QueueUpdateId> {
+    pub(crate) fn pending_update(&self) -> Option<QueueUpdateId> {
         self.pending.as_ref().map(|pending| pending.update.id)
     }
 
     /// Stops waiting for the pending update, and leaves its changes to the next one.
-    pub fn abandon_update(&mut self) {
+    pub(crate) fn abandon_update(&mut self) {
         self.has_outcomes |= self.pending.take().is_some();
     }
 
     /// Abandons the pending update, and reads no new records until another one is stored.
-    pub fn on_update_refused(&mut self) {
+    pub(crate) fn on_update_refused(&mut self) {
         self.abandon_update();
         self.is_refused = true;
     }
 
     /// Continues in a later epoch of the same leader, in which the quorum refuses the pending update.
-    pub fn set_leader_epoch(&mut self, epoch: LeaderEpoch) {
+    pub(crate) fn set_leader_epoch(&mut self, epoch: LeaderEpoch) {
         self.leader_epoch = epoch;
         self.abandon_update();
     }
@@ -106,7 +106,7 @@ impl SharePartition {
     /// Takes the group's committed offset in a newer image. Returns `false` if something else has changed it, such as a
     /// reset. The queue must then be loaded again, and the outcome of the unanswered acknowledgments is unknown.
     #[must_use]
-    pub fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
+    pub(crate) fn on_image(&mut self, committed: Option<&CommittedOffset>) -> bool {
         let base = QueueBase::of(committed);
         if base == self.base {
             return true;
