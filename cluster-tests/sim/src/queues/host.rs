@@ -63,9 +63,11 @@ impl World {
     }
 
     fn node_state(&mut self, node: NodeId) -> NodeState {
+        // A node's clock counts whole microseconds, but must agree exactly with the checkers on when a lock expires.
+        let nanos = Duration::from_nanos((self.now.subsec_nanos() % 1_000).into());
         NodeState {
             has_lease: self.has_lease(node),
-            now: self.clock_of(node) * CLOCK_RATE,
+            now: (self.clock_of(node) + nanos) * CLOCK_RATE,
             cluster_time: self.cluster_time(node).map(queue_time),
             wall: queue_time(self.node(node).clock.wall(self.now)),
             image: self.running_image(node),
