@@ -236,6 +236,9 @@ impl World {
             return false;
         };
 
+        // Catching up can lock this record for the session's waiting fetch, which the oracle must learn first.
+        self.with_dispatcher(node, |_, _| ());
+
         let item = Acknowledgments {
             partition,
             ranges: vec![(offset..offset.next(), kind)],
