@@ -169,7 +169,7 @@ async fn kill_many_leaders(flags: &[&str]) {
     /// Far longer than the failover of this many partitions. A refused connection reveals the kill, so the session does
     /// not affect the measurement.
     const SESSION: Duration = Duration::from_secs(12);
-    let partitions = by_tier(600, 3_000, 9_000);
+    let partitions = by_tier(600, 3_000, 10_000);
     let written = by_tier(60, 300, 300);
     let session = format!("{}s", SESSION.as_secs());
     let mut cluster = start(&[flags, &["--broker-session-timeout", &session]].concat()).await;
