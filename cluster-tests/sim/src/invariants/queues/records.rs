@@ -140,6 +140,14 @@ impl PartitionRecords {
                 record.is_done = true;
             }
         }
+
+        // The next leader may still have a finished record that this one has already compacted away.
+        let passed = self.records.range_mut(..(state.next, LeaderEpoch::ZERO));
+        for (&(offset, _), record) in passed {
+            if record.is_pending() && record.is_finished && !self.log.contains_key(&offset) {
+                record.is_done = is_done(state, offset, record.key);
+            }
+        }
         Ok(())
     }
 
