@@ -130,9 +130,17 @@ impl StartPlan {
                 (end.unwrap_or_default().into(), deferred(*failure, since))
             }
         };
+
+        let leader_epoch = match (position, deferred, image.partition(&id)) {
+            (CommittedPosition::Offset(_), None, Some(registration)) => {
+                Some(registration.leader_epoch)
+            }
+            _ => None,
+        };
         Ok(StartStep::Done(PartitionStart {
             partition: id.partition,
             position,
+            leader_epoch,
             deferred,
         }))
     }

@@ -4,7 +4,9 @@ use std::ops::Range;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use quorate_types::{GroupId, Offset, PartitionId, RaftIndex, TopicId, TopicName, TopicPartition};
+use quorate_types::{
+    GroupId, LeaderEpoch, Offset, PartitionId, RaftIndex, TopicId, TopicName, TopicPartition,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::command::group::GroupClaim;
@@ -64,6 +66,9 @@ pub struct PartitionStart {
     pub partition: PartitionId,
     /// The position.
     pub position: CommittedPosition,
+    /// The leader epoch in which the position was looked up. An unclean election can cut the log below the position.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leader_epoch: Option<LeaderEpoch>,
     /// What the leader must still look up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deferred: Option<DeferredStart>,

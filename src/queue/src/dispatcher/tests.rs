@@ -5,10 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::QueueStart;
 use quorate_metadata::{
     Command, CreateTopic, Envelope, GroupClaim, LogId, MetadataImage, OpenRecord,
     OpenRecordChanges, Origin, Outcome, QueueBase, QueueCounts, QueueUpdate, QueueUpdateId,
-    RegisterBroker, StartQueue, Tenant,
+    RegisterBroker, StartQueue, Tenant, TopicStart,
 };
 use quorate_replication::ReadView;
 use quorate_types::{
@@ -16,7 +17,10 @@ use quorate_types::{
     Offset, PartitionId, Term, Timestamp, TopicId, TopicName, TopicPartition,
 };
 
-use crate::{BacklogLimits, Dispatcher, Job, JobResult, LogWatch, LogWatcher, NodeState, Notice};
+use crate::{
+    BacklogLimits, Dispatcher, Job, JobResult, LogWatch, LogWatcher, NodeState, Notice, StartPlan,
+    StartStep, known_position,
+};
 
 const NODE: NodeId = NodeId::new(1);
 const DIRECTORY: DirectoryId = DirectoryId::from_bytes([1; 16]);
@@ -185,4 +189,36 @@ fn is_hanging_suspect_given_up(step: Duration) -> bool {
 fn a_suspect_is_not_given_up_if_its_lock_expires_in_the_same_step_as_its_confirmation() {
     assert!(is_hanging_suspect_given_up(Duration::from_secs(1)));
     assert!(!is_hanging_suspect_given_up(Duration::from_secs(40)));
+}
+
+/// No report of a loss moves this start if a second unclean election overtakes the report.
+#[test]
+fn a_start_moves_back_to_where_the_epoch_of_its_lookup_ends() {
+    let mut image = image_with_suspect(&GroupId::new("other").unwrap());
+    let time = ClusterTime::Unknown;
+    let plan = StartPlan::new(QueueStart::Latest, time).unwrap();
+    let step = plan.next_step(&image, ID, time, &[Ok(Some(Offset::new(48)))]);
+    let Ok(StartStep::Done(start)) = step else {
+        panic!("the end of the log is known");
+    };
+
+    let group = GroupId::new("new").unwrap();
+    let command = Command::StartQueue(StartQueue {
+        group: group.clone(),
+        claim: GroupClaim {
+            tenant: Tenant::Privileged,
+            max_groups: 2,
+        },
+        topics: vec![TopicStart {
+            name: TopicName::new("jobs").unwrap(),
+            expected: Some((ID.topic_id, 1)),
+            partitions: vec![start],
+        }],
+    });
+    assert_eq!(apply(&mut image, command), Outcome::Done);
+
+    let end_of_epoch = Offset::new(23);
+    let committed = &image.offsets(&group)[&ID];
+    let position = known_position(committed, &TestLog.view(), |_| end_of_epoch);
+    assert_eq!(position, end_of_epoch.into());
 }

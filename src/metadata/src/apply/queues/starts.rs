@@ -89,6 +89,7 @@ impl PendingImage<'_> {
 
         let looked_up = looked_up.iter().map(|start| {
             let committed = CommittedOffset {
+                leader_epoch: start.leader_epoch,
                 deferred: start.deferred.map(Box::new),
                 ..CommittedOffset::at(start.position, self.time)
             };

@@ -48,6 +48,7 @@ pub(crate) fn start(image: &MetadataImage, offset: u64) -> StartQueue {
     let partition = PartitionStart {
         partition: P0.partition,
         position: Offset::new(offset).into(),
+        leader_epoch: None,
         deferred: None,
     };
     StartQueue {
