@@ -8,10 +8,11 @@ use quorate_types::{NodeId, Offset, TopicPartition};
 
 use crate::environment::clock::{ms, true_time};
 use crate::invariants::{AppliedEntry, Violation};
-use crate::queues::plan::{DEAD_LETTER_TOPIC, queue_id};
+use crate::queues::plan::{DEAD_LETTER_TOPIC, PoisonEffect, queue_id};
 use crate::world::World;
 
-/// The workers must finish all records within this time after the faults have ended.
+/// The workers must finish all records within this time after the faults have ended, plus the time for which the locks of
+/// poison records last.
 const DRAIN_TIMEOUT: Duration = ms(30_000);
 
 /// The queue updates that an entry carries.
@@ -99,21 +100,11 @@ impl World {
         };
 
         let view = replica.view;
-        if Some(epoch) > partition.log_epoch {
-            let old_epoch = partition.log_epoch.replace(epoch);
-            if let Some(old_epoch) = old_epoch {
+        let is_new_log = Some(epoch) > partition.log_epoch;
+        let follows_unclean_election = is_new_log && partition.log_epoch < partition.unclean_epoch;
+        if is_new_log {
+            if let Some(old_epoch) = partition.log_epoch.replace(epoch) {
                 partition.on_log_replaced(old_epoch);
-            }
-            if old_epoch < partition.unclean_epoch {
-                let image = self.quorum.latest();
-                let offsets = image.offsets(&queue_id());
-                let state = offsets.get(&id).and_then(|it| it.queue.as_ref());
-                // The epochs that show a loss to be undone leave the disk with their records.
-                let losses = match image.partition(&id) {
-                    Some(registration) if self.remote.is_none() => &registration.losses[..],
-                    _ => &[],
-                };
-                partition.exempt_lost_records(state.map(|state| state.next), losses);
             }
             partition.log.split_off(&view.local_start);
         }
@@ -158,6 +149,19 @@ impl World {
             next = slice.to;
         }
         partition.observed.insert(epoch, view.log_start..next);
+
+        // This comes last, because a replaced leader may have been killed before it published its last records.
+        if follows_unclean_election {
+            let image = self.quorum.latest();
+            let offsets = image.offsets(&queue_id());
+            let state = offsets.get(&id).and_then(|it| it.queue.as_ref());
+            // The epochs that show a loss to be undone leave the disk with their records.
+            let losses = match image.partition(&id) {
+                Some(registration) if self.remote.is_none() => &registration.losses[..],
+                _ => &[],
+            };
+            partition.exempt_lost_records(state.map(|state| state.next), losses);
+        }
     }
 
     /// Runs until the workers have finished every record: first all that a stuck one does not hold back.
@@ -180,11 +184,18 @@ impl World {
     }
 
     fn run_until_drained(&mut self) {
-        let deadline = self.now + DRAIN_TIMEOUT;
+        let started_at = self.now;
+        let given_up_before = self.queue_run().oracle.given_up;
         while self.violation.is_none()
             && let Some((id, reason)) = self.unfinished_record()
         {
-            if self.now >= deadline {
+            let run = self.queue_run();
+            let hang = match run.plan.poison_effect {
+                PoisonEffect::Hang => run.plan.lock_duration * run.plan.delivery_limit,
+                _ => Duration::ZERO,
+            };
+            let hangs = hang * (run.oracle.given_up - given_up_before) as u32;
+            if self.now >= started_at + DRAIN_TIMEOUT + hangs {
                 self.report_violation(id, format!("I46 every record is done in the end: {reason}"));
             }
             self.run_until(self.now + ms(50));

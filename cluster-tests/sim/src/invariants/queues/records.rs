@@ -161,9 +161,13 @@ impl PartitionRecords {
         // A record in the object store may never have been observed.
         self.log.insert(id.0, id.1);
         let unclean_epoch = self.unclean_epoch;
+        let observed = self.log_epoch.and_then(|epoch| self.observed.get(&epoch));
+        // The leader can deliver a record from its cache after retention has removed it.
+        let has_expired = observed.is_some_and(|observed| id.0 < observed.start);
         let record = self.record(id);
         record.key = key;
         record.is_owed = true;
+        record.is_removed |= has_expired;
 
         if record.accepted_in.is_some() && record.accepted_in >= unclean_epoch {
             return Err(format!(
