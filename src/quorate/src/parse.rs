@@ -6,9 +6,6 @@ use quorate_config::convert_units;
 use quorate_record::{Filter, FilterError};
 use quorate_types::{InvalidValue, Offset, Timestamp};
 
-/// The formats of a time, for errors and hints.
-pub const TIME_FORMATS: &str = "write a time as 2026-01-31T12:00:00Z, 2026-01-31 or @1795614975844";
-
 /// Where a consumer starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Start {
@@ -24,7 +21,8 @@ pub enum Start {
 
 /// Parses `beginning`, `end` (or Kafka's `earliest`, `latest`), an offset, or a time as in [`Timestamp::parse`].
 pub fn start(text: &str) -> Result<Start, InvalidValue> {
-    let invalid = || format!("must be beginning, end, an offset or a time; {TIME_FORMATS}").into();
+    let formats = Timestamp::FORMATS;
+    let invalid = || format!("must be beginning, end, an offset or a time; {formats}").into();
     match text {
         "beginning" | "earliest" => Ok(Start::Beginning),
         "end" | "latest" => Ok(Start::End),
@@ -53,7 +51,7 @@ pub fn offset(text: &str) -> Result<Offset, InvalidValue> {
 
 pub fn time(text: &str) -> Result<Timestamp, InvalidValue> {
     Timestamp::parse(text, Timestamp::now())
-        .ok_or_else(|| format!("must be milliseconds since 1970 or a time; {TIME_FORMATS}").into())
+        .ok_or_else(|| format!("must be a time; {}", Timestamp::FORMATS).into())
 }
 
 pub fn filter(text: &str) -> Result<Filter, FilterError> {

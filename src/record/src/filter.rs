@@ -239,9 +239,7 @@ fn parse_test(
     let literal = match (field, Timestamp::parse(literal, now)) {
         (Field::Time, Some(time)) => time.millis().to_string(),
         (Field::Time, None) => {
-            return fail(format!(
-                "{literal} is not a time; use a time such as 2026-12-21T14:00:00Z"
-            ));
+            return fail(format!("{literal} is not a time; {}", Timestamp::FORMATS));
         }
         _ => literal.to_owned(),
     };

@@ -14,12 +14,22 @@ const UTC_FORMATS: [&str; 4] = [
     "%Y-%m-%dT%H:%M:%S",
 ];
 
+/// A smaller number is more likely an offset, a date or a number of seconds than a time before March 1973.
+const MIN_PLAIN_MILLIS: i64 = 100_000_000_000;
+
 impl Timestamp {
-    /// Parses an RFC 3339 time, a date with or without a time of day in UTC (`2026-01-31 12:00`), milliseconds since 1970
-    /// with or without a leading `@`, or an age such as `3h`, which is counted back from `now`.
+    /// Advice for an error message about text that [`Self::parse`] rejects.
+    pub const FORMATS: &str = "write a time as 2026-01-31T12:00:00Z, \"2026-01-31 12:00\" or 2026-01-31 (both in UTC), \
+        @1769860800000 (milliseconds since 1970), or an age such as 3h";
+
+    /// Parses an RFC 3339 time, a date with or without a time of day in UTC (`2026-01-31 12:00`), `@` and the milliseconds
+    /// since 1970, or an age such as `3h`, which is counted back from `now`. A number of at least 12 digits needs no `@`.
     pub fn parse(text: &str, now: Self) -> Option<Self> {
-        if let Ok(millis) = text.strip_prefix('@').unwrap_or(text).parse() {
-            return Some(Self::from_millis(millis));
+        if let Some(millis) = text.strip_prefix('@') {
+            return millis.parse().ok().map(Self::from_millis);
+        }
+        if let Ok(millis) = text.parse() {
+            return (millis >= MIN_PLAIN_MILLIS).then_some(Self::from_millis(millis));
         }
         if let Ok(age) = parse_duration(text) {
             return Some(now.earlier_by(age));
@@ -77,6 +87,15 @@ mod tests {
         for text in ["", "@", "@3h", "2026-13-01", "yesterday"] {
             assert_eq!(time(text), None, "{text:?}");
         }
+    }
+
+    /// Resetting a group to such a time would make it read everything again.
+    #[test]
+    fn an_offset_a_date_or_seconds_are_not_taken_for_a_time_in_1970() {
+        for text in ["5", "20260131", "1769860800"] {
+            assert_eq!(Timestamp::parse(text, NOON), None, "{text}");
+        }
+        assert_eq!(Timestamp::parse("@5", NOON).map(Timestamp::millis), Some(5));
     }
 
     #[test]

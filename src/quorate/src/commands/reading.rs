@@ -5,12 +5,11 @@ use std::fmt::Display;
 
 use quorate_client::{Client, ClientError, TopicPartition};
 use quorate_proto::v1::list_offsets_request::Position;
-use quorate_types::{ErrorCode, Offset, PartitionId};
+use quorate_types::{ErrorCode, Offset, PartitionId, Timestamp};
 
 use crate::client::client_failure;
 use crate::failure::{Failure, Outcome};
 use crate::output;
-use crate::parse::TIME_FORMATS;
 
 /// Rejects a topic or partition that is specified twice, because it would be read twice. `noun` is "topic" or
 /// "partition".
@@ -40,8 +39,8 @@ pub(crate) async fn find_offset(
 /// Returns the hint for an offset outside the log. It also covers times, because a bare year is parsed as an offset.
 pub(crate) fn start_hint() -> String {
     format!(
-        "choose an offset within the log, or use --from beginning; to start at a time instead, \
-         {TIME_FORMATS}"
+        "choose an offset within the log, or use --from beginning; to start at a time instead, {}",
+        Timestamp::FORMATS
     )
 }
 
