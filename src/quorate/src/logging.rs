@@ -89,13 +89,13 @@ impl Logging {
             if let Some(text) = new_levels {
                 let key = SettingDefinition::find("log-level").expect("it is a setting");
                 let levels = if text == DEFAULT_LEVELS {
-                    initial_levels.clone()
+                    &initial_levels
                 } else {
                     key.check(text)
                         .map_err(|reason| format!("log-level: {reason}"))?;
-                    with_quiet_modules(text)
+                    text
                 };
-                let filter = parse(&levels)?;
+                let filter = parse(levels)?;
                 handle.reload(filter).map_err(|error| error.to_string())?;
                 tracing::warn!(levels, "log levels changed");
             }
@@ -154,12 +154,18 @@ fn parse(levels: &str) -> Result<EnvFilter, InvalidValue> {
     // Validate first, because `EnvFilter` would take a misspelled level for the name of a module.
     let key = SettingDefinition::find("log-level").expect("it is a setting");
     key.check(levels).map_err(|reason| invalid(&reason))?;
-    EnvFilter::try_new(levels).map_err(|error| invalid(&error))
+    EnvFilter::try_new(with_quiet_modules(levels)).map_err(|error| invalid(&error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_levels_of_the_configuration_keep_noisy_modules_quiet() {
+        let filter = parse("info,quorate_gateway=debug").unwrap();
+        assert!(filter.to_string().contains("openraft=error"), "{filter}");
+    }
 
     #[test]
     fn modules_that_log_too_much_keep_their_level_unless_they_are_named() {
