@@ -146,9 +146,9 @@ mod tests {
 
     #[test]
     fn an_argument_that_is_a_time_may_be_plain_milliseconds() {
-        let second = Ok(Timestamp::from_millis(1_000));
-        for text in ["1000", "@1000", "1970-01-01T00:00:01Z"] {
-            assert_eq!(time(text), second);
+        let noon = Ok(Timestamp::from_millis(1_769_860_800_000));
+        for text in ["1769860800000", "@1769860800000", "2026-01-31T12:00:00Z"] {
+            assert_eq!(time(text), noon);
         }
         assert!(time("beginning").is_err());
         assert_eq!(offset("7"), Ok(Offset::new(7)));
