@@ -24,7 +24,8 @@ pub struct LivenessTiming {
     pub first_contact: Duration,
     /// The interval at which partitions are moved back to their preferred leaders.
     pub rebalance_interval: Duration,
-    /// The maximum number of partitions that are moved back at a time.
+    /// The number of partitions that the first round may move back. Each further round may move twice as many as the
+    /// previous one did (M20).
     pub rebalance_batch: usize,
     /// The time for which no partition is moved back after a broker was fenced as unreachable (vanished), unless that
     /// broker returns (M20).
@@ -62,7 +63,7 @@ pub struct Heartbeat {
     pub insists: bool,
     /// Whether the broker has recovered its logs.
     pub ready: bool,
-    /// The time since the thread that owns the broker's replicas last made progress (M15).
+    /// The longest time since any thread that owns replicas of the broker last made progress (M15).
     pub stalled_for: Duration,
     /// The sender's clocks, if it reports them.
     pub clock: Option<ClockReading>,

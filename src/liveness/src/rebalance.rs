@@ -8,6 +8,10 @@ use quorate_types::{BrokerEpoch, TopicPartition};
 
 use crate::messages::{Action, LivenessTiming};
 
+/// The maximum number of partitions in one round. It bounds the size of the entry, and the number of partitions whose
+/// clients look for a new leader at once.
+const MAX_ROUND: usize = 2_048;
+
 /// The last transfer of a partition to its preferred leader.
 ///
 /// A broker may lose the leadership again because its disk hangs or fails. Every transfer briefly interrupts clients, so
@@ -65,6 +69,8 @@ impl Transfer {
 /// Proposes preferred leader elections at regular intervals.
 pub(crate) struct Rebalance {
     last_run: Duration,
+    /// The number of partitions that the last round transferred, if that was as many as it was allowed to.
+    full_round: Option<usize>,
     /// Whether a proposal is in flight.
     is_proposing: bool,
     /// Whether elections are limited to partitions without a leader, because a broker was recently fenced as unreachable.
@@ -77,6 +83,7 @@ impl Rebalance {
     pub(crate) fn new(now: Duration) -> Self {
         Self {
             last_run: now,
+            full_round: None,
             is_proposing: false,
             only_leaderless: false,
             transfers: BTreeMap::new(),
@@ -102,12 +109,17 @@ impl Rebalance {
         if self.is_proposing || now.saturating_sub(self.last_run) < interval {
             return;
         }
-        self.last_run = now;
         self.transfers.retain(|id, _| image.partition(id).is_some());
 
+        // Rounds stay small unless the brokers keep what they get, so that one that cannot lead interrupts few clients.
+        let limit = match self.full_round {
+            Some(size) if self.was_last_round_kept(image) => (size * 2).min(MAX_ROUND),
+            _ => timing.rebalance_batch,
+        };
+        self.last_run = now;
         let mut partitions = Vec::new();
         for (id, registration) in image.partitions() {
-            if partitions.len() == timing.rebalance_batch {
+            if partitions.len() == limit {
                 break;
             }
 
@@ -129,6 +141,7 @@ impl Rebalance {
             }
         }
 
+        self.full_round = (partitions.len() == limit).then_some(limit);
         if !partitions.is_empty() {
             self.is_proposing = true;
             let command = Command::ElectPreferredLeaders { partitions };
@@ -137,6 +150,15 @@ impl Rebalance {
                 command,
             });
         }
+    }
+
+    /// Whether every partition of the last round is led by the broker that it was transferred to.
+    fn was_last_round_kept(&self, image: &MetadataImage) -> bool {
+        let leader_epoch = |id| Some(image.broker(image.partition(id)?.leader?)?.epoch);
+        self.transfers
+            .iter()
+            .filter(|(_, transfer)| transfer.at == self.last_run)
+            .all(|(id, transfer)| leader_epoch(id) == Some(transfer.to))
     }
 
     /// Returns the epoch of the broker that should take over a partition, if there is one.
@@ -171,3 +193,6 @@ impl Rebalance {
         should_lead.then_some(broker.epoch)
     }
 }
+
+#[cfg(test)]
+mod tests;
