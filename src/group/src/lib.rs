@@ -12,6 +12,7 @@
 mod assign;
 mod by_time;
 mod classic;
+mod commit_pacing;
 mod completion;
 mod coordinator;
 mod events;
@@ -32,6 +33,7 @@ pub use classic::consumer_protocol::{assigned_partitions, subscribed_topics, top
 pub use classic::events::{
     ClassicAnswer, ClassicCaller, ClassicRequest, Join, Joined, RebalancingMembers,
 };
+pub use commit_pacing::{CommitPacing, CommitSender};
 pub use completion::{Completion, HeartbeatSender, PartialHeartbeat};
 pub use coordinator::Coordinator;
 pub use events::{

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_group::{
-    Action, ClassicRequest, Context, Coordinator, GroupError, Heartbeat, ProposalResult, RequestId,
+    Action, ClassicRequest, CommitPacing, Context, Coordinator, GroupError, Heartbeat,
+    ProposalResult, RequestId,
 };
-use quorate_metadata::{Command, MetadataImage, OffsetCommit, Outcome};
+use quorate_metadata::{Command, MetadataImage, Outcome};
 use quorate_replication::Tenure;
 use quorate_types::{CoordinatorEpoch, GroupEpoch, MemberId, NodeId};
 use rand::Rng;
@@ -40,6 +41,7 @@ impl World {
             requests: BTreeMap::new(),
             changes: VecDeque::new(),
             commits: VecDeque::new(),
+            commit_pacing: CommitPacing::new(ms(1)),
             reads: Vec::new(),
             proposal_scheduled: false,
         }))
@@ -313,6 +315,7 @@ impl World {
     }
 
     fn propose_for_groups(&mut self, node: NodeId) {
+        let clock = self.clock_of(node);
         let Some(host) = self.group_host(node) else {
             return;
         };
@@ -320,8 +323,7 @@ impl World {
         host.proposal_scheduled = false;
         let count = host.changes.len().min(MAX_PROPOSAL_ITEMS);
         let (ids, changes): (Vec<_>, Vec<_>) = host.changes.drain(..count).unzip();
-        let count = host.commits.len().min(MAX_PROPOSAL_ITEMS);
-        let commits: Vec<(CallId, OffsetCommit)> = host.commits.drain(..count).collect();
+        let commits = host.take_commits(MAX_PROPOSAL_ITEMS, clock);
         let has_more = !host.changes.is_empty() || !host.commits.is_empty();
         if !changes.is_empty() {
             let purpose = ProposalPurpose::Groups(GroupProposal::Changes(ids));

@@ -59,7 +59,7 @@ impl World {
             claim,
         };
         if let Some(host) = self.group_host(node) {
-            host.commits.push_back((call, commit));
+            host.add_commit(call, commit);
         }
         self.propose_soon(node);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_group::GroupError;
+use quorate_group::{CommitSender, GroupError};
 use quorate_metadata::{
     Command, Committer, GroupClaim, OffsetCommit, OffsetToCommit, Outcome, RefusedItem, Tenant,
 };
@@ -49,6 +49,12 @@ pub(crate) struct CommitPart {
     pub(crate) reply_tx: oneshot::Sender<Result<RefusedOffsets, GroupError>>,
     /// Held until the response. It bounds the bytes of pending commits, and identifies their tenant.
     pub(crate) memory: SharedPermit,
+}
+
+impl CommitPart {
+    pub(crate) fn sender(&self) -> CommitSender {
+        CommitSender::new(&self.group, self.committer.as_ref())
+    }
 }
 
 /// A part that this node may propose, at this coordinator epoch.

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, counter, gauge};
 use quorate_group::{
-    Action, Answer, ClassicAnswer, ClassicRequest, Context, Coordinator, GroupError, GroupTiming,
-    Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RebalancingMembers, RequestId,
+    Action, Answer, ClassicAnswer, ClassicRequest, CommitPacing, Context, Coordinator, GroupError,
+    GroupTiming, Heartbeat, MANY_GROUPS_PERCENT, ProposalId, ProposalResult, RebalancingMembers,
+    RequestId,
 };
 use quorate_metadata::{
     AlterGroup, ClassicChange, Command, GROUP_SHARDS, MemberChange, MetadataImage, Outcome,
@@ -37,6 +38,8 @@ const MAX_BATCH: usize = 256;
 const TICK: Duration = Duration::from_millis(100);
 /// The timeout for proposing group changes. After it, the outcome is unknown and the coordinator decides what to do.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long commits may wait for others to share their proposal (M25).
+const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) enum GroupMail {
     Heartbeat {
@@ -92,9 +95,10 @@ struct RunnerState {
     classic_reply_senders: BTreeMap<RequestId, oneshot::Sender<ClassicResult>>,
     next_request: RequestId,
     changes: Accumulator<(ProposalId, AlterGroup)>,
-    /// Proposals of commits may be applied in any order, because each commit has a sequence number: either its client's,
-    /// or its arrival number at this coordinator.
+    /// A proposal that has timed out may be applied after the next one. That is safe, because each commit has a sequence
+    /// number: either its client's, or its arrival number at this coordinator.
     commits: Accumulator<AcceptedPart>,
+    commit_pacing: CommitPacing,
     /// The arrival number of the latest commit. It is used only for commits that have no sequence number from the client.
     last_arrival: u64,
     proposals: JoinSet<ProposalOutcome>,
@@ -129,7 +133,8 @@ impl GroupRunner {
             classic_reply_senders: BTreeMap::new(),
             next_request: RequestId(0),
             changes: Accumulator::new(MAX_IN_FLIGHT),
-            commits: Accumulator::new(MAX_IN_FLIGHT),
+            commits: Accumulator::new(1),
+            commit_pacing: CommitPacing::new(COMMIT_INTERVAL),
             last_arrival: 0,
             proposals: JoinSet::new(),
             has_warned: false,
@@ -145,6 +150,8 @@ impl GroupRunner {
             let deadline = runner.core.next_deadline();
             let mut tick_at = deadline.unwrap_or(Duration::MAX).min(last_tick + TICK);
             let pause = tick_at.saturating_sub(self.clock.now());
+            let commit_at = runner.commit_pacing.next_proposal_at();
+            let commit_pause = commit_at.saturating_sub(self.clock.now());
             tokio::select! {
                 count = inbox.recv_many(&mut mail, MAX_BATCH) => if count == 0 { return },
                 changed = images.changed() => {
@@ -163,6 +170,7 @@ impl GroupRunner {
                 },
                 _ = ticks.tick() => tick_at = Duration::ZERO,
                 () = async { sleep(pause).await }, if deadline == Some(tick_at) => {}
+                () = async { sleep(commit_pause).await }, if runner.commits.is_ready() => {}
             }
 
             for mail in mail.drain(..) {
@@ -176,7 +184,8 @@ impl GroupRunner {
                 runner.metrics.groups.set(groups as f64);
             }
 
-            runner.propose();
+            runner.propose_changes();
+            runner.propose_commits(self.clock.now());
         }
     }
 
@@ -290,6 +299,7 @@ impl RunnerState {
                             arrival_order,
                         };
                         let tenant = accepted.part.memory.tenant().clone();
+                        self.commit_pacing.on_commit(&accepted.part.sender());
                         self.commits.push_for(tenant, accepted, size);
                     }
                     Err(error) => {
@@ -331,16 +341,24 @@ impl RunnerState {
         }
     }
 
-    /// Starts as many proposals as the accumulators allow.
-    fn propose(&mut self) {
+    /// Starts as many proposals of group changes as the accumulator allows.
+    fn propose_changes(&mut self) {
         while let Some(changes) = self.changes.next_batch(|_| true) {
             self.metrics.proposals.increment(1);
             self.metrics.changes.increment(changes.len() as u64);
             let quorum = self.quorum.clone();
             self.proposals.spawn(propose_changes(quorum, changes));
         }
+    }
+
+    fn propose_commits(&mut self, now: Duration) {
         let is_wanted = |accepted: &AcceptedPart| !accepted.part.reply_tx.is_closed();
-        while let Some(commits) = self.commits.next_batch(is_wanted) {
+        if now >= self.commit_pacing.next_proposal_at()
+            && let Some(commits) = self.commits.next_batch(is_wanted)
+        {
+            let senders = commits.iter().map(|accepted| accepted.part.sender());
+            self.commit_pacing.on_proposal(senders, now);
+
             self.metrics.commit_proposals.increment(1);
             let items = commits.iter().map(|accepted| accepted.part.offsets.len());
             self.metrics.items.increment(items.sum::<usize>() as u64);

@@ -59,10 +59,15 @@ impl<T> Accumulator<T> {
         queue.push_back((change, size));
     }
 
+    /// Whether changes are waiting, and another proposal may be in flight.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.in_flight < self.max_in_flight && !self.turns.is_empty()
+    }
+
     /// Takes the changes for the next proposal, or returns `None` if there are none or too many proposals are in flight.
     /// Changes for which `is_wanted` is false are dropped. Call [`Self::on_outcome`] when the proposal has ended.
     pub(crate) fn next_batch(&mut self, is_wanted: impl Fn(&T) -> bool) -> Option<Vec<T>> {
-        if self.in_flight >= self.max_in_flight {
+        if !self.is_ready() {
             return None;
         }
 
