@@ -53,7 +53,7 @@ pub(crate) struct StoredImage {
     dynamic_defaults: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     configured_defaults: BTreeMap<String, String>,
-    partitions: Vec<(TopicPartition, Registration)>,
+    partitions: Vec<(TopicPartition, Arc<Registration>)>,
     origins: Vec<((NodeId, DirectoryId), OriginWindow)>,
     next_producer_id: u64,
     #[serde(default, skip_serializing_if = "StoredProducerEpochs::is_empty")]
@@ -156,11 +156,7 @@ impl MetadataImage {
             topics: self.topics.values().map(StoredTopic::of).collect(),
             dynamic_defaults: self.topic_defaults.dynamic.clone(),
             configured_defaults: self.topic_defaults.configured.clone(),
-            partitions: self
-                .partitions
-                .iter()
-                .map(|(id, registration)| (*id, (**registration).clone()))
-                .collect(),
+            partitions: self.partitions.clone().into_iter().collect(),
             origins: self
                 .origins
                 .iter()
@@ -259,11 +255,7 @@ impl MetadataImage {
             topics,
             topic_defaults: Arc::new(topic_defaults),
             store,
-            partitions: stored
-                .partitions
-                .into_iter()
-                .map(|(id, registration)| (id, Arc::new(registration)))
-                .collect(),
+            partitions: stored.partitions.into_iter().collect(),
             origins: stored.origins.into_iter().collect(),
             next_producer_id: stored.next_producer_id,
             producer_epochs: stored.producer_epochs.into(),

@@ -16,7 +16,7 @@ use quorate_types::{
     InstanceId, LeaderEpoch, MemberId, NodeId, Offset, RaftIndex, Timestamp, TopicId, TopicName,
     TopicPartition, is_injected,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::codec::offset_metadata;
@@ -662,18 +662,35 @@ pub(crate) fn load_groups(stored: Vec<StoredGroup>) -> OrdMap<GroupId, Arc<Group
 }
 
 /// The offsets of all groups as stored in snapshots.
-pub(crate) type StoredOffsets = Vec<(GroupId, Vec<(TopicPartition, CommittedOffset)>)>;
+pub(crate) type StoredOffsets = Vec<(GroupId, OffsetList)>;
+
+/// The offsets of one group, stored as a list of pairs. It shares the image's map, because a copy of a million offsets
+/// would take a third of a node's memory.
+pub(crate) struct OffsetList(Offsets);
+
+impl Serialize for OffsetList {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for OffsetList {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let pairs = Vec::<(TopicPartition, CommittedOffset)>::deserialize(deserializer)?;
+        Ok(Self(pairs.into_iter().collect()))
+    }
+}
 
 pub(crate) fn store_offsets(offsets: &OrdMap<GroupId, Offsets>) -> StoredOffsets {
     offsets
         .iter()
-        .map(|(id, offsets)| (id.clone(), offsets.clone().into_iter().collect()))
+        .map(|(id, offsets)| (id.clone(), OffsetList(offsets.clone())))
         .collect()
 }
 
 pub(crate) fn load_offsets(stored: StoredOffsets) -> OrdMap<GroupId, Offsets> {
     stored
         .into_iter()
-        .map(|(id, offsets)| (id, offsets.into_iter().collect::<Offsets>()))
+        .map(|(id, offsets)| (id, offsets.0))
         .collect()
 }
