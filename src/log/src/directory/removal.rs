@@ -9,10 +9,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tracing::warn;
 
 use crate::directory::state::{LOGS, deleted_at};
-use crate::fs::Dir;
+use crate::fs::{Dir, DirFile, OpenMode};
+use crate::segment::file::SegmentFile;
 
 /// How long to wait before trying again to remove a directory.
 const RETRY: Duration = Duration::from_secs(30);
+
+/// The space of deleted partitions is freed in steps of about this many bytes (S39).
+const STEP_BYTES: u64 = 4 << 20;
+
+/// After each step, the thread pauses for this multiple of the time that the step took.
+const PAUSE_FACTOR: u32 = 2;
 
 /// A handle to the thread, which ends when the handle is dropped.
 pub(crate) struct RemovalThread {
@@ -83,11 +90,14 @@ impl RemovalSchedule {
             deadlines.insert(name, deadline);
         }
 
+        let mut steps = RemovalSteps::new();
         for (name, deadline) in deadlines
             .iter_mut()
             .filter(|(_, deadline)| **deadline <= now)
         {
             let path = format!("{LOGS}/{name}");
+            // A segment that cannot be removed gradually goes with the directory, which also reports a lasting error.
+            let _unfinished = steps.remove_segments(dir, &path);
             if let Err(error) = dir.remove_dir_all(&path) {
                 warn!(path, %error, "cannot remove a deleted partition; retrying later");
                 *deadline = now + RETRY;
@@ -100,14 +110,97 @@ impl RemovalSchedule {
     }
 }
 
+/// Frees space in small steps, because freeing much at once can delay the syncs of all other logs (S39).
+struct RemovalSteps {
+    began_at: Instant,
+    /// What the current step has freed, in bytes.
+    freed: u64,
+}
+
+impl RemovalSteps {
+    fn new() -> Self {
+        Self {
+            began_at: Instant::now(),
+            freed: 0,
+        }
+    }
+
+    fn pause(&mut self) {
+        std::thread::sleep(self.began_at.elapsed() * PAUSE_FACTOR);
+        *self = Self::new();
+    }
+
+    fn remove_segments<D: Dir>(&mut self, dir: &D, folder: &str) -> io::Result<()> {
+        for base in SegmentFile::Log.offsets(&dir.list(folder)?) {
+            let path = SegmentFile::Log.path(folder, base);
+            let file = dir.open(&path, OpenMode::Overwrite)?;
+            dir.remove_file(&path)?;
+            while file.shrink_removed(STEP_BYTES) {
+                self.pause();
+            }
+
+            self.freed += file.len()?;
+            drop(file);
+            if self.freed >= STEP_BYTES {
+                dir.sync_dir(folder)?;
+                self.pause();
+            }
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 mod tests {
+    use std::fs::{self, File};
+    use std::path::{Path, PathBuf};
+
+    use quorate_types::Offset;
+
     use super::*;
     use crate::fs::os::OsDir;
+    use crate::test_dir::TestDir;
 
     const ID: &str = "0123456789abcdef0123456789abcdef";
     const GRACE: Duration = Duration::from_secs(3_600);
+
+    /// Creates a deleted partition with one segment of `bytes`, and returns the segment's path.
+    fn deleted_segment(root: &Path, partition: u32, bytes: u64) -> PathBuf {
+        let folder = root.join(format!("logs/{partition}.{ID}.deleted-1-{ID}"));
+        fs::create_dir_all(&folder).unwrap();
+        let path = folder.join(SegmentFile::Log.name(Offset::ZERO));
+        File::create(&path).unwrap().set_len(bytes).unwrap();
+        path
+    }
+
+    #[test]
+    fn a_large_segment_shrinks_before_it_is_freed_unless_it_has_another_name() {
+        let root = tempfile::tempdir().unwrap();
+        let bytes = 3 * STEP_BYTES + 1;
+        let paths = [0, 1].map(|partition| deleted_segment(root.path(), partition, bytes));
+        fs::hard_link(&paths[1], root.path().join("backup")).unwrap();
+        let files = paths.map(|path| File::open(path).unwrap());
+
+        let dir = OsDir::new(root.path());
+        assert_eq!(RemovalSchedule::default().remove_due(&dir, GRACE), None);
+
+        assert_eq!(files.map(|file| file.metadata().unwrap().len()), [1, bytes]);
+        assert!(dir.list(LOGS).unwrap().is_empty());
+    }
+
+    #[test]
+    fn small_segments_share_a_step() {
+        let root = tempfile::tempdir().unwrap();
+        for partition in 0..12 {
+            deleted_segment(root.path(), partition, STEP_BYTES / 4);
+        }
+
+        let dir = TestDir::new(root.path());
+        assert_eq!(RemovalSchedule::default().remove_due(&dir, GRACE), None);
+
+        assert_eq!(dir.dir_syncs(), 3);
+    }
 
     #[test]
     fn the_grace_is_counted_from_the_deletion() {
