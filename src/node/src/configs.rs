@@ -10,7 +10,7 @@ use quorate_http::HttpConfig;
 use quorate_insight::Insight;
 use quorate_log::DataDirectory;
 use quorate_net::tls::NodeTls;
-use quorate_quorum::QuorumConfig;
+use quorate_quorum::{QuorumConfig, SnapshotPolicy};
 use quorate_replication::Timing;
 use quorate_rpc::{GrpcConfig, LogControl};
 use quorate_store::Store;
@@ -79,9 +79,11 @@ pub(crate) fn quorum_config(
         election_min: settings.election_timeout() / 2,
         election_max: settings.election_timeout(),
         session_timeout: settings.broker_session_timeout,
-        snapshot_every: settings.snapshot_every_entries,
-        snapshot_every_bytes: settings.snapshot_every_bytes,
-        snapshot_keep: settings.snapshot_keep_entries,
+        snapshots: SnapshotPolicy {
+            every_entries: settings.snapshot_every_entries,
+            every_bytes: settings.snapshot_every_bytes,
+            keep_entries: settings.snapshot_keep_entries,
+        },
     }
 }
 

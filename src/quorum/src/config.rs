@@ -7,6 +7,7 @@ use quorate_net::tls::NodeTls;
 use quorate_types::{ClusterId, DirectoryId, Endpoint, Incarnation, NodeId, RaftIndex};
 
 use crate::ids::{Peer, RaftId};
+use crate::store::snapshot_policy::SnapshotPolicy;
 
 /// The settings of this node's member of the quorum.
 #[derive(Debug, Clone)]
@@ -40,13 +41,8 @@ pub struct QuorumConfig {
     pub election_max: Duration,
     /// `broker-session-timeout`, from which the timing of the direct heartbeats between nodes (pulses) is derived.
     pub session_timeout: Duration,
-    /// A snapshot is taken after this many entries.
-    pub snapshot_every: u64,
-    /// A snapshot is also taken after this many bytes of entries.
-    pub snapshot_every_bytes: u64,
-    /// The number of entries that stay in the log although a snapshot covers them, so that a member that lags
-    /// slightly does not need the snapshot.
-    pub snapshot_keep: u64,
+    /// When snapshots are taken, and which entries stay behind them.
+    pub snapshots: SnapshotPolicy,
 }
 
 impl QuorumConfig {

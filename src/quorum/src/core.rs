@@ -26,6 +26,7 @@ use crate::in_flight::InFlightProposals;
 use crate::network::peers::Peers;
 use crate::network::pulse_senders::PulseSenders;
 use crate::store::log_store::WriteStall;
+use crate::store::snapshot_policy::LogGrowth;
 use crate::store::state_machine::Raft;
 use crate::view::View;
 
@@ -389,19 +390,35 @@ pub(crate) fn set_if_changed<T: PartialEq>(watch: &watch::Sender<T>, value: T) -
     })
 }
 
-/// Tracks Raft's metrics and triggers size-based snapshots, until the member is stopped.
+/// Tracks Raft's metrics and triggers snapshots and purges, until the member is stopped.
 pub(crate) async fn follow_raft(core: Arc<Core>) {
     use openraft::async_runtime::WatchReceiver;
 
+    let policy = core.config.snapshots;
     let mut metrics = core.raft.metrics();
+    let mut previous_snapshot = None;
+    let mut last_interval = LogGrowth::default();
     loop {
         let latest = metrics.borrow_and_update().clone();
         core.on_metrics(&latest);
 
-        let unsaved_bytes = core.view.bytes_since_snapshot.load(Relaxed);
-        if unsaved_bytes >= core.config.snapshot_every_bytes {
-            // Raft ignores the trigger while it is taking a snapshot. If Raft has stopped, its metrics report that.
+        // If Raft has stopped, its metrics report that.
+        let snapshot_bytes = core.view.snapshot_bytes.load(Relaxed);
+        let growth = *core.view.since_snapshot.lock();
+        if policy.is_due(growth, snapshot_bytes) {
+            last_interval = growth;
+            // Raft ignores the trigger while it is taking a snapshot.
             let _stopped = core.raft.trigger().snapshot().await;
+        }
+        if let Some(snapshot) = latest.snapshot
+            && previous_snapshot != Some(snapshot.index)
+        {
+            let previous = previous_snapshot.replace(snapshot.index);
+            if let Some(last) =
+                policy.last_to_purge(previous, snapshot.index, snapshot_bytes, last_interval)
+            {
+                let _stopped = core.raft.trigger().purge_log(last).await;
+            }
         }
 
         tokio::select! {

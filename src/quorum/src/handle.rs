@@ -237,7 +237,7 @@ impl QuorumHandle {
     }
 
     /// Calls `listener` with the last 10,000 events, and then with each new one. It runs on the apply path, so it
-    /// must be quick. A later call replaces the listener.
+    /// must be quick.
     pub fn listen_to_events(&self, listener: impl FnMut(&ClusterEvent) + Send + 'static) {
         self.core.view.listen_to_events(Box::new(listener));
     }

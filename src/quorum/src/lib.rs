@@ -47,3 +47,4 @@ pub use recovery::backup::Backup;
 pub use recovery::error::{RecoverError, describe_entry};
 pub use recovery::files::RecoveredNode;
 pub use recovery::stopped_node::{QuorumPlan, RecoveryConfig, StoppedNode};
+pub use store::snapshot_policy::SnapshotPolicy;

@@ -34,7 +34,6 @@ use crate::store::snapshots::Snapshots;
 use crate::store::state_machine::{Raft, StateMachine};
 use crate::view::View;
 
-const PURGE_BATCH: u64 = 64;
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a shutdown waits for incoming RPCs that are in progress.
@@ -69,9 +68,9 @@ fn raft_config(config: &QuorumConfig) -> Result<Config, QuorumError> {
         heartbeat_interval: millis(heartbeat_timeout),
         election_timeout_min: millis(config.election_min),
         election_timeout_max: millis(config.election_max),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
-        max_in_snapshot_log_to_keep: config.snapshot_keep,
-        purge_batch_size: PURGE_BATCH.min(config.snapshot_keep.max(1)),
+        // `follow_raft` triggers snapshots and purges, because openraft does not know the size of a snapshot.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
         // Enabling one of these two options would let a member take back a vote or an acknowledged entry.
         allow_log_reversion: Some(false),

@@ -7,6 +7,7 @@ pub(crate) mod log_store;
 pub(crate) mod promise_file;
 pub(crate) mod sled_guard;
 pub(crate) mod sled_tail;
+pub(crate) mod snapshot_policy;
 pub(crate) mod snapshots;
 pub(crate) mod state_machine;
 #[cfg(test)]

@@ -12,6 +12,8 @@ use quorate_types::RaftIndex;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::store::snapshot_policy::LogGrowth;
+
 /// The number of recent events that are kept for queries.
 const MAX_EVENTS: usize = 10_000;
 /// The number of events by which a subscriber may lag. Beyond that it misses events, and is told how many.
@@ -32,12 +34,13 @@ pub(crate) type EventListener = Box<dyn FnMut(&ClusterEvent) + Send>;
 pub(crate) struct View {
     images: watch::Sender<Arc<MetadataImage>>,
     events: Mutex<VecDeque<ClusterEvent>>,
-    listener: Mutex<Option<EventListener>>,
+    listeners: Mutex<Vec<EventListener>>,
     live_events: broadcast::Sender<ClusterEvent>,
     /// Sorted by index.
     hashes: Mutex<VecDeque<HashAt>>,
-    /// Bytes of the entries that were applied since the last snapshot.
-    pub(crate) bytes_since_snapshot: AtomicU64,
+    pub(crate) since_snapshot: Mutex<LogGrowth>,
+    /// The size of the image in the newest snapshot.
+    pub(crate) snapshot_bytes: AtomicU64,
     /// The number of events applied by this process in which a broker was fenced because most nodes had stopped receiving
     /// its heartbeats.
     pub(crate) vanished: AtomicU64,
@@ -54,10 +57,11 @@ impl View {
         Self {
             images: watch::Sender::new(Arc::new(image.clone())),
             events: Mutex::new(VecDeque::new()),
-            listener: Mutex::default(),
+            listeners: Mutex::default(),
             live_events: broadcast::Sender::new(MAX_EVENT_LAG),
             hashes: Mutex::new(VecDeque::from([hash_of(image)])),
-            bytes_since_snapshot: AtomicU64::new(0),
+            since_snapshot: Mutex::default(),
+            snapshot_bytes: AtomicU64::new(0),
             vanished: AtomicU64::new(0),
             false_alarms: AtomicU64::new(0),
             ended: CancellationToken::new(),
@@ -85,7 +89,7 @@ impl View {
         }
 
         let mut recent_events = self.events.lock();
-        let mut listener = self.listener.lock();
+        let mut listeners = self.listeners.lock();
         for event in events {
             if event.kind == EventKind::FalseAlarm {
                 self.false_alarms.fetch_add(1, Relaxed);
@@ -93,7 +97,7 @@ impl View {
                 self.vanished.fetch_add(1, Relaxed);
             }
 
-            if let Some(notify) = &mut *listener {
+            for notify in listeners.iter_mut() {
                 notify(&event);
             }
 
@@ -126,14 +130,46 @@ impl View {
         self.events.lock().iter().cloned().collect()
     }
 
-    /// Sets the single event listener. It is called first with the retained events, then with each new one.
+    /// Adds an event listener. It is called first with the retained events, then with each new one.
     pub(crate) fn listen_to_events(&self, mut listener: EventListener) {
         let events = self.events.lock();
         events.iter().for_each(&mut listener);
-        *self.listener.lock() = Some(listener);
+        self.listeners.lock().push(listener);
     }
 
     pub(crate) fn subscribe_events(&self) -> broadcast::Receiver<ClusterEvent> {
         self.live_events.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_metadata::EventSubject;
+    use quorate_types::{NodeId, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn every_listener_gets_all_events_of_a_large_entry() {
+        let image = MetadataImage::new();
+        let view = View::new(&image);
+        let counts = [(); 2].map(|()| Arc::new(AtomicU64::new(0)));
+        for count in counts.clone() {
+            view.listen_to_events(Box::new(move |_| {
+                count.fetch_add(1, Relaxed);
+            }));
+        }
+
+        let event = ClusterEvent {
+            index: RaftIndex::new(1),
+            time: Timestamp::from_millis(0),
+            subject: EventSubject::Broker(NodeId::new(1)),
+            kind: EventKind::BrokerFenced,
+            cause: String::new(),
+            broker_change: None,
+        };
+        view.publish(&image, vec![event; 30_000], Vec::new());
+
+        assert_eq!(counts.map(|count| count.load(Relaxed)), [30_000; 2]);
     }
 }

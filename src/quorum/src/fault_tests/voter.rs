@@ -29,6 +29,7 @@ use crate::ids::RaftId;
 use crate::network::peers::MESSAGE_BYTES;
 use crate::network::service::RaftService;
 use crate::quorum::Quorum;
+use crate::store::snapshot_policy::SnapshotPolicy;
 
 /// A voter that is to end at a sync, but syncs nothing for this long, ends at once.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -205,9 +206,11 @@ impl Voter {
             election_min: Duration::from_millis(500),
             election_max: Duration::from_millis(1000),
             session_timeout: self.session_timeout,
-            snapshot_every: 100,
-            snapshot_every_bytes: 64 << 20,
-            snapshot_keep: 10,
+            snapshots: SnapshotPolicy {
+                every_entries: 100,
+                every_bytes: 64 << 20,
+                keep_entries: 10,
+            },
         };
         let power = Power::on(&self.path());
         let quorum = Quorum::start(config, CancellationToken::new())

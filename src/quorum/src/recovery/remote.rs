@@ -162,6 +162,6 @@ impl Remote {
         };
 
         let file = download.await.map_err(|status| cause_of(&status))?;
-        StoredSnapshot::parse(&file)
+        StoredSnapshot::parse(file)
     }
 }

@@ -70,7 +70,7 @@ impl Snapshots {
     /// Reads every snapshot file, newest first. Returns the names and the contents or errors.
     pub(crate) fn check(&self) -> io::Result<Vec<(String, io::Result<StoredSnapshot>)>> {
         let files = self.files()?;
-        let read = |path: &PathBuf| fs::read(path).and_then(|bytes| StoredSnapshot::parse(&bytes));
+        let read = |path: &PathBuf| fs::read(path).and_then(StoredSnapshot::parse);
         Ok(files
             .iter()
             .map(|path| {
@@ -83,7 +83,7 @@ impl Snapshots {
     /// The newest intact snapshot.
     pub(crate) fn load(&self) -> io::Result<Option<StoredSnapshot>> {
         for path in self.files()? {
-            match StoredSnapshot::parse(&fs::read(&path)?) {
+            match StoredSnapshot::parse(fs::read(&path)?) {
                 Ok(snapshot) => return Ok(Some(snapshot)),
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "ignoring a damaged snapshot");
@@ -140,11 +140,12 @@ impl StoredSnapshot {
     }
 
     /// Parses the content of a snapshot file.
-    pub(crate) fn parse(bytes: &[u8]) -> io::Result<Self> {
-        let (meta, image) = image_file::parse(bytes, MAGIC)?;
+    pub(crate) fn parse(file: Vec<u8>) -> io::Result<Self> {
+        let file = Bytes::from(file);
+        let (meta, image) = image_file::parse(&file, MAGIC)?;
         Ok(Self {
             meta,
-            image: Bytes::copy_from_slice(image),
+            image: file.slice_ref(image),
         })
     }
 }

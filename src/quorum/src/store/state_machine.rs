@@ -17,6 +17,7 @@ use quorate_types::{RaftIndex, Term};
 
 use crate::codec::outcomes;
 use crate::ids::{RaftLogId, Reply, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::store::snapshot_policy::LogGrowth;
 use crate::store::snapshots::{Snapshots, StoredSnapshot};
 use crate::view::{View, hash_of};
 
@@ -50,12 +51,14 @@ impl StateMachine {
     /// Starts from the newest intact snapshot, or with an empty image.
     pub(crate) fn open(snapshots: Snapshots) -> io::Result<(Self, Arc<View>)> {
         let newest = snapshots.load()?;
+        let snapshot_bytes = newest.as_ref().map_or(0, |snapshot| snapshot.image.len());
         let (image, meta) = match newest {
             Some(snapshot) => (decode_image(&snapshot.image)?, snapshot.meta),
             None => (MetadataImage::new(), SnapshotMeta::default()),
         };
 
         let view = Arc::new(View::new(&image));
+        view.snapshot_bytes.store(snapshot_bytes as u64, Relaxed);
         let machine = Self {
             image,
             applied: meta.last_log_id,
@@ -114,11 +117,11 @@ impl StateMachine {
                 check_level(self.image.feature_level()).map_err(invalid)?;
                 events.extend(applied.events);
                 reply = Reply(outcomes::encode(&applied.outcomes));
-                let size = proposal.0.len() as u64;
-                self.view.bytes_since_snapshot.fetch_add(size, Relaxed);
+                self.view.since_snapshot.lock().bytes += proposal.0.len() as u64;
             }
         }
 
+        self.view.since_snapshot.lock().entries += 1;
         self.applied = Some(id);
         Ok(reply)
     }
@@ -165,7 +168,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        self.view.bytes_since_snapshot.store(0, Relaxed);
+        *self.view.since_snapshot.lock() = LogGrowth::default();
         SnapshotBuilder {
             image: self.image.clone(),
             meta: SnapshotMeta {
@@ -173,6 +176,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 last_membership: self.membership.clone(),
             },
             snapshots: self.snapshots.clone(),
+            view: self.view.clone(),
         }
     }
 
@@ -181,7 +185,16 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         meta: &SnapshotMeta,
         snapshot: Bytes,
     ) -> Result<(), io::Error> {
-        let image = decode_image(&snapshot).inspect_err(|error| self.report(error))?;
+        // Decoding can take seconds, and a small node has only two threads for all its tasks.
+        let encoded = snapshot.clone();
+        let image = tokio::task::spawn_blocking(move || decode_image(&encoded))
+            .await
+            .map_err(io::Error::other)?
+            .inspect_err(|error| self.report(error))?;
+        self.view
+            .snapshot_bytes
+            .store(snapshot.len() as u64, Relaxed);
+        *self.view.since_snapshot.lock() = LogGrowth::default();
         save(self.snapshots.clone(), meta.clone(), snapshot)
             .await
             .inspect_err(|error| self.report(error))?;
@@ -219,6 +232,7 @@ pub(crate) struct SnapshotBuilder {
     image: MetadataImage,
     meta: SnapshotMeta,
     snapshots: Snapshots,
+    view: Arc<View>,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
@@ -229,6 +243,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let encoded = tokio::task::spawn_blocking(move || Bytes::from(image.encode()))
             .await
             .map_err(io::Error::other)?;
+        self.view
+            .snapshot_bytes
+            .store(encoded.len() as u64, Relaxed);
         save(self.snapshots.clone(), self.meta.clone(), encoded.clone()).await?;
         Ok(Snapshot {
             meta: self.meta.clone(),

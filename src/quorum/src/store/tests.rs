@@ -224,6 +224,35 @@ async fn a_state_machine_starts_from_its_newest_intact_snapshot() {
 }
 
 #[tokio::test]
+async fn the_size_of_a_snapshot_is_known_after_it_is_taken_installed_or_loaded() {
+    let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
+    let open = |dir: &TempDir| {
+        StateMachine::open(Snapshots::open(dir.path().to_owned()).unwrap()).unwrap()
+    };
+    let blanks = |count| {
+        let blank = |index| Ok((blank_ent::<TypeConfig>(1, RaftId::from(1), index), None));
+        futures::stream::iter((0..count).map(blank))
+    };
+    let (mut leader, leader_view) = open(&dirs[0]);
+    let (mut follower, follower_view) = open(&dirs[1]);
+    leader.apply(blanks(5)).await.unwrap();
+    follower.apply(blanks(2)).await.unwrap();
+    assert_eq!(leader_view.since_snapshot.lock().entries, 5);
+
+    let mut builder = leader.get_snapshot_builder().await;
+    let snapshot = builder.build_snapshot().await.unwrap();
+    let size = snapshot.snapshot.len() as u64;
+    let installation = follower.install_snapshot(&snapshot.meta, snapshot.snapshot);
+    installation.await.unwrap();
+
+    for view in [leader_view, follower_view, open(&dirs[0]).1] {
+        let ordering = std::sync::atomic::Ordering::Relaxed;
+        assert_eq!(view.snapshot_bytes.load(ordering), size);
+        assert_eq!(view.since_snapshot.lock().entries, 0);
+    }
+}
+
+#[tokio::test]
 async fn an_entry_that_cannot_be_read_stops_the_state_machine() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(dir.path().to_owned()).unwrap();

@@ -16,6 +16,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tower::util::MapRequestLayer;
 
+use crate::store::snapshot_policy::SnapshotPolicy;
 use crate::{Quorum, QuorumConfig, QuorumError, QuorumHandle, RaftService};
 
 /// Far longer than any step takes, even on a busy machine.
@@ -121,9 +122,11 @@ impl Member {
             election_min: Duration::from_millis(500),
             election_max: Duration::from_millis(1000),
             session_timeout: Duration::from_secs(3),
-            snapshot_every: 100,
-            snapshot_every_bytes: self.snapshot_every_bytes,
-            snapshot_keep: 10,
+            snapshots: SnapshotPolicy {
+                every_entries: 100,
+                every_bytes: self.snapshot_every_bytes,
+                keep_entries: 10,
+            },
         };
         let quorum = Quorum::start(config, CancellationToken::new()).await?;
         let bound = self.reserved.take().unwrap_or_else(|| listen(self.address));
